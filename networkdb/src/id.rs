@@ -2,7 +2,7 @@
 //!
 //! Every name is non-empty UTF-8 of at most [`NAME_BYTES_MAX`] bytes. Names are compared as a whole and never joined
 //! into a path, so `a/b/c` is an ordinary key and `net1` never matches `net10`. Versions are totally ordered, and the
-//! highest [`Version`] wins on every node (`docs/ALGORITHM.md`, section "Versions").
+//! highest [`Version`] wins on every node (`docs/internals/protocol.md`, section "Versions").
 
 use std::fmt;
 use std::sync::Arc;

@@ -51,7 +51,7 @@
 //! The folder `examples` has a service registry, feature flags, presence, cache invalidation and work sharding, each in
 //! less than a hundred lines.
 //!
-//! In the repository, `docs/ALGORITHM.md` states the rules of the protocol, and `docs/ARCHITECTURE.md` shows where to change
+//! In the repository, `docs/internals/protocol.md` states the rules of the protocol, and `docs/internals/architecture.md` shows where to change
 //! what.
 
 mod config;

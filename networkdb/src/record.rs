@@ -5,7 +5,7 @@
 //! So nodes that have received the same records are equal, whatever the order of arrival. Dead records (tombstones, ended
 //! attachments, nodes that left, and all that depends on them) carry their remaining retention time.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Records".
+//! Implements `docs/internals/protocol.md`, section "Records".
 
 use std::fmt;
 use std::time::Duration;

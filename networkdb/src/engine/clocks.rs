@@ -11,7 +11,7 @@
 //! The state directory holds a ceiling of both clocks, so a restarted node does not write with times that it has used
 //! before. The ceiling moves in steps of [`RESERVE`].
 //!
-//! Invariant: a clock never moves back. Implements `docs/ALGORITHM.md`, section "Clocks".
+//! Invariant: a clock never moves back. Implements `docs/internals/protocol.md`, section "Clocks".
 
 use std::time::{Duration, Instant};
 

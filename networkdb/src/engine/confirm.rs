@@ -21,7 +21,7 @@
 //! Nodes whose tombstones were added after they confirmed keep them until the next request. A node that misses a release
 //! keeps its tombstones, and gives them to the others once these have removed theirs; the next request is about them again.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Expiry".
+//! Implements `docs/internals/protocol.md`, section "Expiry".
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

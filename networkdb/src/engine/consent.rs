@@ -12,7 +12,7 @@
 //!
 //! Two nodes that create conflicting entries at the same time can both be rejected. During a partition both can succeed.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Consent".
+//! Implements `docs/internals/protocol.md`, section "Consent".
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -10,7 +10,7 @@
 //! Nodes whose version does not know the message do not reply, and neither do those that refuse the record, for example for
 //! lack of memory. The request then ends after its time limit, and the caller learns their names.
 //!
-//! Bounded by [`OPEN_MAX`], and by the attached nodes for each request. Implements `docs/ALGORITHM.md`, section "Consent".
+//! Bounded by [`OPEN_MAX`], and by the attached nodes for each request. Implements `docs/internals/protocol.md`, section "Consent".
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -8,7 +8,7 @@
 //! that do not hold it. Without this rule two nodes whose timers differ would send it to each other for ever. This part lasts
 //! 4 h at most, because nodes that hold different tombstones of a key differ while one of them has faded.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Expiry".
+//! Implements `docs/internals/protocol.md`, section "Expiry".
 
 use std::time::{Duration, Instant};
 

@@ -7,7 +7,7 @@
 //! A newer record of a subject replaces the older one in the queue, and own records are sent before relayed ones. Digests
 //! repair what is lost with a packet, so nothing is sent again on suspicion.
 //!
-//! Invariant: a record of a network is sent to nodes attached to it and to no other. Implements `docs/ALGORITHM.md`,
+//! Invariant: a record of a network is sent to nodes attached to it and to no other. Implements `docs/internals/protocol.md`,
 //! section "Push".
 
 use std::collections::BTreeMap;

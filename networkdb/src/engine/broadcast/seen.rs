@@ -5,7 +5,7 @@
 //! nothing. But messages must not be remembered for longer: when a dead record meets the same old live one again, it may
 //! need to be renewed.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Push".
+//! Implements `docs/internals/protocol.md`, section "Push".
 
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@
 //! everything that its node wrote under that stamp, on every node, without a tombstone for each entry. A node signs its
 //! attachments, so no other node can end or replace them.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Attachments".
+//! Implements `docs/internals/protocol.md`, section "Attachments".
 
 use std::time::Instant;
 

@@ -9,7 +9,7 @@
 //!   cannot displace it.
 //! * A process with this node's key or name at another address proves that it runs; see `refute.rs`.
 //!
-//! A call is sent twice within the timeout of a probe. Bounded by [`CALLS_MAX`]. Implements `docs/ALGORITHM.md`, section
+//! A call is sent twice within the timeout of a probe. Bounded by [`CALLS_MAX`]. Implements `docs/internals/protocol.md`, section
 //! "Calls".
 
 use std::collections::BTreeMap;

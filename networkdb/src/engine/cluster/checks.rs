@@ -1,6 +1,6 @@
 //! Limits on what other nodes can make this one do: signatures that it checks, and nodes that it remembers.
 //!
-//! No limit ever removes a live member. Implements `docs/ALGORITHM.md`, section "Nodes".
+//! No limit ever removes a live member. Implements `docs/internals/protocol.md`, section "Nodes".
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;

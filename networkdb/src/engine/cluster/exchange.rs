@@ -4,7 +4,7 @@
 //! to each member that comes up. A member whose digest differs opens an exchange; the sessions run it, and this file
 //! provides its messages. Equal states cost one digest, and a join costs the cluster state once.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Cluster state".
+//! Implements `docs/internals/protocol.md`, section "Cluster state".
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

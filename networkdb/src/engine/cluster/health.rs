@@ -18,7 +18,7 @@
 //! The machine cannot know this, but no other node answers it. After [`UNANSWERED_MAX`] unanswered probes a node takes a new
 //! boot id.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Local health".
+//! Implements `docs/internals/protocol.md`, section "Local health".
 
 use std::time::{Duration, Instant};
 

@@ -7,7 +7,7 @@
 //!
 //! A node that leaves notifies every member and forgets all of them.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Joining and leaving".
+//! Implements `docs/internals/protocol.md`, section "Joining and leaving".
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -8,7 +8,7 @@
 //!
 //! Nothing is decided by these values.
 //!
-//! Bounded by the members that are up. Implements `docs/ALGORITHM.md`, section "Members".
+//! Bounded by the members that are up. Implements `docs/internals/protocol.md`, section "Members".
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -13,7 +13,7 @@
 //! * The epoch that is known of a node never falls, and neither does its stamp in a network.
 //! * [`RangeSums`] hold the sums of all records that are exchanged.
 //!
-//! Implements `docs/ALGORITHM.md`, sections "Nodes", "Attachments" and "Cluster state".
+//! Implements `docs/internals/protocol.md`, sections "Nodes", "Attachments" and "Cluster state".
 
 use std::cmp::Ordering;
 use std::net::SocketAddr;

@@ -10,7 +10,7 @@
 //!   one name to two hosts. It looks for such a node in its first exchange only, so a partition stops no process.
 //!
 //! The tables refute single entries; see [`Tables::refute`](crate::engine::tables::Tables::refute). Implements
-//! `docs/ALGORITHM.md`, section "Self-refutation".
+//! `docs/internals/protocol.md`, section "Self-refutation".
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -4,7 +4,7 @@
 //! expire, because it can return after all: then it signs a new statement. All members receive the record. One that still
 //! reaches the node calls it first (`calls.rs`).
 //!
-//! Implements `docs/ALGORITHM.md`, section "Nodes".
+//! Implements `docs/internals/protocol.md`, section "Nodes".
 
 use std::net::SocketAddr;
 use std::time::Instant;

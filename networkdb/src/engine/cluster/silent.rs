@@ -12,7 +12,7 @@
 //!
 //! If no data path requests probes, the entries of a failed node are hidden at once.
 //!
-//! Bounded by the owners of records and the attachments of suspected nodes. Implements `docs/ALGORITHM.md`, section "Silent
+//! Bounded by the owners of records and the attachments of suspected nodes. Implements `docs/internals/protocol.md`, section "Silent
 //! nodes".
 
 use std::collections::{BTreeMap, BTreeSet};

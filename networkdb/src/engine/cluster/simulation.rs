@@ -2,7 +2,7 @@
 //!
 //! The failure detector searches its members for each update, and ten thousand nodes that each know ten thousand need more
 //! memory than a machine has. So simulated nodes share what they know until one of them learns more, and no node probes
-//! another. See `docs/ALGORITHM.md`, section "Scale".
+//! another. See `docs/internals/protocol.md`, section "Scale".
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;

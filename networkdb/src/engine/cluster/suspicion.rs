@@ -10,7 +10,7 @@
 //! member that is alive refutes at once. A dead one is found by the next probe. The renewed suspicion again lasts that long
 //! before it is renewed, so a timer that is running by then can fire.
 //!
-//! Bounded by the members that are up. Implements `docs/ALGORITHM.md`, section "Members".
+//! Bounded by the members that are up. Implements `docs/internals/protocol.md`, section "Members".
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -10,7 +10,7 @@
 //! transmissions of an update is that of memberlist (4 ceil(log10(n+1))) and four more, because `foca` has no push-pull of
 //! its own.
 //!
-//! Relies on: the driver delivers all timers, late ones included. Implements `docs/ALGORITHM.md`, section "Members".
+//! Relies on: the driver delivers all timers, late ones included. Implements `docs/internals/protocol.md`, section "Members".
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::{NonZeroU8, NonZeroUsize};

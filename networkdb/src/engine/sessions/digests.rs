@@ -3,7 +3,7 @@
 //! Every few seconds the cluster's digest is sent to one random member, and in the same datagram those of all networks that
 //! this member is attached to as well. Each remaining network is sent to a random attached peer, again together with all
 //! others that the peer shares. So a round is one datagram if all nodes are attached to the same networks, and every
-//! network is compared with some peer. Implements `docs/ALGORITHM.md`, section "Anti-entropy".
+//! network is compared with some peer. Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::net::SocketAddr;
 

@@ -5,7 +5,7 @@
 //! these ranges that it did not just receive. Every message also carries the sender as a member, and its clocks. The
 //! cluster state provides and applies the records.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Cluster state".
+//! Implements `docs/internals/protocol.md`, section "Cluster state".
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -6,7 +6,7 @@
 //! feeds are closed and writes are broadcast again. A feed that breaks is not resumed: digests find what its peer lacks.
 //!
 //! There are no feeds with more than `push_direct_max` peers. Relays drain the queue then, and digests repair what it
-//! drops. Implements `docs/ALGORITHM.md`, section "Push".
+//! drops. Implements `docs/internals/protocol.md`, section "Push".
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

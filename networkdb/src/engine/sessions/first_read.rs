@@ -10,7 +10,7 @@
 //! A question is repeated until the member answers or goes down, at the latest until `join_network_timeout` has passed. A
 //! member that answers none is asked over streams. It may run an earlier version, or receive no datagrams.
 //!
-//! Implements `docs/ALGORITHM.md`, section "First read".
+//! Implements `docs/internals/protocol.md`, section "First read".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

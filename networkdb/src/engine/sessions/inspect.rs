@@ -8,7 +8,7 @@
 //! Nothing changes on either side, with one exception. If readers of the two nodes see different entries of the requested
 //! table although its digests are equal, a sync of the whole table follows.
 //!
-//! Relies on: only nodes attached to a network are answered. Implements `docs/ALGORITHM.md`, section "Anti-entropy".
+//! Relies on: only nodes attached to a network are answered. Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -9,7 +9,7 @@
 //! a bounded amount of memory. A stream that is idle for `stream_timeout`, or whose peer goes down, is closed. Digests
 //! start a new one.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Anti-entropy".
+//! Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

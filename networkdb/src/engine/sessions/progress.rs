@@ -4,7 +4,7 @@
 //! It is done when one sync has succeeded. Nothing is decided by these values. A sync that takes longer than [`SLOW`] is
 //! reported twice: at that time, and when it is done.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Anti-entropy".
+//! Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::time::{Duration, Instant};
 

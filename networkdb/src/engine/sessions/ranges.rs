@@ -3,7 +3,7 @@
 //! A table is cut into 2^bits ranges by the leading bits of the hash of the key. Two nodes compare one digest for each
 //! range; equal digests mean equal records. They begin with few ranges, and cut those that differ twice more. So it costs
 //! little to find one record among many, and only that record and one or two others are sent. Implements
-//! `docs/ALGORITHM.md`, section "Anti-entropy".
+//! `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@
 //! The same holds for a node that was paused. Others may have taken it for failed and created entries without it.
 //!
 //! A node that has joined the network in this run is normally ready at once. Otherwise a read begins when the node has to
-//! decide. Implements `docs/ALGORITHM.md`, section "Consent".
+//! decide. Implements `docs/internals/protocol.md`, section "Consent".
 
 use std::time::Duration;
 

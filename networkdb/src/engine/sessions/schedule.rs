@@ -5,7 +5,7 @@
 //! networks cost one small datagram. Records that are received in a sync are never relayed: other nodes find them by their
 //! own digests.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Anti-entropy".
+//! Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Selects the records of differing ranges that have to be sent to the other side.
 //!
 //! A selection is read one frame at a time, so a large table is never copied as a whole. Records that are written in the
-//! meantime may or may not be part of it. Implements `docs/ALGORITHM.md`, section "Anti-entropy".
+//! meantime may or may not be part of it. Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::time::Instant;
 

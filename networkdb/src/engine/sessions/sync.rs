@@ -5,7 +5,7 @@
 //! the answerer lists the remaining ranges and sends its records of them. The opener sends its records of these ranges that
 //! it did not just receive. So a difference costs the ranges that it lies in.
 //!
-//! Relies on: frames of a stream arrive in order. Implements `docs/ALGORITHM.md`, section "Anti-entropy".
+//! Relies on: frames of a stream arrive in order. Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -3,7 +3,7 @@
 //! [`Retention`](crate::engine::retention::Retention) explains the times. A faded record that meets an older live one gets
 //! its full retention time again and is sent, because this is the only way in which it still beats the live one.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Expiry".
+//! Implements `docs/internals/protocol.md`, section "Expiry".
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -5,7 +5,7 @@
 //! owner may have extended it. Cluster-owned tables have no owners: there each node writes the tombstone. It keeps the
 //! version of the entry, so all nodes write the same one and none has to send it.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Expiry".
+//! Implements `docs/internals/protocol.md`, section "Expiry".
 
 use std::time::{Duration, Instant};
 

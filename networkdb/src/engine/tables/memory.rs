@@ -9,7 +9,7 @@
 //! they would transfer the same records again and again. It syncs again when the tables have shrunk to the limit, and
 //! otherwise once in a while, because lost deletes would free memory.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Memory".
+//! Implements `docs/internals/protocol.md`, section "Memory".
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -11,7 +11,7 @@
 //! * No record is ever replaced by an older one.
 //! * A watcher that applies every [`TableChange`](super::TableChange) in order has exactly what readers see.
 //!
-//! Implements `docs/ALGORITHM.md`, sections "Versions" and "Tables".
+//! Implements `docs/internals/protocol.md`, sections "Versions" and "Tables".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -6,7 +6,7 @@
 //!   the time of the record, so it beats exactly that record, and never what another node wrote later.
 //!
 //! A resumed run accepts records of its stamp for a while, because it may have written them before the restart. Entries of
-//! cluster-owned tables have no owner, so nothing is refuted there. Implements `docs/ALGORITHM.md`, section
+//! cluster-owned tables have no owner, so nothing is refuted there. Implements `docs/internals/protocol.md`, section
 //! "Self-refutation".
 
 use std::time::Instant;

@@ -4,7 +4,7 @@
 //! records from the [`Store`], and writes them. So the engine never waits for the disk, and an entry that is written often is
 //! saved once. When the list is full, all records are saved again.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Resuming".
+//! Implements `docs/internals/protocol.md`, section "Resuming".
 
 use std::sync::Arc;
 use std::time::Duration;

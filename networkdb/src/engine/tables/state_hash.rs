@@ -5,7 +5,7 @@
 //! hashes answer every read alike. Nodes with equal records that consider different members as failed have equal digests
 //! and different hashes. A table that does not exist has the hash of an empty one.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Anti-entropy".
+//! Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use sha2::{Digest as _, Sha256};
 

@@ -8,7 +8,7 @@
 //! The engine is the only writer. A reader waits for at most one update of an entry, including a split. Visibility is not
 //! stored with a record but read from its [`Owner`], so hiding or restoring all entries of a node is one atomic store.
 //!
-//! Invariant: `digest` is the sum of the hashes of all exchanged slots. Implements `docs/ALGORITHM.md`, section "Tables".
+//! Invariant: `digest` is the sum of the hashes of all exchanged slots. Implements `docs/internals/protocol.md`, section "Tables".
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

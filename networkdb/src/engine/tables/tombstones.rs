@@ -7,7 +7,7 @@
 //! Tombstones are compared in windows of table time, with one digest for each range of key hashes. Writes that replace a few
 //! of them in the meantime therefore delay only their ranges.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Expiry".
+//! Implements `docs/internals/protocol.md`, section "Expiry".
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! visible: a tombstone, a hidden entry, a stub. A conditional write names the versions that it may replace. Writes to a
 //! network that this node is not attached to are refused.
 //!
-//! Implements `docs/ALGORITHM.md`, section "Reads and writes".
+//! Implements `docs/internals/protocol.md`, section "Reads and writes".
 
 use std::time::Duration;
 

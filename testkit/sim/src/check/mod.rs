@@ -1,7 +1,7 @@
 //! A simulated cluster that is checked after every step against the invariants and the reference model.
 //!
 //! During faults: versions on a node never go back, watchers see the same as readers, first reads are complete, and no queue
-//! exceeds its limit. No two nodes get the same claim. After the faults: all invariants of `docs/ALGORITHM.md` hold within a
+//! exceeds its limit. No two nodes get the same claim. After the faults: all invariants of `docs/internals/protocol.md` hold within a
 //! time limit, and hold again after all dead records have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ const TABLES: [&str; 2] = ["even", "odd"];
 /// A broken invariant.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// Number of the invariant in `docs/ALGORITHM.md`.
+    /// Number of the invariant in `docs/internals/protocol.md`.
     pub invariant: u8,
     /// Description of the failure.
     pub what: String,

@@ -1,6 +1,6 @@
 //! A hostile member: it has the gossip key, knows the protocol, and sends extreme, contradictory and colliding values.
 //!
-//! It never answers, so it does not become a member. It leaves out what the protocol gives up; see `docs/ALGORITHM.md`,
+//! It never answers, so it does not become a member. It leaves out what the protocol gives up; see `docs/internals/protocol.md`,
 //! section "Trust": it does not overwrite entries in the name of other owners, and forges no records of nodes that have
 //! restarted.
 
