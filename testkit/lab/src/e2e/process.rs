@@ -283,8 +283,13 @@ fn built_binary(name: &str) -> Result<PathBuf> {
         .arg("--target-dir")
         .arg(profile.parent().context("a profile has a directory")?)
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
-    if profile.ends_with("release") {
+    let is_release = profile.ends_with("release");
+    if is_release {
         command.arg("--release");
+    }
+    // A release build of the product never has the features of testkit.
+    if !(is_release && ["networkdb", "ssd"].contains(&name)) {
+        command.arg("--workspace");
     }
     // Variables that cargo sets for a test would make build scripts run again.
     for (variable, _) in std::env::vars_os() {
