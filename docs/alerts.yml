@@ -1,4 +1,4 @@
-# Alerts for a NetworkDB cluster. docs/OPERATORS.md explains each metric and the action to take.
+# Alerts for a NetworkDB cluster. docs/reference/metrics.md explains each metric.
 # The rules expect the scrape job to be called `networkdb`. Check changes with `promtool check rules docs/alerts.yml`.
 groups:
   - name: networkdb
@@ -75,7 +75,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses received messages: {{ $labels.reason }}"
-          action: "A member runs a broken build, or has a wrong clock. See 'Dropped messages' in docs/OPERATORS.md."
+          action: "A member runs a broken build, or has a wrong clock. See 'Dropped messages' in docs/reference/metrics.md."
 
       - alert: NetworkDBLosses
         expr: rate(networkdb_dropped_total{reason=~"limit|entries|tables|streams|connections|inbox_full|push_queue_full|socket"}[10m]) > 0
@@ -83,7 +83,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} drops messages: {{ $labels.reason }}"
-          action: "Syncs repair the loss. For the cause see 'Dropped messages' in docs/OPERATORS.md."
+          action: "Syncs repair the loss. For the cause see 'Dropped messages' in docs/reference/metrics.md."
 
       - alert: NetworkDBSyncsFail
         expr: |
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: every sync fails"
-          action: "Check TCP 7946 between the nodes. The usual cause is a firewall that allows only UDP."
+          action: "Check TCP on the gossip port between the nodes. The usual cause is a firewall that allows only UDP."
 
       - alert: NetworkDBFailureDetectorErrors
         expr: increase(networkdb_failure_detector_errors_total[15m]) > 0
