@@ -1,7 +1,9 @@
 //! Measured figures, and their lines in the table.
 //!
-//! `targets.json` has the target of each figure, and figures of other systems from earlier measurements: the median and, if
-//! known, the 99th percentile. Times are in seconds.
+//! A rival is either measured in the same run, or its figure was recorded earlier. Each comparison says which.
+//!
+//! `targets.json` has the target of each figure, and the recorded figures with their sources: the median and, if known, the
+//! 99th percentile. Times are in seconds.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -56,18 +58,48 @@ impl Unit {
     }
 }
 
-/// Target of a figure, an upper bound, and figures of other systems.
+/// Target of a figure, an upper bound, and recorded figures of other systems.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub(crate) struct Target {
-    pub(crate) median: Option<f64>,
-    pub(crate) p99: Option<f64>,
+#[serde(deny_unknown_fields)]
+struct Target {
+    median: Option<f64>,
+    p99: Option<f64>,
+    /// The first word of each name is a key of [`Targets::sources`].
     #[serde(default)]
-    pub(crate) others: BTreeMap<String, Vec<f64>>,
+    recorded: BTreeMap<String, Vec<f64>>,
 }
 
-/// Reads `targets.json`.
-pub(crate) fn targets() -> serde_json::Result<BTreeMap<String, Target>> {
-    serde_json::from_str(include_str!("../targets.json"))
+/// Content of `targets.json`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Targets {
+    /// Origin of the recorded figures, by system.
+    sources: BTreeMap<String, String>,
+    figures: BTreeMap<String, Target>,
+}
+
+impl Targets {
+    /// Reads `targets.json`.
+    pub(crate) fn read() -> serde_json::Result<Self> {
+        serde_json::from_str(include_str!("../targets.json"))
+    }
+
+    /// Returns the text that explains the two kinds of comparisons.
+    pub(crate) fn legend(&self) -> String {
+        let mut lines = vec![
+            "same run: measured now, on this machine".to_owned(),
+            "recorded: measured earlier with other programs, on 2 cores; see docs/performance.md"
+                .to_owned(),
+        ];
+        let sources = self.sources.iter();
+        lines.extend(sources.map(|(name, source)| format!("  {name}: {source}")));
+        lines.join("\n")
+    }
+
+    /// Returns the target of a figure. Figures of other systems have none.
+    fn of(&self, figure: &Figure) -> Option<&Target> {
+        let target = self.figures.get(&figure.what);
+        target.filter(|_| figure.who.is_none())
+    }
 }
 
 /// One line of the table.
@@ -88,33 +120,31 @@ pub(crate) struct Figure {
 
 impl Figure {
     /// Returns true if the target is met, `None` if there is no target.
-    pub(crate) fn is_met(&self, target: &Target) -> Option<bool> {
+    pub(crate) fn is_met(&self, targets: &Targets) -> Option<bool> {
+        let target = targets.of(self)?;
         let median = target.median.map(|limit| self.median <= limit);
         median.or(target.p99.map(|limit| self.p99 <= limit))
     }
 
-    /// Formats the figure as a line of the table. Shows how many times it is better than those of other systems.
-    pub(crate) fn line(&self, target: &Target) -> String {
+    /// Formats the figure as a line of the table. `earlier` has the figures that this run has measured before.
+    pub(crate) fn line(&self, targets: &Targets, earlier: &[Self]) -> String {
         let who = self.who.iter().map(|who| format!(" [{who}]"));
         let what = format!("{}{}", self.what, who.collect::<String>());
+        let target = targets.of(self).cloned().unwrap_or_default();
         let limit = match (target.median, target.p99) {
             (Some(limit), _) => format!("<= {}", self.unit.show(limit)),
             (None, Some(limit)) => format!("p99 <= {}", self.unit.show(limit)),
             (None, None) => String::new(),
         };
-        let verdict = match self.is_met(target) {
+        let verdict = match self.is_met(targets) {
             Some(true) => "ok",
             Some(false) => "MISS",
             None => "",
         };
-        let others = target.others.iter().map(|(name, other)| {
-            let (ours, theirs) = match other[..] {
-                [_, p99] => (self.p99, p99),
-                _ => (self.median, other[0]),
-            };
-            let times = theirs / ours;
-            format!("{name} {} ({times:.1}x)", self.unit.show(theirs))
-        });
+        let comparison = match self.who {
+            Some(_) => self.compare_in_run(earlier),
+            None => self.compare_with_recorded(&target),
+        };
         line(
             [
                 &self.row,
@@ -124,8 +154,34 @@ impl Figure {
                 &self.samples.to_string(),
             ],
             &format!("{verdict:<5}{limit}"),
-            &others.collect::<Vec<_>>().join(", "),
+            &comparison,
         )
+    }
+
+    /// Compares the median of another system with our own figure of the same name.
+    fn compare_in_run(&self, earlier: &[Self]) -> String {
+        let is_counterpart = |ours: &&Self| ours.who.is_none() && ours.what == self.what;
+        let Some(ours) = earlier.iter().rev().find(is_counterpart) else {
+            return "same run".to_owned();
+        };
+        let (shown, times) = (self.unit.show(ours.median), self.median / ours.median);
+        format!("same run: networkdb {shown} ({times:.1}x)")
+    }
+
+    /// Compares our own figure with the recorded ones, by the 99th percentile if that is known.
+    fn compare_with_recorded(&self, target: &Target) -> String {
+        if target.recorded.is_empty() {
+            return String::new();
+        }
+        let recorded = target.recorded.iter().map(|(name, figures)| {
+            let (kind, ours, theirs) = match figures[..] {
+                [_, p99] => ("p99 ", self.p99, p99),
+                _ => ("", self.median, figures[0]),
+            };
+            let times = theirs / ours;
+            format!("{name} {kind}{} ({times:.1}x)", self.unit.show(theirs))
+        });
+        format!("recorded: {}", recorded.collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -134,7 +190,7 @@ pub(crate) fn heading() -> String {
     line(
         ["row", "what", "median", "p99", "n"],
         "target",
-        "other systems (times better)",
+        "other systems (times networkdb is better)",
     )
 }
 
@@ -206,21 +262,58 @@ mod tests {
     }
 
     #[test]
-    fn line_compares_a_figure_with_its_target_and_other_systems() {
+    fn own_figure_is_compared_with_its_target_and_recorded_figures() {
+        let expected = "100 ms 198 ms 200 ok <= 300 ms recorded: Go 3.30 s (33.0x), chitchat 200 ms 7.30 s (73.0x)";
+        assert_eq!(columns(&figure(JOIN, None, 1e-3), &[]), expected);
+        let percentile = columns(&figure("400 writes/s on one node, N=5", None, 1e-3), &[]);
+        assert!(percentile.ends_with("recorded: Go p99 57.0 s (287.9x)"));
+    }
+
+    #[test]
+    fn rival_of_the_same_run_has_no_target_and_no_recorded_figures() {
+        let rival = figure(JOIN, Some("rival"), 4e-3);
+        let earlier = [
+            figure(JOIN, None, 1e-3),
+            figure("another figure", None, 2e-3),
+            figure(JOIN, Some("another rival"), 3e-3),
+        ];
+        let expected = "[rival] 400 ms 792 ms 200 same run: networkdb 100 ms (4.0x)";
+        assert_eq!(columns(&rival, &earlier), expected);
+        assert_eq!(columns(&rival, &[]), "[rival] 400 ms 792 ms 200 same run");
+        assert_eq!(rival.is_met(&Targets::read().unwrap()), None);
+    }
+
+    #[test]
+    fn legend_has_the_source_of_every_recorded_figure() {
+        let targets = Targets::read().unwrap();
+        let legend = targets.legend();
+        for name in targets.figures.values().flat_map(|it| it.recorded.keys()) {
+            let system = name.split(' ').next().unwrap();
+            assert!(legend.contains(&format!("\n  {system}: ")), "{name}");
+        }
+    }
+
+    /// A figure with a target and recorded figures.
+    const JOIN: &str = "100000 entries on N=1: all readable";
+
+    /// Returns a figure of the samples 1 to 200, in units of `seconds`.
+    fn figure(what: &str, who: Option<&str>, seconds: f64) -> Figure {
         let samples: Vec<f64> = (1..=200).map(f64::from).collect();
-        let figure = Figure {
+        Figure {
             row: "join".to_owned(),
-            what: "100000 entries on N=1: all readable".to_owned(),
-            who: None,
+            what: what.to_owned(),
+            who: who.map(str::to_owned),
             unit: Unit::Seconds,
             samples: samples.len(),
-            median: percentile(&samples, 50) / 1e3,
-            p99: percentile(&samples, 99) / 1e3,
-        };
-        let line = figure.line(&targets().unwrap()[&figure.what]);
-        let words: Vec<&str> = line.split_whitespace().skip(7).collect();
-        let expected =
-            "100 ms 198 ms 200 ok <= 300 ms Go 3.30 s (33.0x), chitchat 200 ms 7.30 s (73.0x)";
-        assert_eq!(words.join(" "), expected);
+            median: percentile(&samples, 50) * seconds,
+            p99: percentile(&samples, 99) * seconds,
+        }
+    }
+
+    /// Returns the line of a figure after its name, with single spaces.
+    fn columns(figure: &Figure, earlier: &[Figure]) -> String {
+        let line = figure.line(&Targets::read().unwrap(), earlier);
+        let (_, rest) = line.split_once(&figure.what).unwrap();
+        rest.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 }

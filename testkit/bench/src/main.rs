@@ -37,7 +37,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use figure::{Figure, Report, Target};
+use figure::{Figure, Report, Targets};
 use rows::{Mode, ROOT_ROWS, ROWS, Row, Size};
 
 mod addresses;
@@ -164,7 +164,7 @@ fn run_inside(args: &Args, name: &str) -> Result<()> {
 
 /// Runs rows one after the other and prints their figures; returns true if none failed.
 async fn run_all(args: &Args) -> Result<bool> {
-    let (start, targets) = (now(), figure::targets()?);
+    let (start, targets) = (now(), Targets::read()?);
     let (mut figures, mut verdicts, mut failed) = (Vec::new(), Vec::new(), Vec::new());
     if !args.smoke {
         println!("{}", figure::heading());
@@ -178,12 +178,8 @@ async fn run_all(args: &Args) -> Result<bool> {
         let started = now();
         let add = |figure: Figure| {
             if !args.smoke {
-                let target = match figure.who {
-                    None => targets.get(&figure.what).cloned().unwrap_or_default(),
-                    Some(_) => counterpart(&figure, &figures),
-                };
-                println!("{}", figure.line(&target));
-                verdicts.extend(figure.is_met(&target));
+                println!("{}", figure.line(&targets, &figures));
+                verdicts.extend(figure.is_met(&targets));
                 figures.push(figure);
             }
         };
@@ -200,6 +196,7 @@ async fn run_all(args: &Args) -> Result<bool> {
         let met = verdicts.iter().filter(|is_met| **is_met).count();
         let (missed, failed) = (verdicts.len() - met, failed.len());
         let time = start.elapsed();
+        println!("\n{}", targets.legend());
         println!("\n{met} targets met, {missed} missed, {failed} rows failed, in {time:.0?}");
     }
     if let Some(path) = &args.json {
@@ -208,17 +205,6 @@ async fn run_all(args: &Args) -> Result<bool> {
             .with_context(|| format!("write {}", path.display()))?;
     }
     Ok(failed.is_empty())
-}
-
-/// Returns our own figure of the same name, to compare that of another system with it.
-fn counterpart(figure: &Figure, earlier: &[Figure]) -> Target {
-    let is_counterpart = |ours: &&Figure| ours.who.is_none() && ours.what == figure.what;
-    let ours = earlier.iter().rev().find(is_counterpart);
-    let ours = ours.map(|ours| ("networkdb".to_owned(), vec![ours.median, ours.p99]));
-    Target {
-        others: ours.into_iter().collect(),
-        ..Target::default()
-    }
 }
 
 /// Runs one row in a process of its own and passes on its figures as they come.
