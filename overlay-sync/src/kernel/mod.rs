@@ -249,6 +249,12 @@ pub trait Kernel: Send {
     /// Returns the path of a network's namespace, for programs such as `nsenter --net=FILE`. The file need not exist.
     fn namespace_path(&self, network: &NetworkId) -> PathBuf;
 
+    /// Returns the path at which the other processes of the host find a network's namespace. It differs from
+    /// [`Self::namespace_path`] if they do not see the mounts of this process.
+    fn namespace_path_on_host(&self, network: &NetworkId) -> PathBuf {
+        self.namespace_path(network)
+    }
+
     /// Lists the networks with a namespace created by this program, in this run or an earlier one.
     fn networks(&mut self) -> Result<BTreeSet<NetworkId>, KernelError>;
 

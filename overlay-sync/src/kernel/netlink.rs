@@ -12,6 +12,7 @@ use tokio::sync::mpsc::Sender;
 use super::devices::{DeviceError, OpenNamespace};
 use super::links::{self, Link, vxlan_name};
 use super::monitor::{Monitor, Unreported};
+use super::mounts::are_private;
 use super::netns::Namespaces;
 use super::settings::Settings;
 use super::socket::{RequestError, Socket};
@@ -336,6 +337,14 @@ impl Kernel for NetlinkKernel {
 
     fn namespace_path(&self, network: &NetworkId) -> PathBuf {
         self.namespaces.path(network)
+    }
+
+    fn namespace_path_on_host(&self, network: &NetworkId) -> PathBuf {
+        let path = self.namespaces.path(network);
+        match path.parent().and_then(are_private) {
+            Some(true) => format!("/proc/{}/root{}", std::process::id(), path.display()).into(),
+            Some(false) | None => path,
+        }
     }
 
     fn networks(&mut self) -> Result<BTreeSet<NetworkId>, KernelError> {

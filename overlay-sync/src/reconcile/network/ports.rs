@@ -11,14 +11,12 @@
 //! Endpoints of this host that no working interface leads to are reported.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use networkdb::Key;
 use tracing::warn;
 
 use super::Network;
-use crate::kernel::mounts::are_private;
 use crate::kernel::{
     Interface, Kernel, KernelError, Op, PortOf, RowKey, bridge_name, setting_name,
 };
@@ -111,7 +109,8 @@ impl Network {
         }
         let ended = clock.now();
         if self.ports.enter.is_empty() {
-            self.ports.enter = enter_command(&kernel.namespace_path(&self.id));
+            let namespace = kernel.namespace_path_on_host(&self.id);
+            self.ports.enter = format!("nsenter --net={}", namespace.display());
         }
         self.ports.update(&interfaces, &endpoints, ended);
         let pause = self.timing.full_sync_interval_min.max(4 * (ended - began));
@@ -267,15 +266,4 @@ impl Ports {
             ),
         }
     }
-}
-
-/// Returns the start of a command that runs another one in a namespace.
-fn enter_command(namespace: &Path) -> String {
-    let is_private = namespace.parent().and_then(are_private) == Some(true);
-    let root = match is_private {
-        // Only the agent sees the mount.
-        true => format!("/proc/{}/root", std::process::id()),
-        false => String::new(),
-    };
-    format!("nsenter --net={root}{}", namespace.display())
 }
