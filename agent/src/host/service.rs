@@ -259,16 +259,22 @@ mod tests {
             fs::write(&unit, text).unwrap();
             verify.arg(unit);
         }
-        match verify.output() {
-            Ok(output) => {
-                let text = String::from_utf8_lossy(&output.stderr);
-                assert!(output.status.success() && text.is_empty(), "{text}");
+        let output = match verify.output() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return skip("not installed: systemd-analyze");
             }
-            Err(_) => writeln!(
-                io::stderr(),
-                "SKIPPED: systemd-analyze is not installed (Debian: systemd)"
-            )
-            .unwrap(),
-        }
+            output => output.unwrap(),
+        };
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && text.is_empty(), "{text}");
+    }
+
+    /// Prints that the calling test is skipped, past the capture of the test harness. Panics in CI.
+    fn skip(reason: &str) {
+        let is_ci = std::env::var_os("CI").is_some();
+        assert!(!is_ci, "{reason}; no test may be skipped in CI");
+        let thread = std::thread::current();
+        let line = format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("test"));
+        io::stderr().write_all(line.as_bytes()).unwrap();
     }
 }

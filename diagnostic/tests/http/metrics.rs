@@ -1,7 +1,7 @@
 //! `/metrics`, parsed like Prometheus does.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
+use std::io::{self, ErrorKind, Write as _};
 use std::process::{Command, Stdio};
 
 use diagnostic::{Client, Running, Server};
@@ -102,18 +102,11 @@ fn check_with_promtool(text: &str) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn();
-    let Ok(mut promtool) = promtool else {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "promtool is missing in CI"
-        );
-        let mut stderr = std::io::stderr();
-        writeln!(
-            stderr,
-            "SKIPPED: promtool is not installed (Debian: prometheus)"
-        )
-        .expect("stderr");
-        return;
+    let mut promtool = match promtool {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return skip("not installed: promtool; the format of the metrics is not checked");
+        }
+        promtool => promtool.expect("it starts"),
     };
     let mut stdin = promtool.stdin.take().expect("it is piped");
     stdin.write_all(text.as_bytes()).expect("it reads");
@@ -123,6 +116,15 @@ fn check_with_promtool(text: &str) {
     let output_text = String::from_utf8_lossy(&output_text);
     assert!(output.status.success(), "{output_text}");
     assert_eq!(output_text, "", "a lint");
+}
+
+/// Prints that a check of the calling test is skipped, past the capture of the test harness. Panics in CI.
+fn skip(reason: &str) {
+    let is_ci = std::env::var_os("CI").is_some();
+    assert!(!is_ci, "{reason}; no test may be skipped in CI");
+    let thread = std::thread::current();
+    let line = format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("test"));
+    io::stderr().write_all(line.as_bytes()).expect("stderr");
 }
 
 #[tokio::test]
