@@ -7,6 +7,7 @@
 //! * [`overlay`] adds agents with a data path, and containers, to such hosts.
 //! * [`balancing`] tests load balancing with real connections.
 //! * [`vm`] runs a program in a virtual machine, for kernel features that this machine lacks.
+//! * [`skip`] reports tests that this machine cannot run.
 
 pub mod balancing;
 pub mod e2e;
@@ -14,5 +15,6 @@ pub mod hosts;
 pub mod ledger;
 pub mod overlay;
 pub mod scenario;
+pub mod skip;
 pub mod soak;
 pub mod vm;

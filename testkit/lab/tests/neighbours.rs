@@ -1,12 +1,13 @@
 //! Endpoints on a host whose neighbour table is full. A separate program, because all network namespaces share the
 //! limit: while the table is full, the hosts of other tests cannot reach each other.
 
-use std::fs;
+use std::fs::{self, File};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::{SOON, until};
 use lab::hosts::{self, run_in};
 use lab::overlay::Overlay;
+use lab::skip;
 use overlay_sync::reconcile::report::State;
 
 const CONFIG: &str =
@@ -24,6 +25,10 @@ const FILL: &str = "for i in $(seq 1 2000); do echo neigh add 10.9.$((i / 250)).
 fn endpoint_is_added_to_a_full_neighbour_table() -> Result<()> {
     if hosts::is_skipped()? {
         return Ok(());
+    }
+    // The file is read-only in most containers, and exists only in the first network namespace.
+    if let Err(error) = File::options().write(true).open(LIMIT) {
+        return skip::because(&format!("cannot write {LIMIT}: {error}"));
     }
     let name = format!("full{}", std::process::id() % 10_000);
     let bed = Overlay::up(&name, 2, 124, CONFIG, &["--network", "ov1"])?;

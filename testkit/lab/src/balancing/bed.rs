@@ -49,7 +49,7 @@ pub struct Bed {
     pub(super) version: usize,
     /// Number of the current case.
     pub(super) case: u8,
-    kind: BalancerKind,
+    pub(super) kind: BalancerKind,
     kernel: NetlinkKernel,
     vni: Vni,
     dir: TempDir,

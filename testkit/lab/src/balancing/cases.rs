@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_sync::kernel::balancer::{Balancer as _, INDEX_MIN};
+use overlay_sync::kernel::balancer::{Balancer as _, BalancerKind, INDEX_MIN};
 use overlay_sync::record::Protocol;
 use overlay_sync::service::plan::ServiceOp;
 use overlay_sync::service::{Forwarding, Frontend, Scheduler, Target, VirtualService};
@@ -259,7 +259,7 @@ fn least_connections(bed: &mut Bed) -> Result<()> {
         scheduler: Scheduler::LeastConnections,
         ..bed.service(&all(), 0)?
     };
-    if is_refused(bed, &service) {
+    if is_refused(bed, &service)? {
         return Ok(());
     }
     bed.balance(&bed.at_vip(service)?)?;
@@ -273,13 +273,15 @@ fn least_connections(bed: &mut Bed) -> Result<()> {
     Ok(())
 }
 
-/// Returns true, with a note, if this kind of balancer does not support a service.
-fn is_refused(bed: &Bed, service: &VirtualService) -> bool {
+/// Checks that nftables refuses a service that needs IPVS, and that IPVS accepts it. Returns true if it is refused.
+fn is_refused(bed: &Bed, service: &VirtualService) -> Result<bool> {
     let refusal = bed.balancer.unsupported_reason(service);
-    if let Some(refusal) = refusal {
-        note(&format!("skipped: {refusal}"));
-    }
-    refusal.is_some()
+    ensure!(
+        refusal.is_some() == (bed.kind == BalancerKind::Nftables),
+        "{:?}: {refusal:?}",
+        bed.kind
+    );
+    Ok(refusal.is_some())
 }
 
 fn hairpin(bed: &mut Bed) -> Result<()> {
@@ -297,7 +299,7 @@ fn direct(bed: &mut Bed) -> Result<()> {
         forwarding: Forwarding::Direct,
         ..bed.service(&all(), 0)?
     };
-    if is_refused(bed, &service) {
+    if is_refused(bed, &service)? {
         return Ok(());
     }
     let wanted = bed.at_vip(service)?;

@@ -1,6 +1,5 @@
 //! Headless Chromium, controlled through chromedriver by the WebDriver protocol (W3C): JSON over HTTP/1.1.
 
-use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
@@ -12,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::http::Connection;
 use super::process::{self, Process};
+use crate::skip;
 
 /// Time limit of a script; shorter than the timeout of the connection to the driver.
 const SCRIPT_MS: u64 = 15_000;
@@ -54,20 +54,12 @@ impl Browser {
     pub fn start() -> Result<Option<Self>> {
         for program in ["chromedriver", "chromium"] {
             let version = Command::new(program).arg("--version").output();
-            if version.is_ok_and(|output| output.status.success()) {
-                continue;
+            if !version.is_ok_and(|output| output.status.success()) {
+                skip::because(&format!(
+                    "not installed: {program} (Debian: chromium, chromium-driver)"
+                ))?;
+                return Ok(None);
             }
-            ensure!(
-                std::env::var_os("CI").is_none(),
-                "{program} is missing; no test may be skipped in CI"
-            );
-            let text = format!(
-                "SKIPPED: {program} is missing, so that nothing is tested in a browser (Debian: apt-get install \
-                 chromium chromium-driver)"
-            );
-            // Not captured by the test harness. Nothing can be reported when stderr is closed.
-            drop(writeln!(std::io::stderr(), "{text}"));
-            return Ok(None);
         }
         Self::open().map(Some)
     }

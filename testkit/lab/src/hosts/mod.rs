@@ -20,18 +20,33 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
 pub use net::{address, command, create, enter_file, remove, run_in};
 
 use crate::e2e::process::{note, testkit_binary};
+use crate::skip;
 
 /// Limit on hosts of one switch, whose addresses differ in one byte.
 pub const HOSTS_MAX: u64 = 250;
 
 /// Namespace of the calling process.
 const OWN: &str = "/proc/self/ns/net";
+
+/// Programs that all simulated hosts need.
+const PROGRAMS: [&str; 8] = [
+    "ip", "bridge", "nft", "ethtool", "mount", "nsenter", "setpriv", "unshare",
+];
+
+/// Script that uses the kernel features which simulated hosts need.
+const PROBE: &str = "ip link add br0 type bridge
+    ip link add veth0 type veth peer name veth1
+    ip link add vxlan0 type vxlan id 1 dstport 4789
+    ethtool -K veth0 tx off
+    nft add table bridge probe
+    nft add table inet probe";
 
 /// A group of running hosts. They are removed on drop, or when the process ends for any reason.
 #[derive(Debug)]
@@ -135,26 +150,31 @@ fn start_helper(namespace: &Path, args: &[&str]) -> Result<Child> {
     Ok(helper)
 }
 
-/// Returns true, and prints the reason, if a test must be skipped because requirements are missing. In CI that is an
-/// error.
+/// Returns true, and prints the reason, if this machine cannot simulate hosts. In CI that is an error.
 pub fn is_skipped() -> Result<bool> {
-    let Some(missing) = missing() else {
-        return Ok(false);
-    };
-    ensure!(
-        std::env::var_os("CI").is_none(),
-        "{missing}; this test must run in CI"
-    );
-    note(&format!("SKIPPED: {missing}"));
-    Ok(true)
+    static MISSING: LazyLock<Option<String>> = LazyLock::new(missing);
+    skip::if_missing(MISSING.clone())
 }
 
 /// Returns what this machine lacks to simulate hosts.
-#[must_use]
-pub fn missing() -> Option<String> {
-    let script = "ip -V; nft --version; ethtool --version; unshare --net true";
-    let tried = check_root().and_then(|()| run_in(Path::new(OWN), script));
-    tried.err().map(|error| format!("{error:#}"))
+fn missing() -> Option<String> {
+    if let Err(error) = check_root() {
+        return Some(error.to_string());
+    }
+    if let Some(missing) = skip::missing_programs(&PROGRAMS) {
+        return Some(missing);
+    }
+    let mut probe = Command::new("unshare");
+    probe.args(["--net", "--mount", "sh", "-ec", PROBE]);
+    let error = match probe.output() {
+        Ok(output) if output.status.success() => return None,
+        Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
+        Err(error) => error.to_string(),
+    };
+    let error = error.lines().next().unwrap_or_default();
+    Some(format!(
+        "cannot create namespaces with a bridge, veth, VXLAN and nftables: {error}"
+    ))
 }
 
 /// Returns an error unless the process runs as root.

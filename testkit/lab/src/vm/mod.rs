@@ -16,7 +16,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+
+use crate::skip;
 
 /// The emulator.
 const EMULATOR: &str = "qemu-system-x86_64";
@@ -111,14 +113,9 @@ fn check() -> Result<()> {
         "virtual machines need an x86_64 host"
     );
     for (program, package) in NEEDED {
-        let found = Command::new("which")
-            .arg(program)
-            .stdout(Stdio::null())
-            .status()?;
-        ensure!(
-            found.success(),
-            "{program} is not installed (Debian: {package})"
-        );
+        if let Some(missing) = skip::missing_programs(&[program]) {
+            bail!("{missing} (Debian: {package})");
+        }
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::e2e::http;
 use lab::e2e::process::{Process, SOON, Signal, binary, note, until};
 use lab::hosts::check_root;
+use lab::skip;
 
 /// User and group `nobody`.
 const NOBODY: u32 = 65_534;
@@ -25,19 +26,40 @@ fn count(program: &Path) -> Result<usize> {
     Ok(count)
 }
 
+/// Returns a command that runs a program without root.
+fn as_ordinary_user(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    if check_root().is_ok() {
+        command.uid(NOBODY).gid(NOBODY);
+    }
+    command
+}
+
+/// Returns the reason if ordinary users cannot create the namespaces of the demo on this machine.
+fn missing_namespaces() -> Option<String> {
+    let mut probe = as_ordinary_user("unshare".as_ref());
+    probe.args(["--map-root-user", "--net", "--mount", "true"]);
+    let error = match probe.output() {
+        Ok(output) if output.status.success() => return None,
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Err(error) => format!("unshare: {error}"),
+    };
+    Some(format!("ordinary users cannot create namespaces: {error}"))
+}
+
 #[test]
 fn demo_connects_containers_for_an_ordinary_user_and_leaves_nothing() -> Result<()> {
+    if skip::if_missing(missing_namespaces())? {
+        return Ok(());
+    }
     // All processes of the demo run this copy.
     let dir = tempfile::tempdir()?;
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755))?;
     let program = dir.path().join("networkdb");
     fs::copy(binary()?, &program)?;
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
-        let mut command = Command::new(&program);
+        let mut command = as_ordinary_user(&program);
         command.args(["--network-diagnostic-port", "0"]);
-        if check_root().is_ok() {
-            command.uid(NOBODY).gid(NOBODY);
-        }
         let mut demo = Process::start_command(command)?;
         demo.line("Hello from web", 1)?;
         let took = demo.line("That took ", 1)?;

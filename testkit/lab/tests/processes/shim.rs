@@ -81,7 +81,8 @@ fn descriptors_outlive_the_client_the_shim_and_its_version() -> Result<()> {
     ensure!(shim.process().is_none(), "the shim was started again");
     let running = fs::read_link(format!("/proc/{}/exe", second.as_raw_nonzero()));
     // Only root can read the link.
-    if let Ok(running) = running {
+    if lab::hosts::check_root().is_ok() {
+        let running = running?;
         ensure!(running == next, "{}", running.display());
     }
     drop(other);

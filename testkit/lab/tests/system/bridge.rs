@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::{SOON, until};
 use lab::hosts::{Hosts, is_skipped};
+use lab::skip;
 use libnetwork::controller::{NewEndpoint, NewNetwork};
 use libnetwork::drivers::Bridge;
 use libnetwork::sandbox::SandboxOptions;
@@ -19,7 +20,7 @@ const OUTSIDE: &str = "TESTKIT_OUTSIDE";
 
 #[test]
 fn bridges_connect_and_isolate_containers() -> Result<()> {
-    if is_skipped()? {
+    if is_skipped()? || skip::unless_installed(&["ping"])? {
         return Ok(());
     }
     let hosts = Hosts::up(&format!("br{}", std::process::id() % 10_000), 2, 153)?;
@@ -35,7 +36,8 @@ fn bridges_connect_and_isolate_containers() -> Result<()> {
         "--nocapture",
     ]);
     let output = inner.output()?;
-    let text = String::from_utf8_lossy(&output.stdout);
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
     ensure!(
         output.status.success() && text.contains("1 passed"),
         "{text}"
@@ -82,11 +84,11 @@ impl Container {
         let mut ping = Command::new("ping");
         ping.args(["-c", "1", "-W", "1", &ip.to_string()]);
         ping.stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(self
-            .sandbox
-            .start(&mut ping, &self.addresses, None)?
-            .wait()?
-            .success())
+        let mut ping = self.sandbox.start(&mut ping, &self.addresses, None)?;
+        let status = ping.wait()?;
+        // 1 means no reply, and 2 no route.
+        ensure!(matches!(status.code(), Some(0..=2)), "ping: {status}");
+        Ok(status.success())
     }
 }
 
@@ -141,8 +143,9 @@ async fn check(outside: IpAddr) -> Result<()> {
         controller.remove_network(network).await?;
     }
     let left = Command::new("sh")
-        .args(["-c", "ip -br link; nft list tables"])
+        .args(["-ec", "ip -br link; nft list tables"])
         .output()?;
+    ensure!(left.status.success(), "{left:?}");
     let left = String::from_utf8(left.stdout)?;
     ensure!(
         !left.contains("br-") && !left.contains("networkdb"),

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::e2e::process::{Process, SOON, note, ssd_binary, until};
+use lab::e2e::process::{Process, SOON, ssd_binary, until};
 use lab::hosts;
 use lab::overlay::{Overlay, endpoint_record};
 use overlay_sync::record::{EndpointRecord, PortConfig, Protocol};
@@ -32,9 +32,7 @@ service web... OK
 /// Creates two hosts with two services of two replicas each on ov2, and a published one; returns `None` if the test
 /// is skipped.
 fn up() -> Result<Option<Overlay>> {
-    if let Some(missing) = hosts::missing() {
-        ensure!(std::env::var_os("CI").is_none(), "in CI: {missing}");
-        note(&format!("SKIPPED: {missing}"));
+    if hosts::is_skipped()? {
         return Ok(None);
     }
     let name = format!("ssd{}", std::process::id() % 10_000);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::{binary, note, now};
 use lab::vm::{self, Outcome, Vm};
-use lab::{balancing, hosts};
+use lab::{balancing, hosts, skip};
 use overlay_sync::kernel::balancer::BalancerKind;
 
 /// Path of the agent in the virtual machine.
@@ -17,20 +17,18 @@ const AGENT: &str = "/usr/bin/networkdb";
 /// Variable with the path of the agent for the inner tests.
 const AGENT_VARIABLE: &str = "TESTKIT_AGENT";
 
+/// Summary of an inner test. The exit code is 0, too, if its name selects no test.
+const ONE_PASSED: &str = "test result: ok. 1 passed;";
+
 /// Time limit of the virtual machine. It normally takes a minute and a half.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Skips a test with a message; fails in CI.
-fn skip(missing: &str) -> Result<()> {
-    ensure!(std::env::var_os("CI").is_none(), "in CI: {missing}");
-    note(&format!("SKIPPED: {missing}"));
-    Ok(())
-}
-
 #[test]
 fn ipvs_passes_all_balancing_cases() -> Result<()> {
-    if let Some(missing) = vm::missing() {
-        return skip(&missing);
+    if skip::unless_installed(&["ip", "nft", "ipvsadm", "strip"])?
+        || skip::if_missing(vm::missing())?
+    {
+        return Ok(());
     }
     let dir = tempfile::tempdir()?;
     let (tests, agent) = (dir.path().join("tests"), dir.path().join("networkdb"));
@@ -56,6 +54,7 @@ fn ipvs_passes_all_balancing_cases() -> Result<()> {
         note(&format!("virtual machine: {line}"));
     }
     ensure!(ended == Outcome::Status(0), "{ended:?}:\n{text}");
+    ensure!(text.contains(ONE_PASSED), "no test has run:\n{text}");
     note(&format!(
         "the virtual machine ran for {:.1?}",
         start.elapsed()
@@ -65,8 +64,8 @@ fn ipvs_passes_all_balancing_cases() -> Result<()> {
 
 #[test]
 fn nftables_passes_all_balancing_cases() -> Result<()> {
-    if let Some(missing) = hosts::missing() {
-        return skip(&missing);
+    if hosts::is_skipped()? {
+        return Ok(());
     }
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "unshare", "--net", "--mount"]);
@@ -84,6 +83,7 @@ fn nftables_passes_all_balancing_cases() -> Result<()> {
         note(line);
     }
     ensure!(output.status.success(), "{}:\n{text}", output.status);
+    ensure!(text.contains(ONE_PASSED), "no test has run:\n{text}");
     Ok(())
 }
 

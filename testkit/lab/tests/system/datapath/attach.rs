@@ -6,11 +6,13 @@ use std::sync::{Mutex, PoisonError};
 
 use agent::api::definitions::{NetworkDefinition, NewNetwork};
 use agent::api::endpoints::{AttachedEndpoints, NewAttachedEndpoint, detach};
+use diagnostic::ClientError;
 use ipnet::IpNet;
 use libnetwork::sandbox::SandboxOptions;
 use libnetwork::{Name, Sandbox};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use rustix::process::{Pid, kill_process};
 use serde_json::json;
 
 use super::*;
@@ -43,6 +45,11 @@ fn names(bed: &Overlay, host: usize) -> Result<BTreeSet<String>> {
 /// Returns true if a container has an interface in a network.
 fn has_interface(container: &Container) -> Result<bool> {
     Ok(run_in(&container.path(), "ip -o link show")?.contains("eth0"))
+}
+
+/// Returns true if an error is an answer of the agent.
+fn is_refusal(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(ClientError::Refused(_)))
 }
 
 #[test]
@@ -114,6 +121,9 @@ fn attached_containers_reach_each_other() -> Result<()> {
 
 #[test]
 fn command_runs_on_a_network() -> Result<()> {
+    if skip::unless_installed(&["hostname", "ping"])? {
+        return Ok(());
+    }
     let Some(bed) = up_with_network("run", 2, 151)? else {
         return Ok(());
     };
@@ -158,13 +168,11 @@ fn killed_agent_leaves_nothing_half_done() -> Result<()> {
     let mut attached = BTreeSet::new();
     for round in 0..kills {
         let delay = Duration::from_micros(rng.random_range(0..60_000));
-        let agent = bed.agent(1)?.id();
+        let agent = Pid::from_raw(bed.agent(1)?.id().try_into()?).context("a process id")?;
         // Calls until the agent is killed. The last one has no answer, so its result is open.
         let killer = thread::spawn(move || {
             thread::sleep(delay);
-            Command::new("kill")
-                .args(["-9", &agent.to_string()])
-                .status()
+            kill_process(agent, Signal::KILL)
         });
         let open = loop {
             let index = rng.random_range(0..containers.len());
@@ -176,6 +184,7 @@ fn killed_agent_leaves_nothing_half_done() -> Result<()> {
             match done {
                 Ok(()) if !attached.remove(name) => drop(attached.insert(name.clone())),
                 Ok(()) => {}
+                Err(error) if is_refusal(&error) => return Err(error),
                 Err(_) => break name,
             }
         };

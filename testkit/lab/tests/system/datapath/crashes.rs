@@ -52,6 +52,7 @@ fn state(bed: &Overlay, container: &Container) -> Result<String> {
     let on_host = |command: &[&str]| -> Result<String> {
         let mut run = bed.on(1)?;
         let output = run.args(command).output()?;
+        ensure!(output.status.success(), "{command:?}: {output:?}");
         Ok(String::from_utf8(output.stdout)?)
     };
     let links = on_host(&["ip", "-br", "link"])?;
@@ -140,7 +141,7 @@ fn kill_at(bed: &Overlay, kind: &str, nth: usize) -> Result<Process> {
         "-e",
         &inject,
     ];
-    let tracer = Process::start_program("/usr/bin/strace".as_ref(), &args)?;
+    let tracer = Process::start_program("strace".as_ref(), &args)?;
     until("all threads to be traced", SOON, || {
         let mut threads = fs::read_dir(format!("/proc/{agent}/task"))?;
         Ok(threads.all(|thread| {
@@ -157,6 +158,9 @@ fn name(text: &str) -> Result<Name> {
 
 #[test]
 fn killed_agent_leaves_the_state_before_or_after_each_change() -> Result<()> {
+    if skip::unless_installed(&["python3", "strace"])? {
+        return Ok(());
+    }
     let Some(mut bed) = up_with("crash", 1, 154, "{}", &[])? else {
         return Ok(());
     };

@@ -22,6 +22,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::{SOON, Signal, binary, note, stays, until};
 use lab::hosts::{self, run_in};
 use lab::overlay::{self, Container, Echo, Overlay, PingStats, Pinger};
+use lab::skip;
 
 /// A network with IPv4 and IPv6.
 const CONFIG: &str = r#"{"overlay-networks": {"ov1": {"segments":

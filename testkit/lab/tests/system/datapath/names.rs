@@ -112,7 +112,7 @@ fn replace_program(bed: &Overlay, host: usize, version: &str) -> Result<()> {
 fn names_survive_agents() -> Result<()> {
     let seconds = std::env::var("TESTKIT_OUTAGE_SECONDS").unwrap_or_else(|_| "4".to_owned());
     let time = Duration::from_secs(seconds.parse().context("TESTKIT_OUTAGE_SECONDS")?);
-    let Some(mut bed) = up_with_network("outage", 2, 154)? else {
+    let Some(mut bed) = up_with_network("nameout", 2, 154)? else {
         return Ok(());
     };
     let network = bed.call(1, &NetworkDefinition::get("app"))?.id;

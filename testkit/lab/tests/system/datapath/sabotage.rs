@@ -80,8 +80,7 @@ const IN_NETWORK: [(&str, &str); 39] = [
     ),
     ("ip link set BRIDGE name other", "ip link show BRIDGE"),
     (
-        // Some kernels do not support it.
-        "ip link set BRIDGE type bridge vlan_filtering 1 || true",
+        "ip link set BRIDGE type bridge vlan_filtering 1",
         "ip -d link show BRIDGE | grep -q 'vlan_filtering 0'",
     ),
     (
@@ -348,8 +347,14 @@ fn sabotage_is_repaired() -> Result<()> {
     };
     let in_network = IN_NETWORK.map(|(harm, repaired)| (false, harm, repaired));
     let on_host = ON_HOST.map(|(harm, repaired)| (true, harm, repaired));
+    let probe = "ip link add probe type bridge vlan_filtering 1";
+    let has_vlan_filters = run_in(&lab.bed.hosts.switch(), probe).is_ok();
     let mut failures = Vec::new();
     for (is_on_host, harm, repaired) in in_network.into_iter().chain(on_host) {
+        if harm.contains("vlan_filtering") && !has_vlan_filters {
+            note(&format!("impossible with this kernel: {harm}"));
+            continue;
+        }
         match lab.measure(is_on_host, harm, repaired) {
             Ok(took) => note(&format!("repaired after {took:.0?}: {harm}")),
             Err(error) => failures.push(format!("{harm}: {error:#}")),

@@ -192,6 +192,9 @@ const FAULTS: &[Fault] = &[
 
 #[test]
 fn faults_of_hosts_are_named() -> Result<()> {
+    if lab::skip::unless_installed(&["cc"])? {
+        return Ok(());
+    }
     let Some(mut lab) = Lab::up("hosts", 132)? else {
         return Ok(());
     };

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use lab::e2e::process::{Signal, networkdb_test_binary, note};
+use anyhow::{Context as _, Result};
+use lab::e2e::process::{Signal, networkdb_test_binary};
 use lab::hosts;
 use lab::scenario::Cluster;
 
@@ -18,14 +18,11 @@ const PREVIOUS: &str = "TESTKIT_PREVIOUS";
 const MIXED: Duration = Duration::from_secs(2);
 
 #[test]
+#[ignore = "run by .ci/full, which builds the previous version"]
 fn rolling_upgrade_under_writes_loses_nothing() -> Result<()> {
-    let Some(previous) = std::env::var_os(PREVIOUS).map(PathBuf::from) else {
-        let needed =
-            format!("{PREVIOUS} does not name an earlier networkdb-test, see .ci/previous");
-        ensure!(std::env::var_os("CI").is_none(), "{needed}");
-        note(&format!("SKIPPED: {needed}"));
-        return Ok(());
-    };
+    let previous = std::env::var_os(PREVIOUS).map(PathBuf::from);
+    let previous = previous
+        .with_context(|| format!("{PREVIOUS} must name the program that .ci/previous builds"))?;
     if hosts::is_skipped()? {
         return Ok(());
     }

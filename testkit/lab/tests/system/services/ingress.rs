@@ -1,7 +1,6 @@
 //! Published ports: every host forwards to every replica, from other hosts and from itself.
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
-use std::process::Command;
 
 use lab::hosts::run_in;
 
@@ -177,14 +176,14 @@ fn second_ingress_network_is_refused() -> Result<()> {
 
 #[test]
 fn unavailable_load_balancer_is_reported_at_start() -> Result<()> {
-    if hosts::check_root().is_err() {
-        note("SKIPPED: this test needs root");
+    if hosts::is_skipped()? {
         return Ok(());
     }
+    let hosts = hosts::Hosts::up(&format!("svnonft{}", std::process::id() % 10_000), 1, 140)?;
     // Hides the program from this agent only.
     let line = "command -v nft | xargs -r mount --bind /dev/null; exec \"$@\"";
-    let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", line, "sh"]);
+    let mut command = hosts.command(1)?;
+    command.args(["sh", "-ec", line, "sh"]);
     command.arg(lab::e2e::process::binary()?);
     command.args(["agent", "--data-path", "on", "--bind-port", "0"]);
     command.args(["--load-balancer", "nftables"]);
