@@ -34,7 +34,7 @@ teardown() {
 
 @test "containers have an IPv6 address, too" {
     create 1 both --driver bridge --subnet 192.168.91.0/24 --subnet fd00:91::/64
-    run container 1 both one
+    run -0 container 1 both one
     [[ $output == "192.168.91."*" fd00:91::"* ]]
     container 1 both two
     reaches two "${output#* }"
@@ -45,14 +45,14 @@ teardown() {
     create 1 right --driver bridge
     one=$(container 1 left one)
     container 1 right two
-    run ! reaches two "$one"
+    gets_no_reply two "$one"
 }
 
 @test "containers without icc reach the outside, but not each other" {
     create 1 quiet --driver bridge --icc false
     one=$(container 1 quiet one)
     container 1 quiet two
-    run ! reaches two "$one"
+    gets_no_reply two "$one"
     reaches two 10.77.0.3
 }
 
@@ -69,15 +69,13 @@ teardown() {
     create 1 web --driver bridge
     container 1 web web --publish 8080:80
     serve web
-    eventually on 1 bash -c 'cat </dev/tcp/127.0.0.1/8080'
-    for address in 127.0.0.1 10.77.0.2; do
-        [ "$(on 1 bash -c "cat </dev/tcp/$address/8080")" = web ]
-    done
-    [ "$(on 2 bash -c "cat </dev/tcp/10.77.0.2/8080")" = web ]
+    eventually receives web 127.0.0.1/8080 on 1
+    receives web 10.77.0.2/8080 on 1
+    receives web 10.77.0.2/8080 on 2
     create 1 other --driver bridge
     container 1 other client
-    [ "$(inside client bash -c "cat </dev/tcp/10.77.0.2/8080")" = web ]
-    [ "$(inside web bash -c "cat </dev/tcp/10.77.0.2/8080")" = web ]
+    receives web 10.77.0.2/8080 inside client
+    receives web 10.77.0.2/8080 inside web
 
     run ! container 1 web second --publish 8080:80
     [[ $output == *"endpoint web has the published port 8080:80/tcp"* ]]
@@ -89,10 +87,10 @@ teardown() {
     create 1 kept --driver bridge
     container 1 kept one --publish 8081:80
     serve one
-    eventually on 1 bash -c 'cat </dev/tcp/127.0.0.1/8081'
+    eventually receives one 127.0.0.1/8081 on 1
     on 1 nft flush ruleset
     eventually reaches one 10.77.0.3
-    eventually on 1 bash -c 'cat </dev/tcp/127.0.0.1/8081'
+    eventually receives one 127.0.0.1/8081 on 1
 }
 
 @test "Docker's firewall rules let containers out" {
@@ -100,15 +98,16 @@ teardown() {
     id=$(create 1 docker --driver bridge)
     container 1 docker one
     reaches one 10.77.0.3
+    on 1 iptables -S DOCKER-USER | grep "br-${id:0:12}"
     on 1 networkdb detach --agent $AGENT --network docker one
     on 1 networkdb network rm --agent $AGENT docker
-    [[ $(on 1 iptables -S DOCKER-USER) != *"br-${id:0:12}"* ]]
+    prints_no "br-${id:0:12}" on 1 iptables -S DOCKER-USER
 }
 
 @test "the networks host and none need no definition" {
-    [ "$(on 1 networkdb run --agent $AGENT --network host --name a -- cat /sys/class/net/eth0/ifindex)" \
-        = "$(on 1 cat /sys/class/net/eth0/ifindex)" ]
-    run on 1 networkdb run --agent $AGENT --network none --name b -- ip -br link
+    namespace=$(on 1 readlink /proc/self/ns/net)
+    [ "$(on 1 networkdb run --agent "$AGENT" --network host --name a -- readlink /proc/self/ns/net)" = "$namespace" ]
+    run -0 on 1 networkdb run --agent "$AGENT" --network none --name b -- ip -br link
     [[ $output == lo*UNKNOWN* && ${#lines[@]} == 1 ]]
 }
 
@@ -126,6 +125,6 @@ teardown() {
     reaches two "$one"
     eventually on 1 networkdb detach --agent $AGENT --network plugged one two
     on 1 networkdb network rm --agent $AGENT plugged
-    [[ $(on 1 ip -br link) != *pl* ]]
+    prints_no pl on 1 ip -br link
     rm "$socket"
 }

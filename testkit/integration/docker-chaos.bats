@@ -1,5 +1,5 @@
-# Containers of Docker while engines, agents, shims and hosts are restarted and killed at random. TESTKIT_STEPS sets the number of
-# events, and TESTKIT_SEED repeats a run.
+# Containers of Docker while engines, agents, shims and hosts are restarted and killed at random. Each kind of event happens once. If
+# TESTKIT_STEPS is larger than their number, random ones follow. TESTKIT_SEED chooses other hosts and events.
 
 load helpers
 load engine
@@ -26,17 +26,15 @@ setup_file() {
 }
 
 teardown_file() {
-    for host in 1 2; do
-        power_off $host
-        kill "$(cat "$BATS_FILE_TMPDIR/system$host.pid")"
-    done
+    remove_systems 1 2
     testkit hosts down "$HOSTS"
 }
 
 # Starts a container that pings the others all the time: start HOST NAME [OPTION...]
 start() {
+    # shellcheck disable=SC2016 # The shell of the container expands it.
     in_system "$1" docker run -d --name "$2" --network app --restart always --stop-signal KILL "${@:3}" box sh -c \
-        'while :; do for name in fixed1 fixed2 free1 free2; do ping -c 1 -W 1 $name; done >/dev/null 2>&1; done'
+        'while :; do for name in fixed1 fixed2 free1 free2; do ping -c 1 -W 1 $name; done >/dev/null 2>&1; sleep 0.1; done'
 }
 
 # Succeeds if all containers run, reach each other by name, and have addresses of their own, and nothing else is left: is_well
@@ -49,9 +47,9 @@ is_well() {
             in_system $((3 - host)) docker exec "fixed$((3 - host))" ping -c 1 -W 1 $name$host || return 1
         done
         [ "$(in_system $host curl -s localhost:2000/v1/endpoints | grep -o '"name":' | wc -l)" = 2 ] || return 1
-        [ -z "$(in_system $host ip -br link show type veth | grep '^dk')" ] || return 1
+        prints_no '^dk' in_system "$host" ip -br link show type veth || return 1
     done
-    [ "$(printf '%s\n' "${addresses[@]}" | sort -u | wc -l)" = 4 ]
+    [ "$(printf '%s\n' "${addresses[@]}" | sort -u | wc -l)" = 4 ] || return 1
     [ "${addresses[0]} ${addresses[2]}" = "10.60.0.201 10.60.0.202" ]
 }
 
@@ -77,10 +75,10 @@ disturb() {
 }
 
 @test "containers survive random restarts and kills" {
-    local seed=${TESTKIT_SEED:-$RANDOM} step host event
+    local seed=${TESTKIT_SEED:-1} step host event
     RANDOM=$seed
-    for step in $(seq "${TESTKIT_STEPS:-6}"); do
-        host=$((RANDOM % 2 + 1)) event=$((RANDOM % 9))
+    for step in $(seq "${TESTKIT_STEPS:-9}"); do
+        host=$((RANDOM % 2 + 1)) event=$((step <= 9 ? step - 1 : RANDOM % 9))
         echo "seed $seed, step $step: event $event on host $host"
         disturb $host $event
         eventually is_well || {

@@ -66,7 +66,6 @@ finds() {
     eventually finds 2 client first
     answers() { [ "$(at 2 docker exec client sh -c "nc $1 80 </dev/null")" = "$2" ]; }
     at 1 docker rename blue web
-    # A container would ask for an unknown name too long.
     eventually at 1 sh -c "curl -s localhost:2000/v1/endpoints | grep '\"web\"'"
     eventually answers web blue
     at 1 sh -c 'docker rename web old && docker rename green web'
@@ -93,8 +92,8 @@ finds() {
     at 2 docker network connect --alias late app friend
     eventually finds 1 web late
     at 2 docker network disconnect app friend
-    # An unknown name takes longer.
-    run ! timeout 2 nsenter -t "$(cat "$BATS_FILE_TMPDIR/engine1/pid")" --all docker exec web ping -c 1 late
+    eventually fails_with "bad address 'late'" finds 1 web late
+    finds 1 web db
     at 2 docker rm -f friend db
     at 2 docker network rm other
 }
@@ -167,8 +166,9 @@ serves() {
     done
     compose 2 up -d
     eventually serves 2
+    eventually at 1 docker network inspect compose_default
     compose 2 down -t 0
-    eventually bash -c "! nsenter -t $(cat "$BATS_FILE_TMPDIR/engine1/pid") --all docker network inspect compose_default"
+    eventually lacks_network compose_default at 1
 }
 
 @test "networks of swarm work on the same hosts" {
@@ -200,14 +200,14 @@ serves() {
 
 @test "an engine gives the networks back" {
     serve_in 1 web
-    run at 1 networkdb engine status
+    run -0 at 1 networkdb engine status
     echo "$output"
     [[ $output == *"connected; networks: 1, endpoints: 1" ]]
     run -1 at 1 networkdb engine remove
     [[ $output == *"network app"*"has active endpoints"* ]]
     at 1 docker rm -f web
     at 1 networkdb engine remove
-    run ! at 1 docker network inspect app
+    lacks_network app at 1
     at 1 networkdb network inspect app
     at 1 networkdb up
     eventually at 1 docker network inspect app
@@ -217,10 +217,10 @@ serves() {
     at 1 networkdb network create second --internal
     eventually at 2 docker network inspect second
     serve_in 2 db
-    run ! at 1 networkdb network rm app
+    fails_with 'in use' at 1 networkdb network rm app
     at 2 docker rm -f db
     at 1 networkdb network rm second
-    eventually bash -c "! nsenter -t $(cat "$BATS_FILE_TMPDIR/engine2/pid") --all docker network inspect second"
+    eventually lacks_network second at 2
 }
 
 @test "a network that is created in Docker exists on all hosts" {
@@ -236,7 +236,7 @@ serves() {
     eventually at 1 docker network inspect third
     at 2 docker rm -f two
     at 1 docker network rm third
-    eventually bash -c "! nsenter -t $(cat "$BATS_FILE_TMPDIR/engine2/pid") --all docker network inspect third"
+    eventually lacks_network third at 2
 }
 
 @test "containers have an IPv6 address if the network has one" {
@@ -257,10 +257,14 @@ serves() {
     at 1 docker network create -d networkdb --ipam-driver networkdb --ipv6 --subnet 10.67.0.0/24 --subnet fd67::/64 six
     eventually at 2 docker network inspect six
     at 2 docker run -d --name two --network six box sleep 1000
+    local processes=()
     for name in six1 six2 six3 six4; do
         at 1 docker run -d --name $name --network six box sleep 1000 3>&- &
+        processes+=($!)
     done
-    wait $(jobs -p)
+    for process in "${processes[@]}"; do
+        wait "$process"
+    done
     for name in six1 six2 six3 six4; do
         ip=$(at 1 docker inspect -f '{{.NetworkSettings.Networks.six.GlobalIPv6Address}}' $name)
         [[ $ip == fd67::* ]]

@@ -12,6 +12,8 @@ at() {
 start_engine() {
     local dir=$BATS_FILE_TMPDIR/engine$1
     mkdir -p "$dir/lib" "$dir/cgroup"
+    start_name_server
+    echo "nameserver $NAME_SERVER" >"$dir/resolv.conf"
     nsenter --net="/run/netns/tk-$HOSTS-$1" unshare --mount --uts bash -ec '
         mount --make-rprivate /
         # The new sysfs belongs to the network namespace. The control groups move over to it.
@@ -19,6 +21,10 @@ start_engine() {
         mount -t sysfs sysfs /sys
         mount --rbind "$0/cgroup" /sys/fs/cgroup
         mount -t tmpfs tmpfs /run
+        # The file can be a link into /run.
+        file=$(readlink -m /etc/resolv.conf)
+        [[ $file != /run/* ]] || install -D /dev/null "$file"
+        mount --bind "$0/resolv.conf" "$file"
         mount --bind "$0/lib" /var/lib
         hostname "host$1"
         echo $$ >"$0/pid"
@@ -53,6 +59,11 @@ agent_of() {
         tr "\0" " " <$process/cmdline | grep -q "^networkdb agent " && basename $process
     done 2>/dev/null
     true'
+}
+
+# Succeeds if Docker answers and does not have a network: lacks_network NAME at HOST
+lacks_network() {
+    prints_no "^$1\$" "${@:2}" docker network ls --format '{{.Name}}'
 }
 
 # Ends all engines with their containers.

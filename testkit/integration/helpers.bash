@@ -2,6 +2,7 @@
 
 bats_require_minimum_version 1.5.0
 AGENT=127.0.0.1:2000
+NAME_SERVER=10.77.0.1
 HOSTS=${HOSTS:-bats$$}
 
 # Runs a command on a host: on HOST COMMAND...
@@ -45,11 +46,31 @@ restart_agent() {
     start_agent "$1"
 }
 
+# Succeeds if a process has ended: ended PID
 ended() {
-    ! kill -0 "$1" 2>/dev/null
+    [[ $1 =~ ^[0-9]+$ ]] && ! kill -0 "$1" 2>/dev/null
+}
+
+# Succeeds if a command fails and prints a text. `run !` alone accepts any failure: fails_with TEXT COMMAND...
+fails_with() {
+    local printed status=0
+    printed=$("${@:2}" 2>&1) || status=$?
+    if ((status == 0)) || [[ $printed != *"$1"* ]]; then
+        echo "expected a failure with '$1', but '${*:2}' exited with $status: $printed"
+        return 1
+    fi
+}
+
+# Succeeds if a command succeeds and prints no line that matches a pattern of `grep -E`: prints_no PATTERN COMMAND...
+prints_no() {
+    local printed status=0
+    printed=$("${@:2}") || return
+    grep -E -- "$1" <<<"$printed" || status=$?
+    ((status == 1))
 }
 
 # Repeats a command for up to 30 s until it succeeds: eventually COMMAND...
+# Bash ignores `set -e` in the command. In a function, each check but the last one needs `|| return`.
 eventually() {
     local end=$((SECONDS + 30))
     until "$@" >/dev/null 2>&1; do
@@ -100,14 +121,46 @@ while True:
     client.close()" >/dev/null 2>&1 3>&- &
 }
 
-# Prints what a server sends: fetch ADDRESS PORT
-fetch() {
-    timeout 2 bash -c "cat </dev/tcp/$1/$2"
+# Succeeds if a server sends a text to a host or a container: receives TEXT ADDRESS/PORT on HOST, or ... inside NAME
+receives() {
+    [ "$("${@:3}" timeout 5 bash -c "cat </dev/tcp/$2")" = "$1" ]
 }
 
 # Succeeds if a container reaches an address: reaches NAME ADDRESS
 reaches() {
     inside "$1" ping -c 1 -W 1 "$2"
+}
+
+# Succeeds if a container sends a ping to an address, and gets no reply: gets_no_reply NAME ADDRESS
+gets_no_reply() {
+    fails_with '1 packets transmitted, 0 received' reaches "$1" "$2"
+}
+
+# Waits until a file has more lines, by default ten: grows FILE [COUNT]
+grows() {
+    local count
+    count=$(wc -l <"$1") || return
+    eventually awk -v wanted="$((count + ${2:-10}))" 'END { exit NR < wanted }' "$1"
+}
+
+# Succeeds if a running ping still gets replies, and has got one to each request: no_ping_is_lost FILE
+no_ping_is_lost() {
+    grows "$1" || return
+    # The first number is 1 with iputils, and 0 with busybox.
+    awk -F 'seq=' '/bytes from/ { last = $2 + 0; seen[last] }
+        END {
+            for (number = 1; number <= last; number++) if (!(number in seen)) lost = lost " " number
+            if (lost || !last) { print FILENAME ": of " last + 0 " pings, these were lost:" lost; exit 1 }
+        }' "$1"
+}
+
+# Starts the name server at $NAME_SERVER unless it runs. Without one, each lookup of an unknown name waits for timeouts.
+start_name_server() {
+    local switch=(ip netns exec "tk-$HOSTS-sw")
+    prints_no "$NAME_SERVER/" "${switch[@]}" ip address show br0 >/dev/null || return 0
+    "${switch[@]}" ip address add "$NAME_SERVER/24" dev br0
+    "${switch[@]}" python3 "${BASH_SOURCE[0]%/*}/name-server.py" "$NAME_SERVER" >"$BATS_FILE_TMPDIR/name-server.log" 2>&1 3>&- &
+    eventually "${switch[@]}" grep -q ':0035 ' /proc/net/udp
 }
 
 # Ends all containers.

@@ -35,7 +35,8 @@ teardown() {
     }
     eventually client 'cat </dev/tcp/web/80'
     [ "$(client 'cat </dev/tcp/web.app/80')" = web ]
-    client "sleep 1; kill -STOP $(cat "$BATS_FILE_TMPDIR/2/pid"); cat </dev/tcp/web/80; kill -CONT $(cat "$BATS_FILE_TMPDIR/2/pid")" >"$BATS_TEST_TMPDIR/found"
+    agent=$(cat "$BATS_FILE_TMPDIR/2/pid")
+    client "sleep 1; kill -STOP $agent && cat </dev/tcp/web/80; kill -CONT $agent" >"$BATS_TEST_TMPDIR/found"
     [ "$(cat "$BATS_TEST_TMPDIR/found")" = web ]
 }
 
@@ -43,14 +44,14 @@ teardown() {
     container 1 app web --publish 8080:80
     serve web
     reaches web 10.77.0.3
-    eventually on 2 bash -c 'cat </dev/tcp/10.77.0.2/8080'
-    [ "$(on 2 bash -c 'cat </dev/tcp/10.77.0.2/8080')" = web ]
+    eventually receives web 10.77.0.2/8080 on 2
     container 1 app client
-    [ "$(inside client timeout 2 bash -c 'cat </dev/tcp/10.77.0.2/8080')" = web ]
-    run ! reaches client "$(inside web ip -4 -o addr show eth1 | grep -o '172[0-9.]*')"
+    receives web 10.77.0.2/8080 inside client
+    outer=$(inside web ip -4 -o addr show eth1 | grep -oP 'inet \K172[0-9.]*')
+    gets_no_reply client "$outer"
     on 1 networkdb detach --agent $AGENT --network app web
-    [ "$(inside web ip -br link | grep -vc '^lo')" = 0 ]
-    run ! on 2 timeout 2 bash -c 'cat </dev/tcp/10.77.0.2/8080'
+    [ "$(inside web ls /sys/class/net)" = lo ]
+    fails_with 'Connection refused' on 2 env LC_ALL=C timeout 5 bash -c 'cat </dev/tcp/10.77.0.2/8080'
 }
 
 @test "containers on an internal network have no way out" {
@@ -70,7 +71,7 @@ teardown() {
     for round in 1 2 3 4 5; do
         container 1 app web --publish 8080:80
         serve web
-        eventually on 2 bash -c 'cat </dev/tcp/10.77.0.2/8080'
+        eventually receives web 10.77.0.2/8080 on 2
         remove_containers
     done
     container 1 app other --publish 8080:80
@@ -81,13 +82,15 @@ teardown() {
     container 2 app two
     serve one
     eventually reaches two "$one"
-    inside two ping -i 0.05 -c 200 -W 1 "$one" >"$BATS_TEST_TMPDIR/ping" 3>&- &
-    pinging=$!
+    : >"$BATS_TEST_TMPDIR/ping"
+    inside two ping -i 0.02 "$one" >>"$BATS_TEST_TMPDIR/ping" 2>&1 3>&- &
+    grows "$BATS_TEST_TMPDIR/ping"
     restart_agent 1 TERM
     restart_agent 1 KILL
     restart_agent 2 KILL
-    wait $pinging
-    grep -q ' 0% packet loss' "$BATS_TEST_TMPDIR/ping"
+    # The pings outlast the time in which a host is declared failed.
+    grows "$BATS_TEST_TMPDIR/ping" 250
+    no_ping_is_lost "$BATS_TEST_TMPDIR/ping"
     [ "$(container 1 app one --publish 8080:80)" = "$one" ]
-    [ "$(on 3 bash -c 'cat </dev/tcp/10.77.0.2/8080')" = one ]
+    receives one 10.77.0.2/8080 on 3
 }

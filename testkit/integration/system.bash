@@ -15,6 +15,8 @@ prepare_system() {
     system_files "$1" sh -c '
         rm -f etc/systemd/system/*.wants/* usr/sbin/policy-rc.d etc/machine-id var/lib/dbus/machine-id
         : >etc/machine-id'
+    start_name_server
+    system_files "$1" sh -c "rm -f etc/resolv.conf; echo nameserver $NAME_SERVER >etc/resolv.conf"
 }
 
 # Runs a command in the files of a host that does not run: system_files HOST COMMAND...
@@ -74,4 +76,15 @@ power_off() {
     pid=$(cat "$BATS_FILE_TMPDIR/system$1.system")
     kill -9 "$pid"
     eventually ended "$pid"
+}
+
+# Ends hosts that run, and removes their files and control groups: remove_systems HOST...
+remove_systems() {
+    local host groups
+    groups=$(findmnt --first-only --noheadings --types cgroup2 --output TARGET)
+    for host in "$@"; do
+        power_off "$host"
+        kill "$(cat "$BATS_FILE_TMPDIR/system$host.pid")"
+        eventually find "$groups/$HOSTS-$host" -depth -type d -delete
+    done
 }

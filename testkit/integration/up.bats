@@ -63,15 +63,15 @@ members() {
     command=$(on 1 networkdb token)
     on 2 sh -c "$command"
     on 2 networkdb down
-    run ! on 2 networkdb status
+    run -3 on 2 networkdb status
     on 2 networkdb up
     [ "$(members 2)" = 2 ]
     serve_and_fetch 2 1
     run ! on 2 networkdb leave
     [[ $output == *"web in network app"* ]]
     on 2 networkdb leave --force
-    [ -z "$(on 2 ls /var/lib/networkdb)" ]
-    [ "$(on 2 ip -br link | grep -vc '^lo\|^eth0')" = 0 ]
+    prints_no . on 2 ls -A /var/lib/networkdb
+    [ "$(on 2 ls /sys/class/net | xargs)" = 'eth0 lo' ]
     # It can join again, as a new member.
     on 2 sh -c "$command"
     [ "$(members 2)" = 2 ]

@@ -121,7 +121,7 @@ def main():
             failures.append(f"{row['scenario']}: {row['call']} {line[:400]}: {error}")
     print(f"{count} calls, {len(failures)} wrong answers")
     print("\n".join(failures))
-    sys.exit(bool(failures))
+    sys.exit(bool(failures) or count == 0)
 
 
 main()
