@@ -17,7 +17,9 @@ ARG PROGRAMS=built
 FROM ${RUST_IMAGE} AS built
 WORKDIR /source
 COPY . .
-RUN RUSTFLAGS='-C target-feature=+crt-static' CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo build --release --locked --target x86_64-unknown-linux-gnu \
+# For --version: pass --build-arg NETWORKDB_COMMIT=$(git rev-parse HEAD).
+ARG NETWORKDB_COMMIT
+RUN RUSTFLAGS='-C target-feature=+crt-static' cargo build --release --locked --target x86_64-unknown-linux-gnu \
         --package agent --package diagnostic --package networkdb-test \
         --bin networkdb --bin networkdb-test --bin diagnosticClient --bin ssd \
     && mkdir -p /programs /empty \

@@ -111,9 +111,9 @@ impl Bed {
         let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         cargo
             .args(["build", "--release", "--locked", "--target", TRIPLE])
+            .args(["-p", "agent", "-p", "diagnostic", "-p", "networkdb-test"])
             .args(PROGRAMS.iter().flat_map(|program| ["--bin", program]))
             .env("RUSTFLAGS", "-C target-feature=+crt-static")
-            .env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo")
             .current_dir(source);
         self.finish(cargo).context("build the static programs")?;
         Ok(source.join("target").join(TRIPLE).join("release"))
