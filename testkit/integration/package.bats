@@ -16,7 +16,7 @@ setup_file() {
     # A small package takes longer.
     export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
     for version in 1 2; do
-        package=$(cargo xtask dist --binaries "$dir" --version $version "$(dpkg --print-architecture)" | tail -n 1)
+        package=$(xtask dist --binaries "$dir" --version $version | tail -n 1)
         mv "$package" "$BATS_FILE_TMPDIR/$version.deb"
     done
     boot 1
@@ -40,6 +40,7 @@ finds() {
 }
 
 @test "the package is installed and upgraded, and containers keep their connections" {
+    [[ $(dpkg-deb --field "$BATS_FILE_TMPDIR/1.deb" Depends) == "libc6 (>= 2."*nftables* ]]
     install_version 1
     in_system 1 networkdb up
     command=$(in_system 1 networkdb token)
@@ -54,7 +55,7 @@ finds() {
     wait $!
     grep ' 0% packet loss' "$BATS_TEST_TMPDIR/pings"
     [ "$(in_system 1 sh -c 'readlink /proc/$(systemctl show -P MainPID networkdb-shim)/exe')" = /usr/bin/networkdb ]
-    [ "$(in_system 1 ps -o user= -C networkdb | sort -u)" = networkdb ] || in_system 1 ps aux
+    [ "$(in_system 1 ps -o user:20= -C networkdb | sort -u)" = networkdb ]
 }
 
 @test "containers return after a reboot and after a power cut" {

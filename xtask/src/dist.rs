@@ -1,12 +1,13 @@
-//! `cargo xtask dist`: builds Debian packages with static programs.
+//! `cargo xtask dist`: builds the Debian package of this machine.
 //!
+//! `--target TRIPLE` builds for another target of the compiler. `amd64` and `arm64` are short for the static musl targets.
 //! `--binaries DIR` packages programs that exist, and `--version VERSION` sets another version. Both serve tests.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// The programs.
 const PROGRAMS: [&str; 3] = ["networkdb", "ssd", "diagnosticClient"];
@@ -17,44 +18,57 @@ const PLAIN: [(&str, &str); 2] = [
     ("diagnosticClient", "query a diagnostic server"),
 ];
 
-/// Architectures of Debian, with the target of the compiler.
-const ARCHITECTURES: [(&str, &str); 2] = [
-    ("amd64", "x86_64-unknown-linux-musl"),
-    ("arm64", "aarch64-unknown-linux-musl"),
-];
+/// Architectures of Debian, with their name in the targets of the compiler.
+const ARCHITECTURES: [(&str, &str); 2] = [("amd64", "x86_64"), ("arm64", "aarch64")];
+
+const USAGE: &str = "usage: cargo xtask dist [--target TRIPLE]... [amd64] [arm64]";
 
 /// Packages to build.
-#[derive(Debug)]
+#[derive(Debug, Eq, PartialEq)]
 struct Options {
-    architectures: Vec<&'static str>,
+    /// Targets of the compiler. `None` is this machine.
+    targets: Vec<Option<String>>,
     binaries: Option<PathBuf>,
-    version: String,
+    version: Option<String>,
 }
 
 /// Builds the packages that the arguments select, and returns their paths, or an error with the reason.
 pub(crate) fn run(args: &[String]) -> Result<Vec<PathBuf>, String> {
     let options = parse(args)?;
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
-    let target = target.unwrap_or_else(|| root.join("target"));
-    let dir = target.join("dist");
-    let manuals = dir.join("manuals");
-    write_manuals(&root, &manuals)?;
+    // Fails before the long build if the tool is missing.
+    output(Command::new("dpkg-deb").arg("--version"))?;
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root.parent().ok_or("no workspace")?;
+    let target_dir = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
+    let target_dir = root.join(target_dir);
+    let dir = target_dir.join("dist");
+    let version = options.version.unwrap_or_else(|| version(root));
     let mut packages = Vec::new();
-    for architecture in &options.architectures {
+    for target in &options.targets {
+        let target = target.as_deref();
+        let architecture = architecture(target)?;
         let binaries = match &options.binaries {
             Some(dir) => dir.clone(),
-            None => target.join(build(&root, architecture)?).join("release"),
+            None => build(root, &target_dir, target)?,
         };
+        let manuals = dir.join("manuals");
+        match architecture == self::architecture(None)? {
+            true => write_manuals(&binaries, &manuals)?,
+            false => write_manuals(&build(root, &target_dir, None)?, &manuals)?,
+        }
         let tree = dir.join(architecture);
         remove_dir(&tree)?;
-        fill(&root, &tree, &binaries, &manuals).map_err(|error| format!("{error}"))?;
-        let control = control(&options.version, architecture);
+        fill(root, &tree, &binaries, &manuals).map_err(|error| format!("{error}"))?;
+        let mut versions = Command::new("readelf");
+        versions.args(["--version-info", "--wide"]);
+        let versions = output(versions.args(PROGRAMS.map(|name| binaries.join(name))))?;
+        let control = control(&version, architecture, &libraries(&versions));
         fs::write(tree.join("DEBIAN/control"), control).map_err(|error| error.to_string())?;
-        let package = dir.join(format!("networkdb_{}_{architecture}.deb", options.version));
+        let package = dir.join(format!("networkdb_{version}_{architecture}.deb"));
+        remove_packages(&dir, architecture).map_err(|error| error.to_string())?;
         let mut pack = Command::new("dpkg-deb");
         pack.args(["--root-owner-group", "--build"]);
-        execute(pack.arg(&tree).arg(&package))?;
+        output(pack.arg(&tree).arg(&package))?;
         packages.push(package);
     }
     Ok(packages)
@@ -62,85 +76,117 @@ pub(crate) fn run(args: &[String]) -> Result<Vec<PathBuf>, String> {
 
 fn parse(args: &[String]) -> Result<Options, String> {
     let mut options = Options {
-        architectures: Vec::new(),
+        targets: Vec::new(),
         binaries: None,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: None,
     };
     let mut args = args.iter();
     while let Some(arg) = args.next() {
         let mut value = || args.next().ok_or(format!("{arg} needs a value"));
         match arg.as_str() {
             "--binaries" => options.binaries = Some(value()?.into()),
-            "--version" => options.version = value()?.clone(),
+            "--version" => options.version = Some(value()?.clone()),
+            "--target" => options.targets.push(Some(value()?.clone())),
             name => {
-                let mut known = ARCHITECTURES.iter().map(|(name, _)| *name);
-                let known = known.find(|known| *known == name);
-                let known = known.ok_or("usage: cargo xtask dist [amd64] [arm64]")?;
-                options.architectures.push(known);
+                let known = ARCHITECTURES.iter().find(|(known, _)| *known == name);
+                let (_, cpu) = known.ok_or(USAGE)?;
+                options
+                    .targets
+                    .push(Some(format!("{cpu}-unknown-linux-musl")));
             }
         }
     }
-    if options.architectures.is_empty() {
-        options.architectures = ARCHITECTURES.map(|(name, _)| name).to_vec();
+    if options.targets.is_empty() {
+        options.targets.push(None);
     }
     Ok(options)
 }
 
-/// Builds static programs, and returns the target of the compiler.
-fn build(root: &Path, architecture: &str) -> Result<&'static str, String> {
-    let mut known = ARCHITECTURES.iter();
-    let target = known.find(|(name, _)| *name == architecture);
-    let (_, target) = target.ok_or("unknown architecture")?;
-    let mut cargo = Command::new("cargo");
-    cargo
-        .current_dir(root)
-        .args(["build", "--locked", "--release", "--bins"]);
-    cargo.args([
-        "--package",
-        "agent",
-        "--package",
-        "diagnostic",
-        "--target",
-        target,
-    ]);
-    // Backtraces keep the names of functions.
-    cargo.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo");
-    if architecture == "arm64" {
-        // Debian's package gcc-aarch64-linux-gnu. The C library comes with the Rust target.
-        let compiler = "aarch64-linux-gnu-gcc";
-        cargo.env("CC_aarch64_unknown_linux_musl", compiler);
-        cargo.env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_MUSL_LINKER", compiler);
-    }
-    execute(&mut cargo)?;
-    Ok(target)
+/// Returns a version that sorts after those of earlier commits, so that apt upgrades the package.
+fn version(root: &Path) -> String {
+    let mut git = Command::new("git");
+    git.current_dir(root).env("TZ", "UTC");
+    git.args(["log", "-1", "--no-show-signature", "--format=+git%cd.%h"]);
+    // An archive has no history.
+    let commit = output(git.arg("--date=format-local:%Y%m%d%H%M%S")).unwrap_or_default();
+    format!("{}{}", env!("CARGO_PKG_VERSION"), commit.trim())
 }
 
-/// Writes man pages and shell completions.
-fn write_manuals(root: &Path, dir: &Path) -> Result<(), String> {
+/// Removes the packages of earlier builds, so that `networkdb_*.deb` names the new one.
+fn remove_packages(dir: &Path, architecture: &str) -> io::Result<()> {
+    let suffix = format!("_{architecture}.deb");
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.to_string_lossy().ends_with(&suffix) {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns Debian's name for the architecture of a target.
+fn architecture(target: Option<&str>) -> Result<&'static str, String> {
+    let target = target.unwrap_or(std::env::consts::ARCH);
+    let cpu = target.split('-').next();
+    let known = ARCHITECTURES.iter().find(|(_, known)| Some(*known) == cpu);
+    let known = known.map(|(name, _)| *name);
+    known.ok_or(format!("{target}: packages exist for x86_64 and aarch64"))
+}
+
+/// Builds the default members of the workspace, and returns the directory of their programs.
+fn build(root: &Path, target_dir: &Path, target: Option<&str>) -> Result<PathBuf, String> {
+    let mut cargo = Command::new("cargo");
+    cargo.current_dir(root).arg("build");
+    cargo.args(["--locked", "--release", "--bins", "--target-dir"]);
+    cargo.arg(target_dir);
+    if let Some(target) = target {
+        cargo.args(["--target", target]);
+        if architecture(Some(target))? != architecture(None)? {
+            // Debian's cross compiler, for example of the package gcc-aarch64-linux-gnu.
+            let cpu = target.split('-').next().unwrap_or_default();
+            let (compiler, name) = (format!("{cpu}-linux-gnu-gcc"), target.replace('-', "_"));
+            let linker = format!("CARGO_TARGET_{}_LINKER", name.to_uppercase());
+            let unset = [format!("CC_{name}"), linker].into_iter();
+            let unset = unset.filter(|variable| std::env::var_os(variable).is_none());
+            cargo.envs(unset.map(|variable| (variable, &compiler)));
+        }
+    }
+    output(cargo.stderr(Stdio::inherit()))?;
+    Ok(target_dir.join(target.unwrap_or_default()).join("release"))
+}
+
+/// Writes man pages and shell completions, with the programs in `binaries`.
+fn write_manuals(binaries: &Path, dir: &Path) -> Result<(), String> {
     remove_dir(dir)?;
-    // Without a package, cargo uses what a build of the workspace has compiled.
-    let cargo = |program| {
-        let mut cargo = Command::new("cargo");
-        cargo.current_dir(root).args(["run", "--locked", "--quiet"]);
-        cargo.args(["--bin", program, "--"]);
-        cargo
-    };
-    execute(cargo("networkdb").arg("manual").arg(dir))?;
-    for (program, description) in PLAIN {
-        let output = cargo(program).arg("--help").output();
-        let output = output.map_err(|error| format!("{program} --help: {error}"))?;
-        // The client prints it as Go programs do, on stderr.
-        let help = [output.stdout, output.stderr].concat();
-        let help = String::from_utf8_lossy(&help)
-            .replace('\\', "\\e")
-            .replace("\n.", "\n\\&.");
+    let program = |name| Command::new(binaries.join(name));
+    output(program("networkdb").arg("manual").arg(dir))?;
+    for (name, description) in PLAIN {
+        let help = output(program(name).arg("--help"))?;
+        let help = help.replace('\\', "\\e").replace("\n.", "\n\\&.");
         let page = format!(
-            ".TH {program} 1\n.SH NAME\n{program} \\- {description}\n.SH DESCRIPTION\n.nf\n{help}"
+            ".TH {name} 1\n.SH NAME\n{name} \\- {description}\n.SH DESCRIPTION\n.nf\n{help}"
         );
-        let path = dir.join(format!("{program}.1"));
+        let path = dir.join(format!("{name}.1"));
         fs::write(&path, page).map_err(|error| format!("{}: {error}", path.display()))?;
     }
     Ok(())
+}
+
+/// Returns the packages of the shared libraries in the output of `readelf --version-info`. Static programs need none.
+fn libraries(versions: &str) -> Vec<String> {
+    let glibc = versions.split("Name: GLIBC_").skip(1).filter_map(|rest| {
+        let numbers = rest.split_whitespace().next()?.split('.');
+        numbers
+            .map(|it| it.parse().ok())
+            .collect::<Option<Vec<u32>>>()
+    });
+    let glibc = glibc.max().map(|version| {
+        let numbers: Vec<String> = version.iter().map(u32::to_string).collect();
+        format!("libc6 (>= {})", numbers.join("."))
+    });
+    let gcc = versions.contains("libgcc_s.so.1");
+    let gcc = gcc.then(|| "libgcc-s1".to_owned());
+    glibc.into_iter().chain(gcc).collect()
 }
 
 /// Copies all files of the package to their places.
@@ -190,19 +236,30 @@ fn fill(root: &Path, tree: &Path, binaries: &Path, manuals: &Path) -> io::Result
         &format!("{documents}/copyright"),
         0o644,
     )?;
-    copy(
-        &root.join("CHANGELOG.md"),
-        &format!("{documents}/CHANGELOG.md"),
-        0o644,
-    )?;
-    copy(
-        &root.join("docs/OPERATORS.md"),
-        &format!("{documents}/OPERATORS.md"),
-        0o644,
-    )
+    // The same layout as in the repository, so that links work.
+    for path in ["README.md", "CHANGELOG.md", "ROADMAP.md", "docs"] {
+        for file in files(&root.join(path))? {
+            let name = file.strip_prefix(root).map_err(io::Error::other)?;
+            copy(&file, &format!("{documents}/{}", name.display()), 0o644)?;
+        }
+    }
+    Ok(())
 }
 
-fn control(version: &str, architecture: &str) -> String {
+/// Returns a file, or all files below a directory.
+fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let mut found = Vec::new();
+    for entry in fs::read_dir(path)? {
+        found.extend(files(&entry?.path())?);
+    }
+    Ok(found)
+}
+
+fn control(version: &str, architecture: &str, libraries: &[String]) -> String {
+    let libraries: String = libraries.iter().map(|it| format!("{it}, ")).collect();
     format!(
         "Package: networkdb
 Version: {version}
@@ -210,8 +267,8 @@ Architecture: {architecture}
 Maintainer: NetworkDB developers
 Section: net
 Priority: optional
-Depends: systemd, init-system-helpers
-Recommends: nftables, iproute2
+Depends: {libraries}nftables, systemd, init-system-helpers
+Recommends: iproute2
 Description: connect containers on many hosts
  Containers of many hosts reach each other by name, also those of Docker. There
  is no server to run: the hosts find each other and share what they know.
@@ -228,11 +285,59 @@ fn remove_dir(dir: &Path) -> Result<(), String> {
     }
 }
 
-fn execute(command: &mut Command) -> Result<(), String> {
-    let status = command.status();
-    match status {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{command:?}: {status}")),
-        Err(error) => Err(format!("{command:?}: {error}")),
+/// Runs a command, and returns its standard output followed by its standard error.
+fn output(command: &mut Command) -> Result<String, String> {
+    let program = command.get_program().display().to_string();
+    let output = command.output();
+    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    match output.status.success() {
+        true => Ok(text),
+        false => Err(format!("{program}: {}\n{text}", output.status)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_machine_is_the_default_target() {
+        let targets = |args: &[&str]| {
+            let args: Vec<String> = args.iter().map(ToString::to_string).collect();
+            parse(&args).map(|options| options.targets)
+        };
+        assert_eq!(targets(&[]), Ok(vec![None]));
+        let both = ["aarch64-unknown-linux-musl", "x86_64-unknown-linux-gnu"];
+        let expected = both.map(|it| Some(it.to_owned())).to_vec();
+        assert_eq!(targets(&["arm64", "--target", both[1]]), Ok(expected));
+        assert_eq!(architecture(Some(both[0])), Ok("arm64"));
+        assert!(architecture(Some("riscv64gc-unknown-linux-gnu")).is_err());
+        assert_eq!(targets(&["i386"]), Err(USAGE.to_owned()));
+    }
+
+    #[test]
+    fn package_needs_the_newest_glibc_that_a_program_names() {
+        let versions = "File: libgcc_s.so.1  Cnt: 1\n Name: GCC_3.0  Flags: none\n\
+            Name: GLIBC_2.9  Flags: none\n Name: GLIBC_2.34  Flags: none\n\
+            Name: GLIBC_2.2.5  Flags: none\n Name: GLIBC_ABI_DT_RELR  Flags: none";
+        assert_eq!(libraries(versions), ["libc6 (>= 2.34)", "libgcc-s1"]);
+        assert!(libraries("No version information found in this file.").is_empty());
+    }
+
+    #[test]
+    fn shipped_programs_have_no_features_of_tests() {
+        let mut tree = Command::new(env!("CARGO"));
+        tree.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+        tree.args([
+            "tree", "--locked", "--edges", "normal", "--format", "{p} {f}",
+        ]);
+        let tree = output(&mut tree).unwrap();
+        assert!(tree.contains("agent v") && tree.contains("disk"), "{tree}");
+        for feature in ["simulation", "test-util", "memory-kernel"] {
+            let mut lines = tree.lines();
+            let has = |line: &&str| line.split([' ', ',']).any(|word| word == feature);
+            assert_eq!(lines.find(has), None);
+        }
     }
 }
