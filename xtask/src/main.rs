@@ -4,7 +4,7 @@
 //! `networkdb/src/engine` does not name the I/O layer below it, only one folder names `foca`, and only files in
 //! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
 //!
-//! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`].
+//! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`]. `cargo xtask released`: see [`released`].
 
 use std::fs;
 use std::io::{self, Write};
@@ -13,6 +13,11 @@ use std::process::ExitCode;
 
 mod api;
 mod dist;
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the enums of rustdoc have dozens of variants"
+)]
+mod released;
 
 /// Maximum number of lines of a file before its tests.
 const LINES_MAX: usize = 600;
@@ -55,7 +60,16 @@ fn main() -> ExitCode {
         "tidy" => print_findings(),
         "api" => print_api(),
         "dist" => print_packages(&args[1..]),
-        _ => finish(2, "usage: cargo xtask tidy|api|dist"),
+        "released" if args.len() == 2 => print_released(Path::new(&args[1])),
+        _ => finish(2, "usage: cargo xtask tidy | api | dist | released DIR"),
+    }
+}
+
+/// Prints a program that uses all public items of a checkout.
+fn print_released(checkout: &Path) -> ExitCode {
+    match released::program(checkout) {
+        Ok(lines) => finish(0, &lines.join("\n")),
+        Err(error) => finish(1, &format!("released: {error}")),
     }
 }
 

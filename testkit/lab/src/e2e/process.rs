@@ -22,6 +22,9 @@ pub const SOON: Duration = Duration::from_secs(20);
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Longest interval between checks, late in a long wait.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+
 /// Lines of a pipe, with a notification of each change.
 type Output = Arc<(Mutex<PipeLines>, Condvar)>;
 
@@ -180,7 +183,8 @@ pub fn until(
     let start = now();
     while !holds().with_context(|| format!("waiting for {what}"))? {
         ensure!(start.elapsed() < limit, "waited {limit:?} for {what}");
-        thread::sleep(POLL_INTERVAL);
+        // Leaves the CPU to other tests, and adds at most 1 % to a long wait.
+        thread::sleep((start.elapsed() / 100).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
     Ok(start.elapsed())
 }
@@ -247,6 +251,11 @@ pub fn ssd_binary() -> Result<PathBuf> {
     program("ssd", "SSD_BIN")
 }
 
+/// Returns the path of `diagnosticClient`.
+pub fn client_binary() -> Result<PathBuf> {
+    program("diagnosticClient", "CLIENT_BIN")
+}
+
 /// Returns the path of a program of this workspace. Cargo builds it before its first use, unless an environment variable
 /// names another one. `testkit` uses the programs in its own directory if they exist.
 fn program(name: &'static str, variable: &str) -> Result<PathBuf> {
@@ -288,7 +297,7 @@ fn built_binary(name: &str) -> Result<PathBuf> {
         command.arg("--release");
     }
     // A release build of the product never has the features of testkit.
-    if !(is_release && ["networkdb", "ssd"].contains(&name)) {
+    if !(is_release && ["networkdb", "ssd", "diagnosticClient"].contains(&name)) {
         command.arg("--workspace");
     }
     // Variables that cargo sets for a test would make build scripts run again.

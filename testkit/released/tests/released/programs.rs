@@ -1,0 +1,49 @@
+//! Rust programs that were written against a release. They have to compile, and nothing calls them.
+#![allow(
+    dead_code,
+    deprecated,
+    reason = "released items may be deprecated, and the programs are only compiled"
+)]
+
+/// Includes the output of `cargo xtask released`.
+macro_rules! items {
+    ($module:ident, $file:literal) => {
+        #[allow(
+            unreachable_patterns,
+            irrefutable_let_patterns,
+            unused,
+            unused_qualifications,
+            clippy::all,
+            clippy::restriction,
+            clippy::pedantic,
+            clippy::nursery,
+            reason = "generated"
+        )]
+        mod $module {
+            use super::{any, send};
+            include!($file);
+        }
+    };
+}
+
+items!(items_86a5d80, "../86a5d80/items.rs");
+
+#[path = "../86a5d80/examples"]
+mod examples_86a5d80 {
+    mod cache_invalidation;
+    mod feature_flags;
+    mod presence;
+    mod readme;
+    mod registry;
+    mod work_sharding;
+}
+
+/// Stands for a value of any type.
+fn any<T>() -> T {
+    unreachable!("only compiled")
+}
+
+/// Compiles only for a future that a runtime with threads can spawn.
+fn send<F: Future + Send>(future: F) -> F {
+    future
+}
