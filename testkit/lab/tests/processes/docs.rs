@@ -1,31 +1,58 @@
 //! Checks that the documentation names exactly the metrics, paths, problems and flags of the program.
 
+mod generated;
+mod links;
+
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use lab::e2e::agent::Agent;
 use lab::e2e::process::binary;
+use lab::skip;
 use serde_json::Value;
 
 /// Suffixes of samples whose family has another name.
 const SAMPLE_ENDS: [&str; 3] = ["_bucket", "_sum", "_count"];
 
+/// Reference of the metrics.
+const METRICS: &str = "docs/reference/metrics.md";
+
+/// Reference of `/v1`.
+const API: &str = "docs/reference/api.md";
+
+/// Reference of the paths that Docker has, too.
+const DOCKER_TOOLS: &str = "docs/reference/docker-tools.md";
+
+/// The tests in [`generated`] compare the reference with the agent.
 #[test]
 fn documented_metrics_exist() -> Result<()> {
+    let reference = read(METRICS)?;
+    let existing = [
+        rows(&reference, "All agents")?,
+        rows(&reference, "Data path")?,
+    ];
+    let existing: BTreeSet<&str> = existing.into_iter().flatten().collect();
+    let mut pages = markdown_files()?;
+    pages.retain(|page| page.starts_with("docs/"));
+    pages.push("docs/alerts.yml".to_owned());
+    for page in pages {
+        let text = read(&page)?;
+        let named = ["networkdb_", "process_"].map(|start| words(&text, start));
+        for name in named.into_iter().flatten() {
+            let is_known = existing.contains(family(name, &existing));
+            assert!(is_known, "{page}: unknown metric {name}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn every_finding_and_drop_reason_is_documented() -> Result<()> {
     let agent = Agent::start("node", &["--network", "net"])?;
     agent.wait_attached("net")?;
     let text = agent.get("/metrics")?;
-    let families = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    let families = families.filter_map(|line| line.split(' ').next());
-    let existing: BTreeSet<&str> = families.collect();
-    let ours: BTreeSet<&str> = words(&text, "networkdb_").collect();
-    let ours = ours
-        .into_iter()
-        .map(|name| family(name, &existing))
-        .collect();
     let labels = |start: &str| -> BTreeSet<&str> {
         let samples = text.lines().filter_map(|line| line.strip_prefix(start));
         samples.filter_map(|rest| rest.split('"').next()).collect()
@@ -34,45 +61,16 @@ fn documented_metrics_exist() -> Result<()> {
     let findings = labels("networkdb_findings{kind=\"");
     ensure!(!reasons.is_empty() && !findings.is_empty(), "{text}");
 
-    let guide = read("docs/OPERATORS.md")?;
-    let named: BTreeSet<&str> = words(&guide, "networkdb_")
-        .map(|name| family(name, &existing))
-        .collect();
-    same("docs/OPERATORS.md", &named, "/metrics", &ours);
-    for (section, labels) in [("Dropped messages", &reasons), ("Findings", &findings)] {
-        let rows = rows(&guide, section)?;
-        same(section, &rows, "/metrics", labels);
-    }
-
     let alerts = read("docs/alerts.yml")?;
-    let scraped = ["networkdb_", "process_"].map(|start| words(&alerts, start));
-    let data_path = read("docs/DATAPATH.md")?;
-    for name in scraped.into_iter().flatten() {
-        let name = family(name, &existing);
-        // Only agents with a data path have these. `datapath::tunnels` compares them with docs/DATAPATH.md.
-        let starts = ["networkdb_datapath_", "networkdb_service"];
-        if starts.iter().any(|start| name.starts_with(start)) {
-            assert!(
-                data_path.contains(&format!("| `{name}` |")),
-                "docs/DATAPATH.md: {name}"
-            );
-            continue;
-        }
-        assert!(
-            existing.contains(name),
-            "docs/alerts.yml: unknown metric {name}"
-        );
-    }
-    for reason in alerts
-        .split("reason=~\"")
-        .skip(1)
-        .filter_map(|it| it.split('"').next())
-    {
-        for reason in reason.split('|') {
-            assert!(
-                reasons.contains(reason),
-                "docs/alerts.yml: reason {reason:?}"
-            );
+    for (page, section, matcher, labels) in [
+        (METRICS, "Dropped messages", "reason=~\"", &reasons),
+        ("docs/troubleshooting.md", "Findings", "kind=~\"", &findings),
+    ] {
+        same(page, &rows(&read(page)?, section)?, "/metrics", labels);
+        let patterns = alerts.split(matcher).skip(1);
+        let patterns = patterns.filter_map(|it| it.split('"').next());
+        for label in patterns.flat_map(|it| it.split('|')) {
+            assert!(labels.contains(label), "docs/alerts.yml: label {label:?}");
         }
     }
     Ok(())
@@ -81,7 +79,7 @@ fn documented_metrics_exist() -> Result<()> {
 #[test]
 fn every_http_path_is_documented() -> Result<()> {
     let agent = Agent::start("node", &["--network", "net"])?;
-    let (guide, reference) = (read("docs/OPERATORS.md")?, read("docs/API.md")?);
+    let (guide, reference) = (read(DOCKER_TOOLS)?, read(API)?);
     let help = agent.get("/help")?;
     let paths: Vec<&str> = help.lines().filter(|line| line.len() > 1).skip(1).collect();
     ensure!(paths.len() > 10, "{help}");
@@ -89,7 +87,7 @@ fn every_http_path_is_documented() -> Result<()> {
         let forms = [' ', '?', '\'', ',', '`', '\n'].map(|end| format!("{path}{end}"));
         assert!(
             forms.iter().any(|it| guide.contains(it)),
-            "docs/OPERATORS.md: no {path}"
+            "{DOCKER_TOOLS}: no {path}"
         );
     }
     let document: Value = serde_json::from_str(&agent.get("/v1/openapi.json")?)?;
@@ -98,7 +96,7 @@ fn every_http_path_is_documented() -> Result<()> {
     for (path, methods) in paths {
         for method in methods.as_object().context("methods")?.keys() {
             let row = format!("`{} {path}`", method.to_uppercase());
-            assert!(reference.contains(&row), "docs/API.md: no {row}");
+            assert!(reference.contains(&row), "{API}: no {row}");
         }
     }
     for code in reference.split('`') {
@@ -108,10 +106,7 @@ fn every_http_path_is_documented() -> Result<()> {
         if ["GET", "PUT", "POST", "DELETE"].contains(&method) {
             let (method, path) = (method.to_lowercase(), format!("/v1/{path}"));
             let found = document["paths"][&path].get(&method);
-            assert!(
-                found.is_some(),
-                "docs/API.md: {method} {path} does not exist"
-            );
+            assert!(found.is_some(), "{API}: {method} {path} does not exist");
         }
     }
     Ok(())
@@ -133,10 +128,10 @@ fn every_problem_type_is_documented() -> Result<()> {
         .map(|urn| format!("urn:networkdb:problem:{urn}"))
         .collect();
     ensure!(urns.len() > 10, "{kinds}");
-    let reference = read("docs/API.md")?;
+    let reference = read(API)?;
     let named: BTreeSet<&str> = words(&reference, "urn:networkdb:problem:").collect();
     same(
-        "docs/API.md",
+        API,
         &named,
         "problem.rs",
         &urns.iter().map(String::as_str).collect(),
@@ -148,75 +143,34 @@ fn every_problem_type_is_documented() -> Result<()> {
 fn every_diagnostic_flag_is_documented() -> Result<()> {
     let help = Command::new(binary()?).args(["agent", "--help"]).output()?;
     let help = String::from_utf8(help.stdout)?;
-    let guide = read("docs/OPERATORS.md")?;
+    let guide = read("docs/security.md")?;
     let wanted: BTreeSet<&str> = words(&help, "--")
         .filter(|flag| flag.starts_with("--diagnostic") || flag.starts_with("--network-diagnostic"))
         .collect();
     ensure!(wanted.len() > 5, "{help}");
     let named: BTreeSet<&str> = words(&guide, "--").collect();
     let missing: Vec<_> = wanted.difference(&named).collect();
-    assert!(missing.is_empty(), "docs/OPERATORS.md: no {missing:?}");
+    assert!(missing.is_empty(), "docs/security.md: no {missing:?}");
     Ok(())
 }
 
 #[test]
 fn promtool_accepts_the_alert_rules() -> Result<()> {
-    let rules = workspace().join("docs/alerts.yml");
-    let promtool = Command::new("promtool")
-        .args(["check", "rules"])
-        .arg(rules)
-        .output();
-    let Ok(output) = promtool else {
-        ensure!(
-            std::env::var_os("CI").is_none(),
-            "promtool is missing in CI"
-        );
-        writeln!(
-            std::io::stderr(),
-            "SKIPPED: promtool is not installed (Debian: prometheus)"
-        )?;
+    if skip::unless_installed(&["promtool"])? {
         return Ok(());
-    };
+    }
+    let output = Command::new("promtool")
+        .args(["check", "rules"])
+        .arg(workspace().join("docs/alerts.yml"))
+        .output()?;
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
     Ok(())
 }
 
-#[test]
-fn links_between_documents_are_valid() -> Result<()> {
-    for guide in [
-        "README.md",
-        "docs/OPERATORS.md",
-        "docs/API.md",
-        "docs/TESTING.md",
-    ] {
-        let text = read(guide)?;
-        let links = text
-            .split("](")
-            .skip(1)
-            .filter_map(|it| it.split(')').next());
-        for link in links.filter(|link| !link.contains("://")) {
-            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let path = workspace().join(guide);
-            let path = match file {
-                "" => path,
-                file => path.with_file_name(file),
-            };
-            let target =
-                std::fs::read_to_string(&path).with_context(|| format!("{guide}: {link}"))?;
-            let mut titles = target.lines().filter(|line| line.starts_with('#'));
-            assert!(
-                anchor.is_empty() || titles.any(|title| anchor_of(title) == anchor),
-                "{guide}: no section for {link}"
-            );
-        }
-    }
-    Ok(())
-}
-
 /// Returns the names in the first column of a section's table.
 fn rows<'a>(guide: &'a str, section: &str) -> Result<BTreeSet<&'a str>> {
-    let found = guide.split_once(&format!("\n### {section}\n"));
+    let found = guide.split_once(&format!("\n## {section}\n"));
     let text = found.with_context(|| section.to_owned())?.1;
     let text = text.split("\n#").next().unwrap_or_default();
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `"));
@@ -224,13 +178,22 @@ fn rows<'a>(guide: &'a str, section: &str) -> Result<BTreeSet<&'a str>> {
     Ok(names.filter(|name| *name != "reason").collect())
 }
 
-/// Returns the anchor of a heading.
-fn anchor_of(title: &str) -> String {
-    let title = title.trim_start_matches('#').trim().to_lowercase();
-    let kept = title
-        .chars()
-        .filter(|it| it.is_alphanumeric() || " -_".contains(*it));
-    kept.map(|it| if it == ' ' { '-' } else { it }).collect()
+/// Returns the paths of all Markdown files, relative to the workspace. Omits hidden directories and build output.
+fn markdown_files() -> Result<Vec<String>> {
+    let (mut files, mut dirs) = (Vec::new(), vec![String::new()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(workspace().join(&dir))? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.ends_with(".md") {
+                files.push(format!("{dir}{name}"));
+            } else if entry.file_type()?.is_dir() && !name.starts_with('.') && name != "target" {
+                dirs.push(format!("{dir}{name}/"));
+            }
+        }
+    }
+    files.sort();
+    Ok(files)
 }
 
 /// Returns the whole words that begin with `start`.

@@ -37,9 +37,12 @@ fn set_port(bed: &Overlay, mtu: u32) -> Result<()> {
     run_in(&bed.hosts.switch(), &format!("ip link set p3 mtu {mtu}")).map(drop)
 }
 
-/// Checks that all metrics in docs/DATAPATH.md exist.
+/// Checks that all metrics in docs/reference/metrics.md exist.
 fn check_metrics(metrics: &str) -> Result<()> {
-    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/DATAPATH.md");
+    let guide = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/metrics.md"
+    );
     for named in std::fs::read_to_string(guide)?.split("| `").skip(1) {
         let name = named.split('`').next().unwrap_or_default();
         let is_there = metrics.contains(&format!("# TYPE {name} "));
