@@ -43,7 +43,6 @@ mod messages;
 mod requests;
 mod retention;
 mod sessions;
-#[cfg(any(test, feature = "simulation"))]
 mod simulation;
 mod status;
 mod tables;
@@ -96,7 +95,7 @@ pub struct Identity {
     pub advertise: SocketAddr,
     /// Wall-clock time at the start, since the Unix epoch.
     pub unix: Duration,
-    /// State of the last run with this key, `None` if the key is new.
+    /// State of the last run with this key. If the key is new, it is `None` or has the epoch 0.
     pub last_run: Option<Persistent>,
 }
 

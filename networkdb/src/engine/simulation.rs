@@ -1,4 +1,4 @@
-//! Shortcuts for simulations and tests. The product is built without this file.
+//! Shortcuts for simulations and tests. Those for writes are in every build, because programs of fdc4a37 use them.
 
 use std::time::Instant;
 

@@ -9,7 +9,7 @@ pub const GOSSIP_PORT: u16 = 7946;
 /// No address to advertise could be selected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub(crate) enum AdvertiseError {
+pub enum AdvertiseError {
     /// Several addresses are candidates.
     #[error("more than one address could be advertised, choose one: {}", list(.0))]
     Ambiguous(Vec<IpAddr>),

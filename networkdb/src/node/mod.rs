@@ -48,17 +48,20 @@ pub mod test;
 mod udp;
 mod watch;
 
+#[expect(deprecated, reason = "the paths of fdc4a37")]
+pub use crate::compat::node::{Entry, ReadError, TableHandle, Told};
 pub use crate::engine::{
     Accepted, Difference, JoinProgress, MemberState, MemberStatus, NetworkStats, TableStats, Write,
     WriteAction,
 };
-pub use address::{GOSSIP_PORT, resolve};
+pub use address::{AdvertiseError, GOSSIP_PORT, resolve};
 pub use check::{CheckError, CheckOutcome, PeerCheck};
 pub(crate) use consent::SeenRequests;
 pub use history::{HISTORY_BYTES, HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
 pub use refusals::RefusedNode;
 pub use start::StartError;
+pub use state_dir::StateDirError;
 pub use watch::{
     PENDING_BYTES_MAX, PENDING_EXACT, PENDING_MAX, Watch, WatchEvent, WatchFilter, WatchItem,
 };
@@ -395,12 +398,7 @@ impl NetworkDb {
         // A loop of writes must yield to other tasks, even if no write waits.
         consume_budget().await;
         let is_stored = write.table.options().is_stored;
-        let is_waiting = self.commands.capacity() < self.commands.max_capacity();
-        let tried = match is_waiting || self.commands.is_closed() {
-            true => Err(write),
-            false => self.engine.try_write(write, driver::now()),
-        };
-        let made = match tried {
+        let made = match self.try_write(write) {
             Ok(made) => made,
             Err(write) => self
                 .request(|to| Command::Write(write, to))
@@ -411,6 +409,15 @@ impl NetworkDb {
             self.disk.wait().await?;
         }
         made
+    }
+
+    /// Executes a write in memory, or returns it if it has to wait for its turn or the node is closed.
+    pub(crate) fn try_write(&self, write: Write) -> Result<Result<Accepted, WriteError>, Write> {
+        let is_waiting = self.commands.capacity() < self.commands.max_capacity();
+        match is_waiting || self.commands.is_closed() {
+            true => Err(write),
+            false => self.engine.try_write(write, driver::now()),
+        }
     }
 
     /// Executes writes in order and returns the result of each. A failed write does not stop the others.
@@ -537,7 +544,9 @@ impl NetworkDb {
 /// Failure to bind a socket.
 #[derive(Debug, thiserror::Error)]
 #[error("{addr}: {source}")]
-pub(crate) struct BindError {
-    addr: SocketAddr,
-    source: io::Error,
+pub struct BindError {
+    /// Address of the socket.
+    pub addr: SocketAddr,
+    /// Reason for the failure.
+    pub source: io::Error,
 }

@@ -17,7 +17,7 @@ use super::report::Report;
 use super::shared::SharedEngine;
 use super::state_dir::{LastRun, StateDirError};
 use super::table_limits::TableLimits;
-use super::{Closed, NetworkDb, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
+use super::{BindError, Closed, NetworkDb, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
 use crate::engine::{Engine, Identity};
 use crate::id::{NameError, NodeName};
 use crate::identity::NodeKey;
@@ -61,12 +61,16 @@ pub enum StartError {
 }
 
 impl StartError {
-    pub(super) fn setting(name: &'static str, reason: impl ToString) -> Self {
+    pub(crate) fn setting(name: &'static str, reason: impl ToString) -> Self {
         let reason = reason.to_string();
         Self::Setting { name, reason }
     }
 
-    fn state_dir(error: StateDirError) -> Self {
+    pub(crate) fn bind(error: BindError) -> Self {
+        Self::setting("bind", format_args!("gossip cannot listen on {error}"))
+    }
+
+    pub(crate) fn state_dir(error: StateDirError) -> Self {
         Self::setting("state_dir", format_args!("state directory: {error}"))
     }
 }
@@ -88,10 +92,11 @@ fn choose_identity(
         (Some(name), _) | (None, Some(name)) => name.clone(),
         (None, None) => random_name(host),
     };
+    // State of another key belongs to another node.
+    let state = state.filter(|state| key.is_some() || state.is_keyless());
     Ok(Identity {
         name,
-        // State of another key belongs to another node.
-        last_run: key.as_ref().and(state).and_then(|state| state.last_run),
+        last_run: state.and_then(|state| state.last_run),
         key: key.unwrap_or_else(|| NodeKey::from_secret(host.random_bytes())),
         advertise,
         unix: host.unix_time(),
@@ -157,9 +162,7 @@ impl NetworkDb {
             }
             None => (None, host.last_run()),
         };
-        let (socket, listener, bound) = host.bind(config.bind).await.map_err(|error| {
-            StartError::setting("bind", format_args!("gossip cannot listen on {error}"))
-        })?;
+        let (socket, listener, bound) = host.bind(config.bind).await.map_err(StartError::bind)?;
         let advertised = SocketAddr::new(advertised, bound.port());
         let identity = choose_identity(&config, last_run, advertised, &host)?;
         let seed = u64::from_le_bytes(host.random_bytes());

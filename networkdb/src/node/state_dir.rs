@@ -4,6 +4,8 @@
 //! a temporary file, synced and renamed, so a crash leaves either the old or the new file. The rest of the state is in a
 //! database, see `state_file.rs`. Earlier versions and programs without the feature `disk` keep it in `node.json`.
 //!
+//! A `node.json` of format 1 is copied to `node.json.v1` before it is replaced, because its program reads no other format.
+//!
 //! A lock file prevents two processes from running the same node. Other users cannot open it, because a process that can open
 //! it can lock it.
 
@@ -16,13 +18,13 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::engine::Persistent;
-use crate::id::NodeName;
+use crate::id::{NetworkId, NodeName, Stamp};
 use crate::identity::NodeKey;
 
 /// The state directory cannot be used. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub(crate) enum StateDirError {
+pub enum StateDirError {
     /// The directory or a file in it cannot be created, read or written.
     #[error("{path}: {source}")]
     Io {
@@ -65,6 +67,8 @@ pub(crate) enum StateDirError {
 }
 
 const STATE_FILE: &str = "node.json";
+/// Copy of a [`STATE_FILE`] of format 1.
+const FORMAT_1_COPY: &str = "node.json.v1";
 const KEY_FILE: &str = "key";
 /// File with all state that is not in the other two.
 pub(super) const DATABASE_FILE: &str = "state.redb";
@@ -80,18 +84,36 @@ pub(crate) struct State {
     #[serde(deserialize_with = "known_version")]
     version: u32,
     pub node_id: NodeName,
-    /// Missing in files of version 1, whose node had no key.
+    /// Of format 1, whose node had no key, only the networks remain. The epoch is then 0.
     #[serde(default, deserialize_with = "current")]
     pub last_run: Option<Persistent>,
 }
 
-/// Deserializes the state of a run, or returns `None` for that of an older version.
+/// State of a run in format 1, as far as it applies to a node with a key.
+#[derive(Deserialize)]
+struct Format1 {
+    attachments: Vec<(NetworkId, u64)>,
+}
+
+/// Deserializes the state of a run in any format.
 fn current<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Persistent>, D::Error> {
     let value = serde_json::Value::deserialize(from)?;
     if value.get("generation").is_some() {
-        return Ok(None);
+        let old = Format1::deserialize(value).map_err(D::Error::custom)?;
+        let networks = old.attachments.into_iter().map(|(network, _)| network);
+        return Ok(Some(attached_anew(networks, Persistent::default())));
     }
     Deserialize::deserialize(value).map_err(D::Error::custom)
+}
+
+/// Replaces the attachments of a state with new ones, which are later than all that it had.
+fn attached_anew(networks: impl Iterator<Item = NetworkId>, state: Persistent) -> Persistent {
+    let time = state.network_time_ceiling.next();
+    Persistent {
+        attachments: networks.map(|network| (network, Stamp(time))).collect(),
+        network_time_ceiling: time,
+        ..state
+    }
 }
 
 impl State {
@@ -103,13 +125,24 @@ impl State {
         }
     }
 
+    /// Returns true if the file has format 1, whose node had no key.
+    pub(super) fn is_keyless(&self) -> bool {
+        self.version == 1
+    }
+
     /// Adds the state in the database. If the file itself has more than an epoch, it is newer: a program without a database
     /// has written it, or the database was not used yet.
     #[cfg(feature = "disk")]
     pub(super) fn completed_by(mut self, saved: Option<Persistent>) -> Self {
-        if let (Some(last), Some(saved)) = (&mut self.last_run, saved)
-            && *last == Persistent::beginning_at(last.epoch)
-        {
+        let is_keyless = self.is_keyless();
+        let (Some(last), Some(saved)) = (&mut self.last_run, saved) else {
+            return self;
+        };
+        if is_keyless {
+            // An upgrade was interrupted or undone. Its key may remain, so its epoch and its clocks must not go back.
+            let networks = last.attachments.drain(..).map(|(network, _)| network);
+            *last = attached_anew(networks, saved);
+        } else if *last == Persistent::beginning_at(last.epoch) {
             let epoch = last.epoch.max(saved.epoch);
             *last = Persistent { epoch, ..saved };
         }
@@ -184,9 +217,12 @@ impl StateDir {
             _lock: lock,
         };
         let (path, bytes) = state_dir.read(STATE_FILE)?;
-        let state = bytes.map(|bytes| serde_json::from_slice(&bytes));
+        let state = bytes.as_deref().map(serde_json::from_slice::<State>);
         let state = state.transpose();
         let state = state.map_err(|source| StateDirError::Damaged { path, source })?;
+        if let Some(bytes) = bytes.filter(|_| state.as_ref().is_some_and(State::is_keyless)) {
+            state_dir.replace(FORMAT_1_COPY, &bytes)?;
+        }
         Ok((state_dir, state))
     }
 
@@ -197,8 +233,8 @@ impl StateDir {
 
     /// Removes all state, so that the next start is a new node.
     pub(super) fn erase(&self) -> Result<(), StateDirError> {
-        // Without its key no state counts, so a crash in between does no harm.
-        for name in [KEY_FILE, DATABASE_FILE, STATE_FILE] {
+        // Without its key no state of this format counts, so a crash in between does no harm.
+        for name in [KEY_FILE, DATABASE_FILE, STATE_FILE, FORMAT_1_COPY] {
             let path = self.path(name);
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -261,7 +297,7 @@ impl StateDir {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::Epoch;
+    use crate::id::{Epoch, LamportTime};
 
     fn state() -> State {
         let last_run = Persistent {
@@ -296,14 +332,22 @@ mod tests {
     }
 
     #[test]
-    fn state_of_version_1_keeps_the_node_id() {
-        let dir = tempfile::tempdir().unwrap();
-        let old = r#"{"version":1,"node_id":"n","last_run":{"generation":7,"network_time_ceiling":1,
-            "table_time_ceiling":1,"attachments":[["net",1]]}}"#;
-        fs::write(dir.path().join(STATE_FILE), old).unwrap();
-        let state = StateDir::open(dir.path()).unwrap().1.unwrap();
-        assert_eq!(state.node_id.as_str(), "n");
-        assert_eq!(state.last_run, None);
+    fn state_of_format_1_continues_after_the_state_in_the_database() {
+        let old = include_str!("../../tests/fdc4a37/node.json");
+        let old: State = serde_json::from_str(old).unwrap();
+        let attached = |name: &str, time| (name.parse().unwrap(), Stamp(LamportTime(time)));
+        let saved = Persistent {
+            network_time_ceiling: LamportTime(50),
+            table_time_ceiling: LamportTime(60),
+            attachments: vec![attached("blue", 40), attached("other", 41)],
+            ..Persistent::beginning_at(Epoch(7))
+        };
+        let expected = Persistent {
+            network_time_ceiling: LamportTime(51),
+            attachments: vec![attached("blue", 51), attached("red", 51)],
+            ..saved.clone()
+        };
+        assert_eq!(old.completed_by(Some(saved)).last_run, Some(expected));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use prost::{DecodeError, Message, UnknownEnumValue};
 /// Defines a message. Each field has a name, a Rust type, a label, a protobuf type and a number.
 macro_rules! message {
     ($name:ident { $($field:ident: $type:ty = $label:ident $kind:ident $number:literal,)* }) => {
-        #[derive(Clone, Debug, Default, PartialEq)]
+        #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
         pub struct $name {
             $(pub $field: $type,)*
         }
@@ -81,7 +81,7 @@ macro_rules! field {
 /// Defines an enumeration.
 macro_rules! enumeration {
     ($name:ident { $($variant:ident = $number:literal,)* }) => {
-        #[derive(Clone, Copy, Debug, Eq, PartialEq)]
+        #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
         pub enum $name {
             $($variant = $number,)*
         }

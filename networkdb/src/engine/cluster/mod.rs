@@ -113,6 +113,7 @@ impl ClusterState {
         io: &mut Io,
     ) -> Self {
         let last = identity.last_run.as_ref();
+        let is_new = last.is_none_or(|last| last.epoch == Epoch(0));
         let awaits = last.is_some_and(|last| last.awaits_failed);
         let last = last.map_or(0, |last| last.epoch.0.saturating_add(Epoch::RESTART));
         let unix = io.wall_clock.unix(now);
@@ -133,7 +134,7 @@ impl ClusterState {
             signed_at: None,
             started: u64::try_from(unix.as_micros()).unwrap_or(u64::MAX),
             awaits_until: awaits.then(|| retention.expires_at(None, config.reap_interval, now)),
-            is_new: identity.last_run.is_none(),
+            is_new,
             absent: None,
             nodes: Nodes::of(own.clone()).into(),
             own,
