@@ -13,7 +13,10 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command, Parser};
 
 use crate::unix::find_agent;
-use crate::{Client, ClientFileError, ClientFiles, ServerAddr};
+use crate::{Client, ClientFileError, ClientFiles};
+
+#[expect(deprecated, reason = "a path of fdc4a37")]
+pub use crate::compat::ServerAddr;
 
 /// Port of the diagnostic server in Docker's guides and ours.
 const PORT: u16 = 2000;
@@ -23,7 +26,7 @@ const PORT: u16 = 2000;
 pub struct ServerArgs {
     /// Address or Unix socket of the agent [default: the Unix socket of an agent on this host, else 127.0.0.1:2000]
     #[arg(long, value_name = "IP:PORT|PATH")]
-    pub agent: Option<ServerAddr>,
+    pub agent: Option<crate::ServerAddr>,
     /// Token file of the agent (--diagnostic-token-file); its first token is sent with every request
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
@@ -41,8 +44,7 @@ pub struct ServerArgs {
 impl ServerArgs {
     /// Creates a client for the agent. Reads the files but opens no connection.
     pub fn client(&self) -> Result<Client, ClientFileError> {
-        let agent = self.agent.clone();
-        let mut client = Client::new(agent.unwrap_or_else(|| find_agent(PORT)));
+        let mut client = Client::new(self.server());
         if let Some(path) = &self.token_file {
             client = client.with_token_file(path)?;
         }
@@ -53,9 +55,14 @@ impl ServerArgs {
         }
         Ok(client)
     }
+
+    /// Returns the address of the agent. Looks for one on this host if none was given.
+    pub(crate) fn server(&self) -> crate::ServerAddr {
+        self.agent.clone().unwrap_or_else(|| find_agent(PORT))
+    }
 }
 
-impl FromStr for ServerAddr {
+impl FromStr for crate::ServerAddr {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -406,11 +413,11 @@ mod tests {
             ("[::1]:1", "::1", 1),
             ("node-1.example:80", "node-1.example", 80),
         ] {
-            let addr: ServerAddr = text.parse().unwrap();
-            assert_eq!(addr, ServerAddr::Tcp(host.to_owned(), port));
+            let addr: crate::ServerAddr = text.parse().unwrap();
+            assert_eq!(addr, crate::ServerAddr::Tcp(host.to_owned(), port));
         }
-        let socket: ServerAddr = "/run/x.sock".parse().unwrap();
-        assert_eq!(socket, ServerAddr::Unix("/run/x.sock".into()));
+        let socket: crate::ServerAddr = "/run/x.sock".parse().unwrap();
+        assert_eq!(socket, crate::ServerAddr::Unix("/run/x.sock".into()));
         for text in [
             "",
             "host",
@@ -422,7 +429,7 @@ mod tests {
             "127.0.0.1:0",
             "http://x:1",
         ] {
-            assert!(text.parse::<ServerAddr>().is_err(), "{text}");
+            assert!(text.parse::<crate::ServerAddr>().is_err(), "{text}");
         }
     }
 }

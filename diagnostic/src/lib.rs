@@ -34,6 +34,7 @@ mod access;
 mod audit;
 mod client;
 mod cluster;
+mod compat;
 mod connections;
 mod docker;
 mod entries;
@@ -60,6 +61,8 @@ mod web;
 
 pub use access::{Access, TokenError, Tokens};
 pub use client::{Answer, Call, Client, ClientError, ClientFileError, ServerAddr, UNRESERVED};
+#[expect(deprecated, reason = "the paths of fdc4a37")]
+pub use compat::{PathTaken, Routes};
 pub use extras::Extras;
 pub use failure::Failure;
 pub use hyper::Method;
@@ -73,6 +76,8 @@ pub use unix::{GROUP, UnixSocketError, default_socket};
 
 /// Resources of `/v1/`, and building blocks for endpoints that other layers add with [`Extras`].
 pub mod api {
+    #[expect(deprecated, reason = "the paths of fdc4a37")]
+    pub use crate::compat::{Names, Nothing, OfNetwork, Params};
     pub use crate::v1::{
         Base64, CheckedPeer, Consistency, Digest, Entry, HeldVersion, Json, JsonBody,
         KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node, OutcomeName,

@@ -34,10 +34,10 @@ pub(crate) struct Format {
 }
 
 /// Reply of an endpoint.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Reply(Content);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Content {
     Done,
     Info(String),

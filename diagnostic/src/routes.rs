@@ -33,7 +33,7 @@ pub struct Route {
 pub(crate) type NetworkNames = dyn Fn(&str) -> Option<NetworkId> + Send + Sync;
 
 /// All plain paths of a server.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Routes {
     paths: BTreeMap<String, Route>,
     names: Option<Arc<NetworkNames>>,
@@ -93,6 +93,11 @@ impl Route {
             is_change: true,
             ..self
         }
+    }
+
+    /// Returns the path.
+    pub(crate) fn path(&self) -> &str {
+        &self.path
     }
 
     /// Returns the name of this route in the log.

@@ -27,6 +27,7 @@ use tracing::{debug, warn};
 
 use crate::access::{Access, Remote};
 use crate::client::Stream;
+use crate::compat::Registry;
 use crate::connections::{Connection, Connections, limit_free_memory};
 use crate::extras::Extras;
 use crate::service::Site;
@@ -77,6 +78,7 @@ pub struct Server<A = SocketAddr> {
     access: Access,
     tls: Option<Tls>,
     extras: Extras,
+    pub(crate) registry: Registry,
 }
 
 /// A running server. Dropping this handle leaves the server running until the process exits.
@@ -89,6 +91,7 @@ pub struct Running<A = SocketAddr> {
     /// Completes when the address is released.
     released: oneshot::Receiver<()>,
     task: JoinHandle<()>,
+    pub(crate) registry: Registry,
 }
 
 /// Time limits of a shutdown.
@@ -140,6 +143,7 @@ impl<A: Clone> Server<A> {
             access: Access::local(),
             tls: None,
             extras: Extras::default(),
+            registry: Registry::default(),
         }
     }
 
@@ -171,7 +175,6 @@ impl<A: Clone> Server<A> {
         let routes = Arc::new(routes);
         let app = Router::new()
             .fallback(docker::answer)
-            .with_state(Arc::clone(&routes))
             .merge(v1::router(
                 &db,
                 ShutdownSignal(stopped.clone()),
@@ -184,6 +187,7 @@ impl<A: Clone> Server<A> {
         let site = Site {
             app,
             routes,
+            registry: self.registry.clone(),
             access: Arc::clone(&access),
             uploads: Default::default(),
             is_closing: Arc::default(),
@@ -197,6 +201,7 @@ impl<A: Clone> Server<A> {
             shutdown,
             released,
             task,
+            registry: self.registry,
         }
     }
 }

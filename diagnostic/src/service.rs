@@ -18,6 +18,7 @@ use parking_lot::RwLock;
 use tower_service::Service as _;
 
 use crate::access::{Access, AccessDenied};
+use crate::compat::Registry;
 use crate::connections::{Connection, Phase};
 use crate::routes::Routes;
 use crate::upload::{Upload, UploadError, Uploads, is_large};
@@ -31,6 +32,8 @@ pub(crate) struct Site {
     pub(crate) app: Router,
     /// The plain paths among them.
     pub(crate) routes: Arc<Routes>,
+    /// Plain paths that a program adds while the server runs.
+    pub(crate) registry: Registry,
     pub(crate) access: Arc<RwLock<Arc<Access>>>,
     pub(crate) uploads: Uploads,
     /// The server shuts down, so every response closes its connection.
@@ -53,12 +56,15 @@ impl Site {
         request: Request<Incoming>,
         connection: Arc<Connection>,
     ) -> Result<Response, Infallible> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        // The access check and the endpoint must find the same route.
+        let routes = self.registry.added_to(&self.routes);
         let (method, uri) = (head.method.clone(), head.uri.clone());
-        let admitted = self.admit(&head, body, &connection).await;
+        let admitted = self.admit(&head, body, &routes, &connection).await;
         connection.enter(Phase::Answering);
         let mut response = match admitted {
             Ok(upload) => {
+                head.extensions.insert(routes);
                 let request = Request::from_parts(head, Body::from(upload.bytes.clone()));
                 self.app.clone().call(request).await?
             }
@@ -78,6 +84,7 @@ impl Site {
         &self,
         head: &Parts,
         body: Incoming,
+        routes: &Routes,
         connection: &Connection,
     ) -> Result<Upload, Refused> {
         let access = Arc::clone(&self.access.read());
@@ -85,11 +92,7 @@ impl Site {
         access.check(head, &connection.remote, !web::is_page(path))?;
         let is_change = match web::owns(path) {
             true => !head.method.is_safe(),
-            false => self
-                .routes
-                .find(path)
-                .map_err(Refused::bad_request)?
-                .is_change(),
+            false => routes.find(path).map_err(Refused::bad_request)?.is_change(),
         };
         // A body that no endpoint needs is also received, because the next request follows it.
         let upload = if body.is_end_stream() {

@@ -2,6 +2,7 @@
 
 mod authority;
 mod client;
+mod fdc4a37;
 mod large_table;
 mod metrics;
 mod tls;
