@@ -31,6 +31,9 @@ use layout::without_endpoints;
 pub use origin::{Origin, earlier_run};
 pub use registration::Refusal;
 
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::Place;
+
 /// Desired state of one segment.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DesiredSegment {

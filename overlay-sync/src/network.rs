@@ -15,6 +15,9 @@ use crate::record::{cidr, unusable_reason};
 use crate::service::{Forwarding, Scheduler};
 use crate::vni::Vni;
 
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::room;
+
 /// Limit on the subnets of a network, so that no table value can occupy a host with creating devices.
 pub const SUBNETS_MAX: usize = 1_024;
 

@@ -40,6 +40,9 @@ use crate::service::plan::ServiceOp;
 
 pub use self::registration::RegisterError;
 
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::{Host, Running};
+
 /// Table of the network configurations; the key is the network's id.
 pub const CONFIG_TABLE: &str = "networks";
 
@@ -99,7 +102,7 @@ pub enum DataPathError {
 
 /// A request to the thread.
 #[derive(Debug)]
-enum Request {
+pub(crate) enum Request {
     Reports(oneshot::Sender<Vec<NetworkReport>>),
     Plan(NetworkId, oneshot::Sender<Result<PlanReport, QueryError>>),
     Rows(
@@ -130,6 +133,7 @@ enum Request {
         Box<Registration>,
         oneshot::Sender<Result<(), RegisterError>>,
     ),
+    Vteps(oneshot::Sender<BTreeMap<NetworkId, BTreeMap<IpAddr, usize>>>),
     Stop,
 }
 
@@ -340,7 +344,7 @@ impl DataPath {
         }
     }
 
-    async fn request<T>(
+    pub(crate) async fn request<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> Request,
     ) -> Result<T, Ended> {
@@ -476,6 +480,8 @@ impl<K: Kernel> Driver<K> {
                 drop(to.send(self.reconciler.rows(&network, &after, limit)));
             }
             Request::Repair(network, to) => drop(to.send(self.reconciler.repair(&network))),
+            #[expect(deprecated, reason = "only a deprecated method sends this request")]
+            Request::Vteps(to) => drop(to.send(self.reconciler.vteps())),
             Request::Services(to) => drop(to.send(self.reconciler.services())),
             Request::PlanServices(network, to) => {
                 let balanced = self.reconciler.plan_services(&network);

@@ -25,7 +25,7 @@ pub enum RegisterError {
 
 /// An endpoint to register.
 #[derive(Debug)]
-pub(super) struct Registration {
+pub(crate) struct Registration {
     network: NetworkId,
     endpoint: Key,
     record: PeerRecord,

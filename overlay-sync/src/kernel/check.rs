@@ -18,6 +18,9 @@ use super::{Device, Flavour, Op, rows};
 use crate::mac::Mac;
 use crate::vni::Vni;
 
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::Missing;
+
 /// Missing requirements, worded for an operator.
 #[derive(Debug, Eq, PartialEq)]
 pub struct MissingRequirements(Vec<String>);

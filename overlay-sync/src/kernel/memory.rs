@@ -13,6 +13,9 @@ use networkdb::NetworkId;
 
 use super::{Actual, Device, Interface, Kernel, KernelError, Op, OpFailure, PortOf};
 
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::memory::Trouble;
+
 /// Linux errors, numbered as in `errno.h`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum InjectedError {

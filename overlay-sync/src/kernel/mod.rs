@@ -39,10 +39,13 @@ use ipnet::IpNet;
 use networkdb::NetworkId;
 
 use crate::mac::Mac;
-use crate::vni::Vni;
 
 pub use links::bridge_name;
 pub use op::{Op, RowKey};
+
+pub use crate::compat::Vni;
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::{Failure, Notice};
 
 /// Behaviour of a VXLAN device towards unknown addresses.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]

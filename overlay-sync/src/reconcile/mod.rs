@@ -40,6 +40,9 @@ use crate::network::NetworkConfig;
 use crate::record::PeerRecord;
 use crate::service::plan::ServiceOp;
 
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::AskError;
+
 /// Settings of a reconciler.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Settings {
@@ -480,6 +483,12 @@ impl<K: Kernel> Reconciler<K> {
             Some(AttachedNetwork::Running(network)) => Some(network),
             Some(AttachedNetwork::Unconfigured | AttachedNetwork::Refused { .. }) | None => None,
         }
+    }
+
+    /// Returns the desired state of each network that has a data path.
+    pub(crate) fn overlays(&self) -> impl Iterator<Item = (&NetworkId, &crate::desired::Overlay)> {
+        let running = self.running_networks();
+        running.map(|(id, network)| (id, &network.overlay))
     }
 
     fn running_networks(&self) -> impl Iterator<Item = (&NetworkId, &Network)> {

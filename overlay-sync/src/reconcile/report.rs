@@ -6,12 +6,14 @@ use networkdb::NetworkId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::compat::CountsJson;
 use crate::desired::{Claimant, Conflict, Overlay};
 use crate::kernel::{Actual, Op};
 use crate::probe::report::TunnelReport;
 
 /// Counters since the start of the reconciler.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[serde(into = "CountsJson")]
 pub struct Counts {
     /// Repaired external changes, by kind.
     pub drift: Drift,
@@ -173,6 +175,7 @@ pub struct NetworkReport {
     /// Numbers and durations of syncs; absent without a data path.
     pub syncs: Option<SyncReport>,
     /// Counters since the start of the reconciler.
+    #[schema(value_type = CountsJson)]
     pub counts: Counts,
     /// Tunnels to the other hosts, as measured by probes; absent if probes are off. No probes are sent while this host
     /// has no endpoints.

@@ -23,6 +23,9 @@ use utoipa::ToSchema;
 use crate::record::Protocol;
 use crate::vni::Vni;
 
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::{Balancing, Link, Service};
+
 /// Addresses of the link between the host and the namespace of its ingress network.
 pub const UPLINK: UplinkAddresses = UplinkAddresses {
     v4: [

@@ -37,6 +37,9 @@ use crate::service::plan::ServiceOp;
 use crate::service::{BalancerConfig, Frontend, Target, VirtualService};
 use crate::vni::Vni;
 
+#[expect(deprecated, reason = "paths of fdc4a37")]
+pub use crate::compat::{Held, Kind};
+
 /// Actual state of load balancing in the namespace of a network.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct BalancerState {
@@ -74,6 +77,18 @@ pub trait Balancer: fmt::Debug + Send {
 
     /// Returns the reason if the balancer does not support a service.
     fn unsupported_reason(&self, service: &VirtualService) -> Option<&'static str>;
+
+    /// Former name of [`Balancer::supports_zero_weight`].
+    #[deprecated(note = "use `Balancer::supports_zero_weight`")]
+    fn holds_idle(&self) -> bool {
+        self.supports_zero_weight()
+    }
+
+    /// Former name of [`Balancer::unsupported_reason`].
+    #[deprecated(note = "use `Balancer::unsupported_reason`")]
+    fn refusal(&self, service: &VirtualService) -> Option<&'static str> {
+        self.unsupported_reason(service)
+    }
 
     /// Reads our load balancing state in the namespace of a network. It is empty if the namespace does not exist.
     fn read(&mut self, network: &NetworkId) -> Result<BalancerState, KernelError>;
