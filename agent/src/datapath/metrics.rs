@@ -7,6 +7,8 @@ use overlay_sync::probe::report::TunnelState;
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
 
+use crate::compat;
+
 /// Collects the metric families; empty if the data path has stopped.
 pub(super) async fn families(path: DataPath) -> Families {
     let mut families = Families::default();
@@ -17,6 +19,7 @@ pub(super) async fn families(path: DataPath) -> Families {
     rows(&mut families, &reports);
     drift(&mut families, &reports);
     syncs(&mut families, &reports);
+    compat::freezes(&mut families, &reports);
     tunnels(&mut families, &reports);
     balancing(&mut families, path.balancing());
     if let Ok(reports) = path.services().await {
@@ -197,14 +200,15 @@ fn states(families: &mut Families, reports: &[NetworkReport]) {
         ("unconfigured", State::Unconfigured),
         ("refused", State::Refused),
     ];
+    let counts = states.map(|(name, state)| {
+        let count = reports.iter().filter(|report| report.state == state);
+        (name, count.count() as f64)
+    });
     families.gauges(
         "datapath_networks",
         "Networks that this node is attached to, by the state of their data path.",
         "state",
-        states.map(|(name, state)| {
-            let count = reports.iter().filter(|report| report.state == state);
-            (name, count.count() as f64)
-        }),
+        counts.into_iter().chain([compat::FROZEN]),
     );
 }
 
@@ -310,4 +314,65 @@ fn syncs(families: &mut Families, reports: &[NetworkReport]) {
 
 fn age(syncs: &SyncReport) -> Option<f64> {
     syncs.full_seconds_ago
+}
+
+#[cfg(test)]
+mod tests {
+    use diagnostic::{Client, Extras, Server};
+    use networkdb::internal::{NetworkDb, NodeConfig};
+    use overlay_sync::driver::KernelAccess;
+    use overlay_sync::kernel::Flavour;
+    use overlay_sync::kernel::netlink::NetlinkKernel;
+    use overlay_sync::{Settings, Timing};
+    use tokio::time::{Duration, sleep, timeout};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn metrics_of_freezes_are_zero() {
+        let bind = ([127, 0, 0, 1], 0).into();
+        let config = NodeConfig {
+            bind,
+            ..NodeConfig::default()
+        };
+        let db = NetworkDb::start(config).await.unwrap();
+        db.join_network(&"blue".parse().unwrap()).await.unwrap();
+        // The network has no layout, so the kernel is not changed.
+        let dir = tempfile::tempdir().unwrap();
+        let (_notices, notices) = tokio::sync::mpsc::channel(1);
+        let access = KernelAccess {
+            kernel: NetlinkKernel::new(dir.path()).unwrap(),
+            notices,
+            balancer: None,
+            balancing: Balancing::Off,
+        };
+        let settings = Settings {
+            node: db.id().name().clone(),
+            local: bind.ip(),
+            port: 4_789,
+            flavour: Flavour::Quiet,
+            probes: false,
+            timing: Timing::default(),
+        };
+        let (path, _thread) = DataPath::start(&db, access, [].into(), settings).unwrap();
+        let attached = async {
+            while path.reports().await.unwrap().is_empty() {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(Duration::from_secs(60), attached).await.unwrap();
+        let extras = Extras::default().with_metrics(move || families(path.clone()));
+        let server = Server::bind(bind).await.unwrap();
+        let server = server.with_extras(extras).serve(db);
+        let answer = Client::new(server.local_addr().into())
+            .get("/metrics")
+            .await;
+        let text = answer.unwrap().text();
+        for line in [
+            "networkdb_datapath_freezes_total{network=\"blue\"} 0",
+            "networkdb_datapath_networks{state=\"frozen\"} 0",
+        ] {
+            assert!(text.lines().any(|other| other == line), "{text}");
+        }
+    }
 }
