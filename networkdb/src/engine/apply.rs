@@ -253,8 +253,8 @@ impl Engine {
     }
 
     /// Ends the entries whose time to live is over.
-    pub(super) fn end_lifetimes(&mut self, due: u64, now: Instant) {
-        for tombstone in self.tables.end_lifetimes(due, now, &mut self.io) {
+    pub(super) fn end_lifetimes(&mut self, now: Instant) {
+        for tombstone in self.tables.end_lifetimes(now, &mut self.io) {
             // All nodes write the same tombstones in cluster-owned tables, so none is sent.
             let source = match tombstone.table.options().is_cluster_owned {
                 true => Source::Sync,

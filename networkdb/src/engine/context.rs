@@ -1,7 +1,7 @@
 //! Io: what all parts of the engine share.
 //!
 //! The engine lends it to a part for one call. It holds the id of this node, its clocks, the roster, the random generator,
-//! the counters, the outputs for the driver and the events for other parts. It decides nothing.
+//! the counters, the deadlines, the outputs for the driver and the events for other parts. It decides nothing.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -13,6 +13,7 @@ use rand::rngs::StdRng;
 
 use super::clocks::{Clocks, WallClock};
 use super::cluster::roster::{Roster, Scope};
+use super::deadlines::{Deadline, Deadlines};
 use super::io::{JoinToken, Output, Timer, TimerKind};
 use crate::config::CheckedConfig;
 use crate::id::{NetworkId, NodeId, NodeTag, Stamp};
@@ -96,6 +97,7 @@ pub(crate) struct Io {
     pub roster: Arc<Roster>,
     pub rng: StdRng,
     pub stats: Stats,
+    pub(super) deadlines: Deadlines,
     outputs: VecDeque<Output>,
     events: Vec<Event>,
     message_bytes_max: usize,
@@ -115,6 +117,7 @@ impl Io {
             roster: Arc::default(),
             rng,
             stats: Stats::default(),
+            deadlines: Deadlines::default(),
             outputs: VecDeque::new(),
             events: Vec::new(),
             message_bytes_max: config.datagram_bytes_max - DATAGRAM_OVERHEAD - 1,
@@ -170,6 +173,24 @@ impl Io {
     pub(crate) fn set_timer(&mut self, after: Duration, kind: TimerKind) {
         let timer = Timer(kind);
         self.push(Output::SetTimer { after, timer });
+    }
+
+    /// Sets a deadline, in place of the one with the same subject.
+    pub(crate) fn set_deadline(&mut self, after: Duration, deadline: Deadline, now: Instant) {
+        self.deadlines.set(deadline, now + after);
+        self.set_alarm(now);
+    }
+
+    /// Removes a deadline, if it is set.
+    pub(crate) fn cancel_deadline(&mut self, deadline: &Deadline) {
+        self.deadlines.cancel(deadline);
+    }
+
+    /// Sets a timer for the earliest deadline, unless one fires by then.
+    pub(super) fn set_alarm(&mut self, now: Instant) {
+        if let Some(after) = self.deadlines.add_alarm(now) {
+            self.set_timer(after, TimerKind::Alarm(now + after));
+        }
     }
 
     /// Sends a packet of the failure detector.

@@ -194,41 +194,29 @@ pub enum Output {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Timer(pub(super) TimerKind);
 
-/// Purpose of a timer.
+/// Purpose of a timer. A timer cannot be cancelled, so one that events can set at any rate has to be a deadline instead.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum TimerKind {
-    /// A timer of the failure detector, and the time at which it is due.
+    /// Handle the deadlines that are due. The time identifies the alarm.
+    Alarm(Instant),
+    /// A timer of the failure detector that has no slot, and the time at which it is due.
     Swim(SwimTimer, Instant),
     /// A member will soon be declared down: probe it once more.
     ProbeSuspect(SwimTimer),
     /// Flush the broadcast queues.
     Flush,
-    /// Send the digest of a network after a change.
-    Digest(NetworkId),
-    /// Send the digest of a network once more.
-    RepeatDigest(NetworkId),
     /// Send the digests of all networks and of the cluster.
     DigestRound,
     /// Send the digest of the cluster after an exchange that changed it.
     ClusterDigest,
-    /// Ask other members what this node lacks in the networks that it has joined.
-    Questions,
-    /// Repeat a request to the nodes attached to a network, or end it.
-    Request(u64),
-    /// Check whether a stream is idle.
-    StreamIdle(StreamId),
     /// Try an address of the bootstrap list.
     Rejoin,
     /// Probe members that failed.
     Reconnect,
     /// Show that this node runs.
     Heartbeat,
-    /// Repeat a call that is due, or end it.
-    Call(u64, Instant),
     /// Remove dead records that have expired.
     Expire,
-    /// End entries whose time to live is over. The number is the time at which it is due, in milliseconds of the engine.
-    LifetimeEnd(u64),
 }
 
 /// A change of the value that readers see under a key.

@@ -17,7 +17,7 @@
 //! `Event`s that a part emits to the others. It decides nothing: this file routes inputs and events, and
 //! `apply.rs` routes records. `confirm.rs` removes tombstones that all nodes hold, and `consent.rs` asks all nodes about an
 //! entry, which concerns all parts. Below the parts are plain types and services: `io` (inputs and outputs), `clocks`,
-//! `retention`, and `membership`, the adapter around the failure detector.
+//! `deadlines`, `retention`, and `membership`, the adapter around the failure detector.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -37,6 +37,7 @@ mod cluster;
 mod confirm;
 mod consent;
 mod context;
+mod deadlines;
 mod io;
 mod membership;
 mod messages;
@@ -203,39 +204,24 @@ impl Engine {
     fn timer_fired(&mut self, timer: Timer, now: Instant) {
         let (cluster, io) = (&mut self.cluster, &mut self.io);
         match timer.0 {
+            TimerKind::Alarm(alarm) => self.alarm_fired(alarm, now),
             TimerKind::Swim(timer, due) => cluster.handle_timer(timer, due, now, io),
             TimerKind::ProbeSuspect(timer) => cluster.probe_suspect(timer, now, io),
             TimerKind::Rejoin => cluster.rejoin(io),
             TimerKind::Reconnect => cluster.reconnect(now, io),
             TimerKind::Heartbeat => cluster.schedule_heartbeat(io),
-            TimerKind::Call(nonce, due) => cluster.call_timer(nonce, due, now, io),
             TimerKind::ClusterDigest => cluster.compare(io),
             TimerKind::Flush => self.broadcast.timer_fired(),
-            TimerKind::StreamIdle(stream) => self.sessions.check_idle(stream, now, io),
-            TimerKind::Digest(network) => {
-                let (sessions, view, io) = self.sessions(now);
-                sessions.digest_timer(&network, view, io);
-            }
-            TimerKind::RepeatDigest(network) => {
-                let (sessions, view, io) = self.sessions(now);
-                sessions.repeat_timer(&network, view, io);
-            }
             TimerKind::DigestRound => {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.digest_round(view, io);
                 self.confirm_tombstones(now);
             }
-            TimerKind::Questions => {
-                let (sessions, view, io) = self.sessions(now);
-                sessions.question_round(view, io);
-            }
-            TimerKind::Request(number) => self.repeat_store_request(number, now),
             TimerKind::Expire => {
                 io.stats.reaped += self.tables.expire(now);
                 cluster.expire(now, io);
                 self.schedule_expiry();
             }
-            TimerKind::LifetimeEnd(due) => self.end_lifetimes(due, now),
         }
     }
 

@@ -21,7 +21,8 @@ use rand::RngExt as _;
 
 use super::Engine;
 use super::consent::{Answers, ConsentError, ConsentRule};
-use super::io::{Output, RequestToken, TimerKind};
+use super::deadlines::Deadline;
+use super::io::{Output, RequestToken};
 use super::tables::RecordName;
 use super::tables::table::RecordRef;
 use crate::config::CheckedConfig;
@@ -276,7 +277,7 @@ impl Engine {
             }
         }
         if let Some(after) = self.requests.next_repetition(number, now) {
-            self.io.set_timer(after, TimerKind::Request(number));
+            self.io.set_deadline(after, Deadline::Request(number), now);
         }
     }
 
@@ -300,12 +301,14 @@ impl Engine {
                     Some(Output::Consent { token, result })
                 }
                 Err(error) => {
+                    self.io.cancel_deadline(&Deadline::Request(number));
                     self.withdraw(request, error, now);
                     return None;
                 }
             },
         };
         if let Some(output) = ended {
+            self.io.cancel_deadline(&Deadline::Request(number));
             self.io.push(output);
             return None;
         }
@@ -369,6 +372,7 @@ impl Engine {
             }
             (Decision::Reject(reason), Purpose::Consent(..)) => {
                 if let Some(request) = self.requests.open.remove(&number) {
+                    self.io.cancel_deadline(&Deadline::Request(number));
                     self.withdraw(request, ConsentError::Rejected { by, reason }, now);
                 }
             }

@@ -19,6 +19,7 @@ mod restoring;
 mod rules;
 mod saving;
 mod syncing;
+mod timers;
 mod watching;
 mod writing;
 

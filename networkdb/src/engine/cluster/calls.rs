@@ -20,7 +20,8 @@ use rand::RngExt as _;
 
 use super::{ClusterState, Node, Status};
 use crate::engine::context::{Event, Io};
-use crate::engine::io::{JoinToken, Output, TimerKind};
+use crate::engine::deadlines::Deadline;
+use crate::engine::io::{JoinToken, Output};
 use crate::engine::membership::Member;
 use crate::id::{Epoch, NodeTag};
 use crate::identity::{Purpose, SignedNode};
@@ -99,8 +100,9 @@ impl Calls {
         heard.is_some_and(|at| now.saturating_duration_since(*at) < RECENT)
     }
 
-    fn remove(&mut self, nonce: u64) -> Option<Running> {
+    fn remove(&mut self, nonce: u64, io: &mut Io) -> Option<Running> {
         let call = self.running.remove(&nonce)?;
+        io.cancel_deadline(&Deadline::Call(nonce));
         self.by_subject.remove(&(call.tag, call.reason.kind()));
         Some(call)
     }
@@ -177,8 +179,7 @@ impl ClusterState {
         });
         io.send_gossip_to(running.tag, running.to, &call.encode());
         let after = self.config.probe_timeout / 2;
-        let due = now + after;
-        io.set_timer(after, TimerKind::Call(nonce, due));
+        io.set_deadline(after, Deadline::Call(nonce), now);
     }
 
     /// Repeats a call, or ends it without an answer.
@@ -193,7 +194,7 @@ impl ClusterState {
             self.send_call(nonce, now, io);
             return;
         }
-        let Some(call) = self.calls.remove(nonce) else {
+        let Some(call) = self.calls.remove(nonce, io) else {
             return;
         };
         match call.reason {
@@ -253,7 +254,7 @@ impl ClusterState {
 
     /// Handles the answer to a call.
     pub(crate) fn receive_answer(&mut self, answer: &Answer, now: Instant, io: &mut Io) {
-        let Some(call) = self.calls.remove(answer.nonce) else {
+        let Some(call) = self.calls.remove(answer.nonce, io) else {
             return;
         };
         self.calls.heard(call.tag, now);

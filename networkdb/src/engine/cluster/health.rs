@@ -20,13 +20,15 @@
 //!
 //! Implements `docs/internals/protocol.md`, section "Local health".
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::ClusterState;
 use crate::config::Rule;
 use crate::engine::context::Io;
+use crate::engine::deadlines::Deadline;
 use crate::engine::io::{Output, TimerKind};
-use crate::engine::membership::SwimTimer;
+use crate::engine::membership::{SwimSlot, SwimTimer};
 
 /// Lateness that a busy but healthy machine does not reach.
 const LATE: Duration = Duration::from_millis(200);
@@ -48,6 +50,8 @@ pub(super) struct Health {
     renewed: Option<Instant>,
     /// Time of the last input.
     last_input: Option<Instant>,
+    /// Timers of the failure detector that wait for the deadline of their slot.
+    timers: BTreeMap<SwimSlot, SwimTimer>,
 }
 
 impl ClusterState {
@@ -75,7 +79,7 @@ impl ClusterState {
 
     /// Sets a timer of the failure detector, later if this node runs late.
     pub(super) fn set_detector_timer(
-        &self,
+        &mut self,
         after: Duration,
         timer: SwimTimer,
         now: Instant,
@@ -86,7 +90,17 @@ impl ClusterState {
             let probe_after = after.saturating_sub(self.config.probe_timeout);
             io.set_timer(probe_after, TimerKind::ProbeSuspect(timer));
         } else {
-            io.set_timer(after, TimerKind::Swim(timer, now + after));
+            self.schedule_detector(after, timer, now, io);
+        }
+    }
+
+    fn schedule_detector(&mut self, after: Duration, timer: SwimTimer, now: Instant, io: &mut Io) {
+        match timer.slot() {
+            Some(slot) => {
+                self.health.timers.insert(slot, timer);
+                io.set_deadline(after, Deadline::Swim(slot), now);
+            }
+            None => io.set_timer(after, TimerKind::Swim(timer, now + after)),
         }
     }
 
@@ -96,7 +110,7 @@ impl ClusterState {
             self.detector(io, |detector| detector.call(suspect));
         }
         let after = self.config.probe_timeout;
-        io.set_timer(after, TimerKind::Swim(timer, now + after));
+        self.schedule_detector(after, timer, now, io);
     }
 
     fn begin_probe(&mut self, now: Instant, io: &mut Io) {
@@ -105,6 +119,13 @@ impl ClusterState {
         if self.round_trips.begin() >= UNANSWERED_MAX && is_due {
             self.health.renewed = Some(now);
             io.push(Output::RenewBootId);
+        }
+    }
+
+    /// Handles the timer of the failure detector that waits in a slot.
+    pub(crate) fn handle_slot(&mut self, slot: SwimSlot, due: Instant, now: Instant, io: &mut Io) {
+        if let Some(timer) = self.health.timers.remove(&slot) {
+            self.handle_timer(timer, due, now, io);
         }
     }
 
@@ -136,6 +157,6 @@ impl ClusterState {
         } else {
             self.config.probe_timeout
         };
-        io.set_timer(after, TimerKind::Swim(timer, now + after));
+        self.schedule_detector(after, timer, now, io);
     }
 }

@@ -72,7 +72,33 @@ pub(crate) enum SwimOutput {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct SwimTimer(foca::Timer<Member>);
 
+/// Purpose of a timer of the failure detector that makes the earlier ones with the same purpose obsolete.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum SwimSlot {
+    Probe,
+    IndirectProbe,
+    Announce,
+    AnnounceToDown,
+    Gossip,
+    /// Forget a member that is down. `foca` sets one each time that it fails, for `node_reap_interval`.
+    Forget(NodeTag),
+}
+
 impl SwimTimer {
+    /// Returns the slot of the timer. The end of a suspicion has none, because the next failed probe must not postpone it. At
+    /// most one of those is set in a probe period.
+    pub(crate) fn slot(&self) -> Option<SwimSlot> {
+        match &self.0 {
+            foca::Timer::ProbeRandomMember(_) => Some(SwimSlot::Probe),
+            foca::Timer::SendIndirectProbe { .. } => Some(SwimSlot::IndirectProbe),
+            foca::Timer::PeriodicAnnounce(_) => Some(SwimSlot::Announce),
+            foca::Timer::PeriodicAnnounceDown(_) => Some(SwimSlot::AnnounceToDown),
+            foca::Timer::PeriodicGossip(_) => Some(SwimSlot::Gossip),
+            foca::Timer::RemoveDown(member) => Some(SwimSlot::Forget(member.tag)),
+            foca::Timer::ChangeSuspectToDown { .. } => None,
+        }
+    }
+
     /// Returns true if the timer begins the next probe. There is one in each probe period.
     pub(crate) fn is_probe(&self) -> bool {
         matches!(self.0, foca::Timer::ProbeRandomMember(_))

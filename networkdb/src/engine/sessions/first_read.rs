@@ -22,7 +22,8 @@ use super::stream::Stream;
 use super::{Purpose, Sessions, View};
 use crate::config::Rule;
 use crate::engine::context::Io;
-use crate::engine::io::{Output, StreamId, TimerKind};
+use crate::engine::deadlines::Deadline;
+use crate::engine::io::{Output, StreamId};
 use crate::id::{NetworkId, NodeId, NodeTag};
 use crate::wire::{Digests, DigestsKind};
 
@@ -218,16 +219,13 @@ impl Sessions {
         let at = now + after;
         if self.questions.due.is_none_or(|due| at < due) {
             self.questions.due = Some(at);
-            io.set_timer(after, TimerKind::Questions);
+            io.set_deadline(after, Deadline::Questions, now);
         }
     }
 
     /// Ends the searches that are complete or late, and sends questions for the others.
     pub(crate) fn question_round(&mut self, view: View<'_>, io: &mut Io) {
         let now = view.now;
-        if self.questions.due.is_none_or(|due| now < due) {
-            return;
-        }
         self.questions.due = None;
         self.report_slow(now, io);
         let members = other_members(io);
@@ -464,13 +462,16 @@ impl Sessions {
     }
 
     /// Records that this node has what a member knew of the cluster in some round, and that the member knows its attachments.
-    fn note_informed(&mut self, tag: NodeTag, round: u64) {
+    /// Returns true if that advances a search.
+    fn note_informed(&mut self, tag: NodeTag, round: u64) -> bool {
+        let mut is_progress = false;
         let reads = self.networks.values_mut();
         for read in reads.filter_map(|sync| sync.first_read.as_mut()) {
             if read.round <= round {
-                read.informed.insert(tag);
+                is_progress |= read.informed.insert(tag);
             }
         }
+        is_progress
     }
 
     /// Records that this node has the records that a peer had in some round.
@@ -482,7 +483,7 @@ impl Sessions {
         }
     }
 
-    /// Takes into account that an exchange or a sync has succeeded, and asks again.
+    /// Takes into account that an exchange or a sync has succeeded, and asks again if it has changed anything.
     pub(super) fn note_success(
         &mut self,
         id: StreamId,
@@ -506,7 +507,11 @@ impl Sessions {
             // A member that has just heard of this node needs a moment to admit it.
             Purpose::Exchange(exchange) if !exchange.is_informed => return,
             Purpose::Exchange(exchange) => {
-                self.note_informed(tag, stream.round);
+                // Digests can differ after any number of exchanges, for example while one side cannot reach a member of the
+                // other. A question at once would open the next exchange within a round trip.
+                if !self.note_informed(tag, stream.round) && !exchange.is_news {
+                    return;
+                }
                 exchange.is_news
             }
             Purpose::Unknown

@@ -20,7 +20,8 @@ use bytes::Bytes;
 use super::broadcast::Broadcast;
 use super::cluster::ClusterState;
 use super::context::{Event, Io};
-use super::io::{Output, StreamId, TimerKind};
+use super::deadlines::Deadline;
+use super::io::{Output, StreamId};
 use super::tables::Tables;
 use crate::config::{CheckedConfig, Rule};
 use crate::histogram::Histogram;
@@ -44,7 +45,7 @@ pub(crate) use sync::Received;
 
 use feed::Feeds;
 use first_read::Questions;
-use schedule::NetworkSync;
+use schedule::{NetworkSync, cancel_digests};
 use stream::{FRAMES_IN_FLIGHT, Purpose, Stream, Streams};
 
 /// Reason for closing a stream whose peer sent an unexpected message.
@@ -94,6 +95,7 @@ impl Sessions {
     pub(crate) fn close_network(&mut self, network: &NetworkId, view: View<'_>, io: &mut Io) {
         self.stop_first_read(network, view.now, io);
         self.networks.remove(network);
+        cancel_digests(network, io);
         self.close_feeds(network, view, io);
         self.feeds.remove(network);
     }
@@ -134,8 +136,9 @@ impl Sessions {
     }
 
     fn insert_stream(&mut self, id: StreamId, stream: Stream, io: &mut Io) {
+        let timeout = self.config.stream_timeout;
+        io.set_deadline(timeout, Deadline::StreamIdle(id), stream.active);
         self.streams.insert(id, stream);
-        io.set_timer(self.config.stream_timeout, TimerKind::StreamIdle(id));
     }
 
     /// Accepts a stream that another node has opened, or closes it if too many are open.
@@ -267,6 +270,7 @@ impl Sessions {
         now: Instant,
         io: &mut Io,
     ) {
+        io.cancel_deadline(&Deadline::StreamIdle(id));
         if outcome.is_ok() {
             self.note_success(id, &stream, now, io);
         }
@@ -292,7 +296,7 @@ impl Sessions {
             let reason = format!("no answer within {timeout:?}");
             self.abandon(id, &reason, now, io);
         } else {
-            io.set_timer(timeout - idle, TimerKind::StreamIdle(id));
+            io.set_deadline(timeout - idle, Deadline::StreamIdle(id), now);
         }
     }
 
@@ -314,6 +318,7 @@ impl Sessions {
         let networks: Vec<NetworkId> = self.networks.keys().cloned().collect();
         for network in networks {
             self.stop_first_read(&network, now, io);
+            cancel_digests(&network, io);
         }
         self.networks.clear();
         self.feeds.clear();

@@ -18,7 +18,7 @@ use super::sync::{Sync, offer_frames};
 use super::{Purpose, Sessions, View};
 use crate::engine::cluster::roster::Scope;
 use crate::engine::context::Io;
-use crate::engine::io::TimerKind;
+use crate::engine::deadlines::Deadline;
 use crate::histogram::Histogram;
 use crate::id::{NetworkId, NodeId, TableName};
 use crate::record::Digest;
@@ -114,7 +114,7 @@ impl Sessions {
         if !sync.is_digest_timer_set {
             sync.is_digest_timer_set = true;
             let after = self.config.digest_delay;
-            io.set_timer(after, TimerKind::Digest(network.clone()));
+            io.set_deadline(after, Deadline::Digest(network.clone()), now);
         }
     }
 
@@ -122,7 +122,7 @@ impl Sessions {
     pub(crate) fn digest_timer(&mut self, network: &NetworkId, view: View<'_>, io: &mut Io) {
         let delay = self.config.digest_delay;
         if self.is_receiving(network) {
-            io.set_timer(delay, TimerKind::Digest(network.clone()));
+            io.set_deadline(delay, Deadline::Digest(network.clone()), view.now);
             return;
         }
         let Some(sync) = self.networks.get_mut(network) else {
@@ -131,21 +131,21 @@ impl Sessions {
         let changed = sync.changed;
         let quiet = changed.map(|changed| view.now.saturating_duration_since(changed));
         if let Some(quiet) = quiet.filter(|quiet| *quiet < delay) {
-            io.set_timer(delay - quiet, TimerKind::Digest(network.clone()));
+            io.set_deadline(delay - quiet, Deadline::Digest(network.clone()), view.now);
             return;
         }
         sync.is_digest_timer_set = false;
         let is_repeat_set = std::mem::replace(&mut sync.is_repeat_timer_set, true);
         send_digest(network, view, io);
         if !is_repeat_set {
-            self.schedule_repeat(network, io);
+            self.schedule_repeat(network, view.now, io);
         }
     }
 
-    fn schedule_repeat(&self, network: &NetworkId, io: &mut Io) {
+    fn schedule_repeat(&self, network: &NetworkId, now: Instant, io: &mut Io) {
         let jitter = io.rng.random_range(0.8..1.2);
         let after = (self.config.digest_period / 3).mul_f64(jitter);
-        io.set_timer(after, TimerKind::RepeatDigest(network.clone()));
+        io.set_deadline(after, Deadline::RepeatDigest(network.clone()), now);
     }
 
     /// Sends the digest once more some time after the last change, in case the first one was lost too.
@@ -157,7 +157,7 @@ impl Sessions {
         };
         let is_recent = |changed| view.now.saturating_duration_since(changed) < soon;
         if sync.changed.is_some_and(is_recent) || is_receiving {
-            self.schedule_repeat(network, io);
+            self.schedule_repeat(network, view.now, io);
         } else {
             sync.is_repeat_timer_set = false;
             send_digest(network, view, io);
@@ -290,6 +290,12 @@ impl Sessions {
             self.touch(network, now, io);
         }
     }
+}
+
+/// Cancels the digests that are scheduled for a network.
+pub(super) fn cancel_digests(network: &NetworkId, io: &mut Io) {
+    io.cancel_deadline(&Deadline::Digest(network.clone()));
+    io.cancel_deadline(&Deadline::RepeatDigest(network.clone()));
 }
 
 /// Sends the digest of a network to a random attached peer.

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use super::table::{Change, RecordRef};
 use super::{Network, Tables};
 use crate::engine::context::Io;
-use crate::engine::io::{Output, Removal, TableChange, TimerKind};
+use crate::engine::deadlines::Deadline;
+use crate::engine::io::{Output, Removal, TableChange};
 use crate::id::{Key, TableName, Version};
 use crate::record::{Body, EXPIRED, TableRecord, WriteKind};
 
@@ -55,22 +56,12 @@ impl Tables {
         if self.lifetime_timer.is_none_or(|set| end < set) {
             self.lifetime_timer = Some(end);
             let after = end.saturating_sub(self.retention.millis(now));
-            io.set_timer(Duration::from_millis(after), TimerKind::LifetimeEnd(end));
+            io.set_deadline(Duration::from_millis(after), Deadline::LifetimeEnd, now);
         }
     }
 
     /// Hides the entries whose time to live is over. Returns the tombstones that this node has to write instead.
-    ///
-    /// `due` is the time of the timer. Only the timer that was set last is handled.
-    pub(crate) fn end_lifetimes(
-        &mut self,
-        due: u64,
-        now: Instant,
-        io: &mut Io,
-    ) -> Vec<TableRecord> {
-        if self.lifetime_timer != Some(due) {
-            return Vec::new();
-        }
+    pub(crate) fn end_lifetimes(&mut self, now: Instant, io: &mut Io) -> Vec<TableRecord> {
         let millis = self.retention.millis(now);
         let mut due = Vec::new();
         for (id, network) in &mut self.networks {

@@ -57,7 +57,7 @@ pub(crate) struct Tables {
     /// The same tables, for readers on other threads.
     store: Arc<Store>,
     is_watched: bool,
-    /// Time of the earliest timer for the end of a time to live.
+    /// Time of the deadline for the next end of a time to live.
     lifetime_timer: Option<u64>,
     /// Changes that are not on disk, `None` if this node keeps no records there.
     unsaved: Option<Unsaved>,

@@ -2,6 +2,7 @@
 
 use super::rules::{REAP, Rig, attachment, live, other, records_of, stamp};
 use super::*;
+use crate::engine::deadlines::Deadline;
 use crate::id::{Key, TableName, TableOptions};
 use crate::wire::Message;
 
@@ -20,24 +21,12 @@ fn put(rig: &mut Rig, table: &TableName, key: &str) -> Accepted {
     rig.engine.perform(write, rig.now).unwrap()
 }
 
-/// Lets time pass, and fires the timers for times to live that are due.
-fn pass(rig: &mut Rig, timers: &mut Vec<(Instant, Timer)>, time: Duration) -> Vec<Output> {
-    let mut others = Vec::new();
-    for output in rig.outputs() {
-        if let Output::SetTimer { after, timer } = &output
-            && let TimerKind::LifetimeEnd(_) = timer.0
-        {
-            timers.push((rig.now + *after, timer.clone()));
-        } else {
-            others.push(output);
-        }
-    }
+/// Lets time pass, and ends the times to live that are due. Returns the outputs up to the call.
+fn pass(rig: &mut Rig, time: Duration) -> Vec<Output> {
+    let outputs = rig.outputs();
     rig.now += time;
-    let now = rig.now;
-    for (_, timer) in timers.extract_if(.., |(due, _)| *due <= now) {
-        rig.engine.handle(Input::Timer(timer), now);
-    }
-    others
+    rig.engine.handle_if_due(Deadline::LifetimeEnd, rig.now);
+    outputs
 }
 
 fn cluster_owned() -> TableName {
@@ -61,40 +50,40 @@ fn removals(outputs: Vec<Output>) -> Vec<Removal> {
 
 #[test]
 fn owner_deletes_its_entry_when_the_time_is_over_unless_it_was_written_again() {
-    let (mut rig, mut timers, (table, _)) = (Rig::new(), Vec::new(), place("k"));
+    let (mut rig, (table, _)) = (Rig::new(), place("k"));
     rig.engine.set_watching(true);
     put(&mut rig, &table, "k");
     put(&mut rig, &table, "renewed");
-    pass(&mut rig, &mut timers, LIFETIME / 2);
+    pass(&mut rig, LIFETIME / 2);
     put(&mut rig, &table, "renewed");
-    pass(&mut rig, &mut timers, LIFETIME / 2);
+    pass(&mut rig, LIFETIME / 2);
     let (key, renewed) = (rig.lookup("k"), rig.lookup("renewed"));
     assert_eq!(key, Lookup::Deleted);
     assert!(matches!(renewed, Lookup::Visible { .. }));
-    let outputs = pass(&mut rig, &mut timers, LIFETIME / 2);
+    let outputs = pass(&mut rig, LIFETIME / 2);
     assert_eq!(removals(outputs), [Removal::Expired]);
     assert_eq!(rig.lookup("renewed"), Lookup::Deleted);
-    pass(&mut rig, &mut timers, LIFETIME);
-    assert!(timers.is_empty(), "{timers:?}");
+    pass(&mut rig, LIFETIME);
+    assert_eq!(rig.engine.due(&Deadline::LifetimeEnd), None);
 }
 
 #[test]
 fn value_written_without_a_time_to_live_stays() {
-    let (mut rig, mut timers, (table, key)) = (Rig::new(), Vec::new(), place("k"));
+    let (mut rig, (table, key)) = (Rig::new(), place("k"));
     put(&mut rig, &table, "k");
     let updated = rig
         .engine
         .update_entry(&network(), &table, &key, "w".into(), rig.now);
     assert_eq!(updated, Ok(()));
     for _ in 0..3 {
-        pass(&mut rig, &mut timers, LIFETIME);
+        pass(&mut rig, LIFETIME);
     }
     assert!(matches!(rig.lookup("k"), Lookup::Visible { .. }));
 }
 
 #[test]
 fn other_nodes_hide_the_entry_and_wait_for_its_owner() {
-    let (mut rig, mut timers) = (Rig::new(), Vec::new());
+    let mut rig = Rig::new();
     rig.engine.set_watching(true);
     rig.meet_attached(&other(1));
     let theirs = |time| TableRecord {
@@ -103,12 +92,12 @@ fn other_nodes_hide_the_entry_and_wait_for_its_owner() {
     };
     rig.receive(&Message::Table(theirs(60)));
     let digest = rig.digest();
-    pass(&mut rig, &mut timers, LIFETIME);
+    pass(&mut rig, LIFETIME);
     assert_eq!(rig.lookup("k"), Lookup::Deleted);
     assert_eq!(rig.digest(), digest, "the record is kept");
     rig.receive(&Message::Table(theirs(61)));
     assert!(matches!(rig.lookup("k"), Lookup::Visible { .. }));
-    let outputs = pass(&mut rig, &mut timers, LIFETIME / 2);
+    let outputs = pass(&mut rig, LIFETIME / 2);
     assert_eq!(removals(outputs), [Removal::Expired]);
 }
 
@@ -144,7 +133,6 @@ fn remaining_time_travels_with_the_entry() {
 fn all_nodes_write_the_same_tombstone_in_cluster_owned_tables_and_send_none() {
     let table = cluster_owned();
     let (mut writer, mut holder) = (Rig::new(), Rig::new());
-    let (mut timers, mut others) = (Vec::new(), Vec::new());
     // The later one, so that no time is before the start of an engine.
     writer.now = holder.now;
     put(&mut writer, &table, "k");
@@ -156,8 +144,8 @@ fn all_nodes_write_the_same_tombstone_in_cluster_owned_tables_and_send_none() {
     holder.receive(&Message::Table(sent.flatten().unwrap()));
     assert_eq!(holder.digest(), writer.digest());
     let before = writer.digest();
-    pass(&mut writer, &mut timers, LIFETIME);
-    pass(&mut holder, &mut others, LIFETIME);
+    pass(&mut writer, LIFETIME);
+    pass(&mut holder, LIFETIME);
     assert_ne!(writer.digest(), before);
     assert_eq!(holder.digest(), writer.digest());
     for rig in [&mut writer, &mut holder] {

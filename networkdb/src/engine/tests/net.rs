@@ -226,6 +226,13 @@ impl Net {
         }
     }
 
+    /// Returns the number of a node's timers, including those that it keeps itself.
+    pub(super) fn timers(&self, number: usize) -> usize {
+        let is_timer =
+            |(to, input): &&(usize, Input)| *to == number && matches!(input, Input::Timer(_));
+        self.waiting.values().filter(is_timer).count() + self.engines[number].deadline_count()
+    }
+
     pub(super) fn stats(&self, number: usize) -> Stats {
         *self.engines[number].stats()
     }

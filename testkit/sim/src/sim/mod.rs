@@ -315,10 +315,11 @@ impl Sim {
         self.nodes[number].inspected.as_ref()
     }
 
-    /// Returns the number of pending timers of a node.
+    /// Returns the number of pending timers of a node, including those that its engine keeps itself.
     #[must_use]
     pub fn timers(&self, number: usize) -> usize {
-        self.nodes[number].timers
+        let node = &self.nodes[number];
+        node.timers + node.engine.as_ref().map_or(0, Engine::deadline_count)
     }
 
     /// Returns the number of open streams of a node.

@@ -1,0 +1,196 @@
+//! Deadlines: timers that can be moved and cancelled.
+//!
+//! The driver cannot take a timer back. A timer for each stream, call or time to live would stay with it after its subject
+//! has ended, so their number would follow the rate of events and have no limit. The engine therefore keeps such times
+//! itself, one for each subject, and sets an *alarm* with the driver for the earliest.
+//!
+//! Invariants:
+//! * A subject has at most one deadline. The part that ends the subject cancels it.
+//! * While there is a deadline, an alarm is set that is due no later.
+//! * At most [`EXACT_ALARMS`] + 65 alarms are set. A new one is earlier than all others. From that number on, its delay is
+//!   rounded down to a power of two nanoseconds, which is then lower than the rounded delays of the others.
+//!
+//! Relies on: the driver delivers all timers, late ones included. Implements `docs/internals/protocol.md`, section "Timers".
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::Engine;
+use super::io::StreamId;
+use super::membership::SwimSlot;
+use crate::id::NetworkId;
+
+/// Alarms that are set for the very time of a deadline. Further ones may be early, and are then followed by another.
+const EXACT_ALARMS: usize = 16;
+
+/// Subject and purpose of a deadline.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Deadline {
+    /// Handle a timer of the failure detector.
+    Swim(SwimSlot),
+    /// Repeat a call, or end it.
+    Call(u64),
+    /// Repeat a request to the nodes attached to a network, or end it.
+    Request(u64),
+    /// Check whether a stream is idle.
+    StreamIdle(StreamId),
+    /// Send the digest of a network after a change.
+    Digest(NetworkId),
+    /// Send the digest of a network once more.
+    RepeatDigest(NetworkId),
+    /// Ask other members what this node lacks in the networks that it has joined.
+    Questions,
+    /// End entries whose time to live is over.
+    LifetimeEnd,
+}
+
+/// All deadlines, and the alarms that the driver holds.
+#[derive(Debug, Default)]
+pub(super) struct Deadlines {
+    /// Ordered by time, then by sequence number.
+    queue: BTreeMap<(Instant, u64), Deadline>,
+    positions: BTreeMap<Deadline, (Instant, u64)>,
+    /// Sequence number of the deadline that was set last.
+    sequence: u64,
+    /// Times of the alarms, the earliest last.
+    alarms: Vec<Instant>,
+}
+
+impl Deadlines {
+    /// Sets a deadline, or moves it.
+    pub(super) fn set(&mut self, deadline: Deadline, due: Instant) {
+        self.sequence += 1;
+        let position = (due, self.sequence);
+        if let Some(before) = self.positions.insert(deadline.clone(), position) {
+            self.queue.remove(&before);
+        }
+        self.queue.insert(position, deadline);
+    }
+
+    /// Removes a deadline, if it is set.
+    pub(super) fn cancel(&mut self, deadline: &Deadline) {
+        if let Some(position) = self.positions.remove(deadline) {
+            self.queue.remove(&position);
+        }
+    }
+
+    /// Records the alarm that the earliest deadline lacks, and returns its delay.
+    pub(super) fn add_alarm(&mut self, now: Instant) -> Option<Duration> {
+        let (&(due, _), _) = self.queue.first_key_value()?;
+        let due = due.max(now);
+        if self.alarms.last().is_some_and(|alarm| *alarm <= due) {
+            return None;
+        }
+        let mut after = due - now;
+        if self.alarms.len() >= EXACT_ALARMS {
+            let nanos = u64::try_from(after.as_nanos()).unwrap_or(u64::MAX);
+            after = Duration::from_nanos(nanos.checked_ilog2().map_or(0, |log| 1 << log));
+        }
+        self.alarms.push(now + after);
+        Some(after)
+    }
+
+    /// Forgets an alarm that has fired.
+    fn remove_alarm(&mut self, alarm: Instant) {
+        self.alarms.retain(|other| *other != alarm);
+    }
+
+    /// Removes and returns the earliest deadline with its time, if it is due and its sequence number is at most `last`.
+    fn pop_due(&mut self, now: Instant, last: u64) -> Option<(Deadline, Instant)> {
+        let first = self.queue.first_entry()?;
+        let (due, sequence) = *first.key();
+        if due > now || sequence > last {
+            return None;
+        }
+        let deadline = first.remove();
+        self.positions.remove(&deadline);
+        Some((deadline, due))
+    }
+}
+
+impl Engine {
+    /// Returns the number of timers that the engine keeps itself, in addition to those that it has set with the driver.
+    #[must_use]
+    pub fn deadline_count(&self) -> usize {
+        self.io.deadlines.queue.len()
+    }
+
+    /// Handles the deadlines that are due. Those that are set meanwhile wait for the next alarm, so other inputs get a turn.
+    pub(super) fn alarm_fired(&mut self, alarm: Instant, now: Instant) {
+        let last = self.io.deadlines.sequence;
+        while let Some((deadline, due)) = self.io.deadlines.pop_due(now, last) {
+            self.route_deadline(deadline, due, now);
+            self.finish(now);
+        }
+        // Up to here this alarm has stood for the new deadlines, too.
+        self.io.deadlines.remove_alarm(alarm);
+        self.io.set_alarm(now);
+    }
+
+    fn route_deadline(&mut self, deadline: Deadline, due: Instant, now: Instant) {
+        let (cluster, io) = (&mut self.cluster, &mut self.io);
+        match deadline {
+            Deadline::Swim(slot) => cluster.handle_slot(slot, due, now, io),
+            Deadline::Call(nonce) => cluster.call_timer(nonce, due, now, io),
+            Deadline::Request(number) => self.repeat_store_request(number, now),
+            Deadline::StreamIdle(stream) => self.sessions.check_idle(stream, now, io),
+            Deadline::Digest(network) => {
+                let (sessions, view, io) = self.sessions(now);
+                sessions.digest_timer(&network, view, io);
+            }
+            Deadline::RepeatDigest(network) => {
+                let (sessions, view, io) = self.sessions(now);
+                sessions.repeat_timer(&network, view, io);
+            }
+            Deadline::Questions => {
+                let (sessions, view, io) = self.sessions(now);
+                sessions.question_round(view, io);
+            }
+            Deadline::LifetimeEnd => self.end_lifetimes(now),
+        }
+    }
+}
+
+/// Shortcuts for tests that deliver no timers.
+#[cfg(test)]
+impl Engine {
+    /// Returns the time of a deadline.
+    pub(super) fn due(&self, deadline: &Deadline) -> Option<Instant> {
+        let position = self.io.deadlines.positions.get(deadline);
+        position.map(|(due, _)| *due)
+    }
+
+    /// Handles one deadline if it is due.
+    pub(super) fn handle_if_due(&mut self, deadline: Deadline, now: Instant) {
+        if let Some(due) = self.due(&deadline).filter(|due| *due <= now) {
+            self.io.cancel_deadline(&deadline);
+            self.route_deadline(deadline, due, now);
+            self.finish(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deadline_that_moves_ever_earlier_needs_few_alarms_and_is_met_on_time() {
+        #[expect(clippy::disallowed_methods, reason = "only differences count")]
+        let start = Instant::now();
+        let mut deadlines = Deadlines::default();
+        for seconds in (7..10_000).rev() {
+            deadlines.set(Deadline::Questions, start + Duration::from_secs(seconds));
+            deadlines.add_alarm(start);
+        }
+        assert!(deadlines.alarms.len() < 2 * EXACT_ALARMS);
+        let met = (0..64).find_map(|_| {
+            let now = *deadlines.alarms.last()?;
+            let due = deadlines.pop_due(now, u64::MAX);
+            deadlines.remove_alarm(now);
+            deadlines.add_alarm(now);
+            due.map(|_| now - start)
+        });
+        assert_eq!(met, Some(Duration::from_secs(7)));
+    }
+}
