@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use networkdb::internal::engine::{Digest, NetworkTables, Table, value_hash};
 use networkdb::internal::id::Version;
-use networkdb::{Key, NetworkId, TableName};
+use networkdb::{NetworkId, TableName};
 
 use crate::model::Model;
 use crate::op::{EntryRef, Op};
@@ -279,33 +279,48 @@ impl World {
         let Some(engine) = self.sim.engine_if_up(node) else {
             return Ok(());
         };
-        let mut read = BTreeMap::new();
+        let seen = self.sim.seen(node);
+        // The entries of the watcher that no reader has seen yet, by table and ordered by key.
+        let mut unread: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let entries: Vec<_> = seen.iter().collect();
+        for table in entries.chunk_by(|(a, _), (b, _)| (&a.0, &a.1) == (&b.0, &b.1)) {
+            let (network, name, _) = table[0].0;
+            let keys = table
+                .iter()
+                .map(|((.., key), value)| (key.as_str(), Some(&value[..])));
+            unread.insert((network.clone(), name.clone()), keys.collect());
+        }
+        let mut wrong = None;
         for network in engine.store().networks() {
-            for table in engine
-                .store()
-                .network(&network)
-                .map_or(Vec::new(), |t| t.tables())
-            {
+            let tables = engine.store().network(&network);
+            for table in tables.map_or(Vec::new(), |tables| tables.tables()) {
+                let name = (network.clone(), table.name().clone());
+                let keys = unread.entry(name).or_default();
                 table.walk(|record| {
-                    if let (Some(value), Ok(key)) = (record.value(), Key::new(record.key())) {
-                        let name = (network.clone(), table.name().clone(), key);
-                        read.insert(name, Bytes::copy_from_slice(value));
+                    let (key, Some(value)) = (record.key(), record.value()) else {
+                        return;
+                    };
+                    let found = keys.binary_search_by_key(&key, |(key, _)| key);
+                    let watched = found.ok().and_then(|index| keys[index].1.take());
+                    if watched != Some(value) {
+                        let name = table.name();
+                        wrong.get_or_insert_with(|| format!(
+                            "readers see {value:?} under {key} of {name} in {network}, the watcher has {watched:?}"
+                        ));
                     }
                 });
             }
         }
-        let seen = self.sim.seen(node);
-        if read == *seen {
-            return Ok(());
+        let left = unread.iter().find_map(|((network, table), keys)| {
+            let (key, _) = keys.iter().find(|(_, value)| value.is_some())?;
+            Some(format!(
+                "only the watcher has {key} of {table} in {network}"
+            ))
+        });
+        match wrong.or(left) {
+            Some(what) => Err(self.failure(5, format!("n{node}: {what}"))),
+            None => Ok(()),
         }
-        let differs = |(name, value): &(&_, &Bytes)| read.get(name) != Some(*value);
-        let only_seen = seen.iter().find(differs);
-        let what = format!(
-            "n{node}: readers see {} entries, the watcher has {}, such as {only_seen:?}",
-            read.len(),
-            seen.len()
-        );
-        Err(self.failure(5, what))
     }
 
     /// Updates the list of networks that a node holds.
@@ -399,4 +414,29 @@ fn visible_in(tables: &NetworkTables) -> BTreeMap<usize, (Bytes, u128)> {
         });
     }
     visible
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watcher_that_misses_a_write_is_found() {
+        for missed in [
+            "n0 create net0 k2 2",
+            "n0 update net0 k0 2",
+            "n0 delete net0 k0",
+        ] {
+            let mut world = World::new(Setup::new(1), 1, 1).unwrap();
+            world
+                .run_scenario("n0 attach net0\nn0 create net0 k0 1")
+                .unwrap();
+            world.check_watch(0).unwrap();
+            world.sim.with(0, |engine, _| engine.set_watching(false));
+            let checked = world
+                .run_scenario(missed)
+                .and_then(|()| world.check_watch(0));
+            assert_eq!(checked.unwrap_err().invariant, 5, "{missed}");
+        }
+    }
 }
