@@ -1,15 +1,10 @@
 //! Simulates hosts with containers, for one or more seeds. The same arguments give the same standard output.
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a command-line program"
-)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum as _};
-use simulate::seeds::{Seeds, run_all};
+use simulate::seeds::{Seeds, run_and_print};
 use simulate_containers::{Failure, Fault, run};
 
 /// Simulates hosts with networks, services and containers, and checks that no definition is lost and no address given out
@@ -53,11 +48,5 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let print = |report: &str| println!("{report}");
-    let (is_good, elapsed) = run_all(&args.seeds, |seed| report(&args, seed), print);
-    eprintln!("{} seeds in {elapsed:.1?}", args.seeds.seeds);
-    match is_good {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
-    }
+    run_and_print(&args.seeds, |seed| report(&args, seed))
 }

@@ -1,11 +1,7 @@
 //! Runs simulated clusters with the random faults of one or more seeds.
 //!
 //! The same arguments give the same standard output, byte for byte. Measured times go to standard error.
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "a command-line program"
-)]
+#![expect(clippy::print_stdout, reason = "a command-line program")]
 
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,7 +11,7 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum as _};
 use simulate::check::World;
 use simulate::churn::{Churn, Outcome};
-use simulate::seeds::{Seeds, run_all};
+use simulate::seeds::{Seeds, run_and_print};
 use simulate::sim::swarm::{Fault, Size, Swarm};
 
 /// Simulates clusters with random faults and checks the invariants of the database.
@@ -132,15 +128,15 @@ fn describe_failure(seed: u64, size: Size, why: &str, history: &[String]) -> Str
     )
 }
 
-/// Runs a steady load and prints the outcome of every minute. Returns true if no write was refused.
-fn run_churn(args: &Args, per_second: usize) -> bool {
+/// Runs a steady load and prints the outcome of every minute. Fails if a write was refused.
+fn run_churn(args: &Args, seed: u64, per_second: usize) -> Result<String, String> {
     let churn = Churn {
         nodes: 3,
         per_second,
         time: Duration::from_secs(60 * args.minutes),
         memory_max: args.memory_max << 20,
     };
-    let outcome = churn.run(args.seeds.seed, |at, outcome| {
+    let outcome = churn.run(seed, |at, outcome| {
         let (minutes, mebibytes) = (at.as_secs() / 60, outcome.memory >> 20);
         let Outcome {
             records,
@@ -153,23 +149,20 @@ fn run_churn(args: &Args, per_second: usize) -> bool {
              {synced} records synced"
         );
     });
-    outcome.refused == 0
+    match outcome.refused {
+        0 => Ok(format!("seed {seed}: ok")),
+        refused => Err(format!("seed {seed}: FAILED, {refused} creates refused")),
+    }
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
     if let Some(per_second) = args.churn {
-        return match run_churn(&args, per_second) {
-            true => ExitCode::SUCCESS,
-            false => ExitCode::FAILURE,
+        let first = Seeds {
+            seeds: 1,
+            ..args.seeds
         };
+        return run_and_print(&first, |seed| run_churn(&args, seed, per_second));
     }
-    let print = |report: &str| println!("{report}");
-    let (is_good, elapsed) = run_all(&args.seeds, |seed| run(&args, seed), print);
-    eprintln!("{} seeds in {elapsed:.1?}", args.seeds.seeds);
-    if is_good {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    run_and_print(&args.seeds, |seed| run(&args, seed))
 }

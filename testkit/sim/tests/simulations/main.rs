@@ -8,6 +8,7 @@ mod first_read;
 mod fuzz_corpus;
 mod hostile;
 mod hours;
+mod program;
 mod rounds;
 mod rules;
 mod silent;
