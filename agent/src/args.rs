@@ -26,7 +26,7 @@ use crate::memory::MemoryMax;
 
 /// Connects containers on many hosts, without a server to run. Shows a demo if no command is given.
 #[derive(Debug, Parser)]
-#[command(name = "networkdb", version, args_conflicts_with_subcommands = true)]
+#[command(name = "networkdb", version = env!("NETWORKDB_VERSION"), args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,

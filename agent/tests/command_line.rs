@@ -81,6 +81,19 @@ fn help_and_version_succeed() {
 }
 
 #[test]
+fn version_names_the_commit() {
+    let version = run(&["--version"]).stdout;
+    let start = concat!("networkdb ", env!("CARGO_PKG_VERSION"), " (");
+    let commit = version.strip_prefix(start).unwrap().strip_suffix(")\n");
+    let commit = commit.unwrap();
+    let head = Command::new("git").args(["rev-parse", "HEAD"]).output();
+    let head = String::from_utf8(head.unwrap().stdout).unwrap();
+    assert_eq!(commit.len(), 12, "{version}");
+    // An archive has no history to compare with.
+    assert!(head.is_empty() || head.starts_with(commit), "{version}");
+}
+
+#[test]
 fn unknown_config_key_is_reported_with_line_and_known_keys() {
     let dir = tempfile::tempdir().unwrap();
     let path = write(dir.path(), "config.json", "{\n  \"bind-prot\": 1\n}", 0o644);

@@ -18,7 +18,7 @@ use diagnostic::flags::{self, ServerArgs};
 ///
 /// Exit codes: 0 no findings; 1 findings, or different nodes; 2 wrong usage; 3 a check failed.
 #[derive(Debug, Parser)]
-#[command(name = "ssd", version)]
+#[command(name = "ssd", version = env!("NETWORKDB_VERSION"))]
 pub(crate) struct Args {
     /// Network to check, by id, by name, or by its id in Docker; `ingress` always selects the ingress network [default: all networks]
     #[arg(value_name = "NETWORK")]
