@@ -26,6 +26,8 @@ pub mod leases;
 pub mod overlaps;
 pub mod plugin;
 pub mod pool;
+#[cfg(test)]
+mod released;
 pub mod resolvconf;
 pub mod sandbox;
 pub mod services;

@@ -135,6 +135,16 @@ mod tests {
     }
 
     #[test]
+    fn token_of_86a5d80_is_read() {
+        let text = include_str!("../../../testkit/released/tests/86a5d80/token.txt");
+        let token: JoinToken = text.parse().unwrap();
+        assert_eq!(token.keys, ["09Pv7WaRjYdXRhSLqBAPmMDts+0sNNaTWz96VFP9WBs="]);
+        assert_eq!(token.members, ["10.77.0.2:7947"]);
+        // Hosts that still run that release must read ours.
+        assert_eq!(token.to_string(), text.trim());
+    }
+
+    #[test]
     fn each_damage_is_found() {
         let text = token().to_string();
         for length in 0..text.len() {

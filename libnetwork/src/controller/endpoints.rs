@@ -145,3 +145,14 @@ pub(crate) async fn delete<C: Codec>(table: &Table<C>, key: &str) -> Result<(), 
         Err(error) => Err(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::released::assert_kept;
+
+    #[test]
+    fn released_endpoints_are_read_whole() {
+        assert_kept::<Stored>("_host/endpoints");
+    }
+}

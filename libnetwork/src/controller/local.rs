@@ -275,3 +275,15 @@ impl Host {
         self.clear_network(&*driver, &network.id).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::released::assert_kept;
+
+    #[test]
+    fn released_networks_are_read_whole() {
+        assert_kept::<StoredNetwork>("_host/networks");
+        assert_kept::<Key>("_host/local-addresses");
+    }
+}

@@ -382,3 +382,14 @@ impl Driver for Remote {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::released::assert_kept;
+
+    #[test]
+    fn released_endpoints_are_read_whole() {
+        assert_kept::<Option<Moved>>("_host/plugin-other-endpoints");
+    }
+}

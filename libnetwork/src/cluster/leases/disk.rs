@@ -314,3 +314,16 @@ async fn delete<C: networkdb::Codec>(table: &Table<C>, key: &str) -> Result<(), 
         Err(error) => Err(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::released::assert_kept;
+
+    #[test]
+    fn released_leases_are_read_whole() {
+        assert_kept::<Subnets>("_host/subnets");
+        assert_kept::<Grant>("_host/grants");
+        assert_kept::<Use>("_host/addresses");
+    }
+}
