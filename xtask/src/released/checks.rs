@@ -350,7 +350,10 @@ fn all(fields: &[Id]) -> Vec<Option<Id>> {
 }
 
 fn name(item: &Item) -> &str {
-    item.name.as_deref().unwrap_or_default()
+    match item.name.as_deref().unwrap_or_default() {
+        "type" => "r#type",
+        name => name,
+    }
 }
 
 fn is_exhaustive(item: &Item) -> bool {
