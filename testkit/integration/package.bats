@@ -16,7 +16,7 @@ setup_file() {
     # A small package takes longer.
     export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
     for version in 1 2; do
-        package=$(xtask dist --binaries "$dir" --version $version | tail -n 1)
+        package=$(umask 077 && xtask dist --binaries "$dir" --version $version | tail -n 1)
         mv "$package" "$BATS_FILE_TMPDIR/$version.deb"
     done
     boot 1
@@ -79,7 +79,10 @@ finds() {
 }
 
 @test "without a package, the program installs and removes its own units" {
-    in_system 1 networkdb up
+    # As `cargo install` leaves it with the umask 077.
+    in_system 1 sh -c 'umask 077; cat >/root/networkdb && chmod 700 /root/networkdb' <"$BATS_FILE_TMPDIR/programs/networkdb"
+    in_system 1 /root/networkdb up
+    [ "$(in_system 1 stat -c %a /usr/local/bin/networkdb)" = 755 ]
     in_system 1 systemctl is-active networkdb networkdb-shim.socket networkdb-docker.socket
     in_system 1 networkdb leave
     run ! in_system 1 systemctl cat networkdb

@@ -196,6 +196,10 @@ fn fill(root: &Path, tree: &Path, binaries: &Path, manuals: &Path) -> io::Result
         if let Some(dir) = to.parent() {
             fs::create_dir_all(dir)?;
         }
+        // The umask of the builder must not decide who can read the installed files.
+        for dir in to.ancestors().skip(1).filter(|dir| dir.starts_with(tree)) {
+            fs::set_permissions(dir, fs::Permissions::from_mode(0o755))?;
+        }
         fs::copy(from, &to)?;
         fs::set_permissions(&to, fs::Permissions::from_mode(mode))
     };

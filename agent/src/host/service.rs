@@ -1,7 +1,8 @@
 //! Runs the agent as a service: a unit where systemd runs, else a background process.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -216,7 +217,10 @@ fn install_program() -> Result<PathBuf> {
         return Ok(own);
     }
     let new = Path::new(PROGRAM).with_extension("new");
-    let copied = fs::copy(&own, &new).and_then(|_| fs::rename(&new, PROGRAM));
+    // The user of the agent must be able to run it, whatever the umask of the build was.
+    let copied = fs::copy(&own, &new)
+        .and_then(|_| fs::set_permissions(&new, Permissions::from_mode(0o755)))
+        .and_then(|()| fs::rename(&new, PROGRAM));
     copied.with_context(|| format!("cannot copy this program to {PROGRAM}"))?;
     Ok(PROGRAM.into())
 }
