@@ -24,8 +24,7 @@ setup_file() {
 }
 
 teardown_file() {
-    power_off 1
-    kill "$(cat "$BATS_FILE_TMPDIR/system1.pid")"
+    remove_systems 1
     testkit hosts down "$HOSTS"
 }
 
@@ -50,10 +49,10 @@ finds() {
     image | in_system 1 docker import - box
     in_system 1 docker run -d --name web --network app --restart always --stop-signal KILL box sleep 1000
     eventually finds web
-    on 2 networkdb run --network app --name pings -- ping -i 0.01 -w 6 web >"$BATS_TEST_TMPDIR/pings" 3>&- &
+    on 2 networkdb run --network app --name pings -- ping -i 0.01 web >"$BATS_TEST_TMPDIR/pings" 3>&- &
+    eventually grep 'bytes from' "$BATS_TEST_TMPDIR/pings"
     install_version 2
-    wait $!
-    grep ' 0% packet loss' "$BATS_TEST_TMPDIR/pings"
+    no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
     [ "$(in_system 1 sh -c 'readlink /proc/$(systemctl show -P MainPID networkdb-shim)/exe')" = /usr/bin/networkdb ]
     [ "$(in_system 1 ps -o user:20= -C networkdb | sort -u)" = networkdb ]
 }
@@ -71,10 +70,12 @@ finds() {
 @test "nothing is left of a removed package" {
     in_system 1 docker rm -f web
     in_system 1 dpkg --remove networkdb
-    run ! in_system 1 docker network inspect app
-    [ -z "$(in_system 1 pgrep networkdb)" ]
+    lacks_network app in_system 1
+    run -1 in_system 1 pgrep networkdb
     in_system 1 dpkg --purge networkdb
-    in_system 1 sh -c '! ls -d /var/lib/networkdb /run/networkdb /run/docker/plugins/networkdb.sock /etc/systemd/system/*.wants/networkdb*'
+    # shellcheck disable=SC2016 # The shell of the host expands it.
+    in_system 1 sh -c 'for path in /var/lib/networkdb /run/networkdb /run/docker/plugins/networkdb.sock \
+        /etc/systemd/system/*.wants/networkdb*; do ! ls -d "$path" 2>/dev/null || exit 1; done'
     [ "$(in_system 1 systemctl is-system-running)" = running ]
 }
 
@@ -85,7 +86,7 @@ finds() {
     [ "$(in_system 1 stat -c %a /usr/local/bin/networkdb)" = 755 ]
     in_system 1 systemctl is-active networkdb networkdb-shim.socket networkdb-docker.socket
     in_system 1 networkdb leave
-    run ! in_system 1 systemctl cat networkdb
-    [ -z "$(in_system 1 pgrep networkdb)" ]
-    run ! in_system 1 id networkdb
+    fails_with 'No files found' in_system 1 systemctl cat networkdb
+    run -1 in_system 1 pgrep networkdb
+    fails_with 'no such user' in_system 1 id networkdb
 }
