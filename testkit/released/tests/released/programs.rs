@@ -26,6 +26,7 @@ macro_rules! items {
     };
 }
 
+items!(items_fdc4a37, "../fdc4a37/items.rs");
 items!(items_86a5d80, "../86a5d80/items.rs");
 
 #[path = "../86a5d80/examples"]
