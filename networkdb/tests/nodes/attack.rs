@@ -1,8 +1,10 @@
 //! Attacks on the gossip port of a node, and members that misbehave on their connections.
 
+use std::env;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::Duration;
 
 use networkdb::internal::Config;
@@ -128,8 +130,28 @@ async fn forge_datagrams(to: SocketAddr) {
     }
 }
 
+/// Runs a test in a process of its own, and checks that it passes. Returns false in that process.
+fn ran_alone(test: &str) -> bool {
+    const ALONE: &str = "TEST_RUNS_ALONE";
+    if env::var_os(ALONE).is_some() {
+        return false;
+    }
+    let mut command = Command::new(env::current_exe().expect("this program exists"));
+    let output = command.args(["--exact", test]).env(ALONE, "1").output();
+    let printed = output.expect("it starts").stdout;
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(printed.contains("ok. 1 passed"), "{printed}");
+    true
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_join_while_connections_and_datagrams_without_the_key_flood_the_port() {
+    // Other tests in this process would count as growth.
+    if ran_alone(
+        "attack::nodes_join_while_connections_and_datagrams_without_the_key_flood_the_port",
+    ) {
+        return;
+    }
     let seed = start(config()).await;
     let to = seed.gossip_addr();
     let before = memory();

@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::IpAddr;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use ipnet::IpNet;
-use lab::e2e::process::{SOON, until};
+use lab::e2e::process::{SOON, stays, until};
 use lab::hosts::{self, Hosts, run_in};
 use networkdb::NetworkId;
 use overlay_sync::kernel::check::check;
@@ -539,7 +540,11 @@ fn full_notification_queue_requests_a_scan() -> Result<()> {
         row: None,
     };
     until("a single notification", SOON, || {
-        while notifications.try_recv().is_ok() {}
+        // Each round fills the queue again, and the request for a scan follows a moment later.
+        stays("the queue is read", Duration::from_millis(300), || {
+            while notifications.try_recv().is_ok() {}
+            Ok(true)
+        })?;
         bed.run(&format!(
             "bridge fdb del {} dev vxlan{VNI} self",
             mac(20_000)
