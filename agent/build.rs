@@ -1,5 +1,4 @@
 //! Finds the commit for `--version`: in `NETWORKDB_COMMIT`, in an archive of git, or in the checkout.
-#![expect(clippy::print_stdout, reason = "cargo reads it")]
 
 use std::env;
 use std::path::Path;
