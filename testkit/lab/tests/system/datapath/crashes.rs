@@ -185,19 +185,15 @@ fn killed_agent_leaves_the_state_before_or_after_each_change() -> Result<()> {
         revert: Box::new(|bed| bed.call(1, &NetworkDefinition::remove("local"))),
     };
     let (_plugin, driver) = start_plugin(&bed)?;
-    bed.call(
-        1,
-        &new(json!({"name": "plugged", "driver": driver}))?.create(),
-    )?;
+    let plugged = json!({"name": "plugged", "driver": driver});
+    bed.call(1, &new(plugged)?.create())?;
     // The first container creates the gateway network, which stays.
     let overlay = attach("app");
     (overlay.apply)(&bed)?;
     (overlay.revert)(&bed)?;
     let mut killed = 0;
-    for (number, change) in [create, overlay, attach("plugged"), attach("local")]
-        .iter()
-        .enumerate()
-    {
+    let changes = [create, overlay, attach("plugged"), attach("local")];
+    for (number, change) in changes.iter().enumerate() {
         if change.name == "local" {
             bed.call(1, &new(bridge.clone())?.create())?;
         }
