@@ -139,6 +139,13 @@ fn build(root: &Path, target_dir: &Path, target: Option<&str>) -> Result<PathBuf
     cargo.current_dir(root).arg("build");
     cargo.args(["--locked", "--release", "--bins", "--target-dir"]);
     cargo.arg(target_dir);
+    // Build scripts watch the variables that cargo has set for this program, and would compile half of the crates again.
+    for (variable, _) in std::env::vars_os() {
+        let text = variable.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(&variable);
+        }
+    }
     if let Some(target) = target {
         cargo.args(["--target", target]);
         if architecture(Some(target))? != architecture(None)? {
