@@ -49,6 +49,7 @@ use crate::cluster::leases::disk;
 use crate::definitions::Name;
 use crate::dns::{container_key, zone_key};
 use crate::drivers::{Driver, Gateway, Network, is_running, open};
+use crate::fault::{Fault, Faults};
 
 /// Name of the network through which containers of other networks reach the outside.
 const GATEWAY: &str = "networkdb-gateway";
@@ -127,6 +128,9 @@ pub struct Endpoint {
     /// The container has an interface in the gateway network.
     #[serde(default)]
     uses_gateway: bool,
+    /// Further names that are no [`Name`]. Engines accept almost any text as an alias.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) other_names: Vec<String>,
 }
 
 /// State of this host.
@@ -137,6 +141,8 @@ struct Host {
     networks: LocalNetworks,
     endpoints: Endpoints,
     names: Names,
+    /// The object in a key is the id of an endpoint or of a network.
+    faults: Faults,
     /// A task that needs several locks takes them in this order.
     endpoint_locks: Locks,
     gateway_locks: Locks,
@@ -163,6 +169,7 @@ impl Controller {
         };
         let host = Arc::new(Host {
             names: Names::restore(shim, is_used),
+            faults: Faults::default(),
             networks,
             endpoints,
             db: db.clone(),
@@ -242,6 +249,19 @@ impl Controller {
     #[must_use]
     pub fn name_server(&self, endpoint: &Endpoint) -> Option<Ipv4Addr> {
         self.0.name_server(&endpoint.namespace_id)
+    }
+
+    /// Returns the networks and endpoints of this host that could not be repaired.
+    #[must_use]
+    pub fn faults(&self) -> Vec<Fault> {
+        let mut objects = std::collections::BTreeSet::new();
+        self.0.endpoints.each(|key, stored| {
+            objects.insert(stored.id().to_string());
+            objects.extend(key.split('/').next().map(str::to_owned));
+        });
+        let networks = self.0.networks.all().into_iter();
+        objects.extend(networks.map(|stored| stored.network.id.to_string()));
+        self.0.faults.list(|object| objects.contains(object))
     }
 
     /// Returns a stored table that only this host has.
@@ -341,6 +361,7 @@ impl Host {
                 && !new.is_for_engine,
             is_of_engine: new.is_for_engine,
             is_starting: new.is_for_engine,
+            other_names: Vec::new(),
         };
         let as_asked = endpoint.clone();
         let (joined, ()) = join!(
@@ -563,6 +584,12 @@ impl Endpoint {
         let first = self.addresses.first();
         let first = first.map_or(IpAddr::from([0; 4]), IpNet::addr);
         self.mac.unwrap_or_else(|| Mac::of_endpoint(first))
+    }
+
+    /// Returns all its names except the first one.
+    pub(crate) fn further_names(&self) -> impl Iterator<Item = &str> {
+        let aliases = self.aliases.iter().map(Name::as_str);
+        aliases.chain(self.other_names.iter().map(String::as_str))
     }
 
     /// Returns true if the container has this namespace.

@@ -25,7 +25,7 @@ use super::{Driver, Gateway, Network, RefusedPorts, blocking, open, port_name};
 use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointRecords, delete};
-use crate::definitions::{Name, NetworkDefinition};
+use crate::definitions::NetworkDefinition;
 
 /// Longest wait for the bridge of a network that this host has just joined or left.
 const BRIDGE_WAIT: Duration = Duration::from_secs(5);
@@ -144,7 +144,7 @@ impl Overlay {
                 endpoint_ip: address.addr(),
                 ingress_ports: Vec::new(),
                 aliases: Vec::new(),
-                task_aliases: endpoint.aliases.iter().map(Name::to_string).collect(),
+                task_aliases: endpoint.further_names().map(str::to_owned).collect(),
                 is_service_disabled: false,
             };
             names.put(key.as_str(), &names_of.encode()).await?;
