@@ -17,6 +17,11 @@ prepare_system() {
         : >etc/machine-id'
     start_name_server
     system_files "$1" sh -c "rm -f etc/resolv.conf; echo nameserver $NAME_SERVER >etc/resolv.conf"
+    # The units of Docker and containerd have the paths of their programs.
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    [ -z "${TESTKIT_DOCKER:-}" ] || system_files "$1" sh -ec 'cp --remove-destination "$0"/* usr/bin/
+        mv usr/bin/dockerd usr/bin/docker-proxy usr/sbin/
+        rm -f usr/local/bin/docker' "$TESTKIT_DOCKER"
 }
 
 # Runs a command in the files of a host that does not run: system_files HOST COMMAND...
