@@ -1,0 +1,137 @@
+# Functions of the tests that run stacks on two Docker hosts.
+
+# Starts hosts, by default two. The first two have Docker, and form a cluster: start_cluster [COUNT]
+start_cluster() {
+    export HOSTS
+    testkit hosts up "$HOSTS" --hosts "${1:-2}" >/dev/null
+    start_engine 1
+    start_engine 2
+    at 1 networkdb up
+    at 2 sh -c "$(at 1 networkdb token)"
+}
+
+stop_cluster() {
+    stop_engines 1 2
+    testkit hosts down "$HOSTS"
+}
+
+# Removes all containers and networks. After a failure, it first prints the state of the agents.
+clear_cluster() {
+    local host
+    for host in 1 2; do
+        [ -n "${BATS_TEST_COMPLETED:-}" ] || report "$host"
+        at "$host" sh -c 'docker ps -aq | xargs -r docker rm -f' >/dev/null
+    done
+    eventually remove_networks
+}
+
+# Prints the findings of a host, and the end of its log: report HOST
+report() {
+    echo "== host $1"
+    at "$1" networkdb status || true
+    at "$1" grep -v audit /var/lib/networkdb/agent.log | tail -n 15
+}
+
+# Removes all networks, and succeeds if none is left.
+remove_networks() {
+    local host
+    at 1 networkdb network ls | awk '$3 == "overlay" { print $1 }' | while read -r id; do
+        at 1 networkdb network rm "$id"
+    done
+    for host in 1 2; do
+        at "$host" sh -c 'docker network ls -q --filter type=custom | xargs -r docker network rm'
+    done
+    prints_no ' overlay ' at 1 networkdb network ls || return
+    prints_no . at 1 docker network ls -q --filter driver=networkdb || return
+    prints_no . at 2 docker network ls -q --filter driver=networkdb
+}
+
+# Skips the test, or fails in CI: lacks REASON
+lacks() {
+    [ -z "${CI:-}" ] || { echo "$1; no test may be skipped in CI"; return 1; }
+    echo "SKIPPED $BATS_TEST_DESCRIPTION: $1" >&3
+    skip "$1"
+}
+
+# Creates a network of the cluster through Docker: net HOST ARGUMENT...
+net() {
+    at "$1" docker network create -d networkdb --ipam-driver networkdb "${@:2}"
+}
+
+# Waits until both engines have networks of the cluster: everywhere NAME...
+everywhere() {
+    eventually has_networks 1 "$@"
+    eventually has_networks 2 "$@"
+}
+
+# Succeeds if an engine has networks of the cluster: has_networks HOST NAME...
+has_networks() {
+    local drivers
+    drivers=$(at "$1" docker network inspect -f '{{.Driver}}' "${@:2}") || return
+    [ "$(sort -u <<<"$drivers")" = networkdb ]
+}
+
+# Starts a container that sends its name to each client of port 80: launch HOST NAME NETWORK [OPTION...]
+launch() {
+    at "$1" docker run -d --name "$2" --network "$3" --stop-signal KILL "${@:4}" box nc -ll -p 80 -e sh -c "echo $2" >/dev/null
+}
+
+# Prints the address of a container with one network: address_of HOST CONTAINER [FIELD]
+address_of() {
+    at "$1" docker inspect -f "{{range .NetworkSettings.Networks}}{{.${3:-IPAddress}}}{{end}}" "$2"
+}
+
+# Succeeds if a container gets the answer of another one: answers HOST CLIENT SERVER [NAME-OR-ADDRESS]
+answers() {
+    [ "$(at "$1" docker exec "$2" nc -w 2 "${4:-$3}" 80)" = "$3" ]
+}
+
+# Succeeds if one finding of a host has all the texts: has_finding HOST TEXT...
+has_finding() {
+    local lines text status=0
+    lines=$(at "$1" networkdb status) || status=$?
+    echo "$lines"
+    ((status == 1)) || return
+    for text in "${@:2}"; do
+        lines=$(grep -F -- "$text" <<<"$lines") || return
+    done
+}
+
+# Waits until no host has a finding.
+all_is_good() {
+    eventually at 1 networkdb status
+    eventually at 2 networkdb status
+}
+
+# Waits until both agents have handled the earlier changes of networks.
+flush_networks() {
+    at 1 networkdb network create barrier
+    everywhere barrier
+    eventually at 1 networkdb network rm barrier
+    eventually lacks_network barrier at 1
+    eventually lacks_network barrier at 2
+}
+
+# Writes the Compose file of the stack `shop`, with the services `web` and `db`: write_stack [SETTING-OF-THE-NETWORK]
+write_stack() {
+    cat >"$BATS_TEST_TMPDIR/compose.yaml" <<END
+services:
+  web: {image: box, stop_signal: SIGKILL, command: [nc, -ll, -p, "80", -e, sh, -c, echo web]}
+  db: {image: box, stop_signal: SIGKILL, command: [nc, -ll, -p, "80", -e, sh, -c, echo db]}
+networks:
+  default:
+    driver: networkdb
+    ipam: {driver: networkdb}
+    ${1:-}
+END
+}
+
+# Runs Compose with that file: stack HOST ARGUMENT...
+stack() {
+    at "$1" docker-compose -p shop -f "$BATS_TEST_TMPDIR/compose.yaml" "${@:2}"
+}
+
+# Prints the container of a service: container_of HOST SERVICE
+container_of() {
+    at "$1" docker ps -aq --filter "label=com.docker.compose.service=$2"
+}
