@@ -1,0 +1,104 @@
+"""The allowed differences from Docker's bridge. docs/docker.md has a row for each one."""
+
+import ipaddress
+import re
+from dataclasses import dataclass
+from typing import Callable
+
+from commands import Command
+from questions import ABSENT, NetworkSettings, Question
+from world import Outcome, State
+
+RESTRICTING_OPTIONS = ("host_binding_ipv4=", "enable_icc=false", "enable_ip_masquerade=false", "encrypted")
+
+
+@dataclass(frozen=True)
+class Step:
+    """A command, and for each world its outcome and the state before it."""
+
+    command: Command
+    bridge: Outcome
+    ours: Outcome
+    bridge_before: State
+    ours_before: State
+
+    def only_fails_on_bridge(self, text: str) -> bool:
+        return self.ours.code == 0 and self.bridge.code != 0 and text in self.bridge.text
+
+    def only_fails_on_ours(self, text: str) -> bool:
+        return self.bridge.code == 0 and self.ours.code != 0 and text in self.ours.text
+
+    def requested(self, version: int) -> list[str]:
+        """Returns the addresses that the command needs, from its options or from the container that it starts."""
+        if self.command.verb not in ("start", "restart"):
+            return self.command.values("--ip" if version == 4 else "--ip6")
+        endpoints = [it for found in self.bridge_before.named(self.command.words[-1]) for it in found.endpoints.values()]
+        return [it.requested[version] for it in endpoints if version in it.requested]
+
+
+@dataclass(frozen=True)
+class Difference:
+    id: str
+    # True if the worlds stay different, so that the rest of the sequence cannot be compared.
+    ends_sequence: bool
+    explains_codes: Callable[[Step], bool] = lambda step: False
+    # Gets the question, the answer of the bridge, and ours.
+    explains_answers: Callable[[Step, Question, str, str], bool] = lambda step, question, bridge, ours: False
+
+
+def name_is_taken_on_other_host(step: Step) -> bool:
+    command = step.command
+    names = command.words[-1:] if command.verb == "rename" else command.values("--name")
+    hosts = {container.host for name in names for container in step.bridge_before.named(name)}
+    return step.only_fails_on_bridge("is already in use by container") and hosts == {3 - command.host}
+
+
+def network_runs_on_other_host(step: Step) -> bool:
+    hosts = {container.host for container in step.bridge_before.users(step.command.words[-1]) if container.pid}
+    return step.only_fails_on_bridge("has active endpoints") and hosts == {3 - step.command.host}
+
+
+def network_has_stopped_user(step: Step, question: Question, bridge: str, ours: str) -> bool:
+    if step.command.verb != "network rm" or not isinstance(question, NetworkSettings):
+        return False
+    is_used = any(container.host != step.command.host for container in step.bridge_before.users(question.network))
+    return question.network == step.command.words[-1] and is_used and bridge == ABSENT
+
+
+def address_was_assigned(step: Step) -> bool:
+    """The world that refuses an address has chosen it for another container."""
+    if (step.bridge.code == 0) == (step.ours.code == 0):
+        return False
+    state = step.bridge_before if step.bridge.code else step.ours_before
+    return any(
+        4 not in container.endpoints[network].requested
+        for address in step.requested(4)
+        for container, network in state.holders(address)
+    )
+
+
+def ipv6_offset_differs(step: Step) -> bool:
+    # The subnets of the sequences have offsets of one byte.
+    ipv4, ipv6 = ({ipaddress.ip_address(it).packed[-1] for it in step.requested(version)} for version in (4, 6))
+    return step.only_fails_on_ours("") and not ipv6 <= ipv4
+
+
+def option_restricts(step: Step) -> bool:
+    options = [name for name in RESTRICTING_OPTIONS for option in step.command.values("-o") if name in option]
+    return any(step.only_fails_on_ours(name.partition("=")[0]) for name in options)
+
+
+DIFFERENCES = [
+    Difference("container-name", ends_sequence=True, explains_codes=name_is_taken_on_other_host),
+    Difference("remove-used", ends_sequence=False, explains_codes=network_runs_on_other_host),
+    Difference("remove-stopped", ends_sequence=True, explains_answers=network_has_stopped_user),
+    Difference("address-order", ends_sequence=True, explains_codes=address_was_assigned),
+    Difference("ip6-offset", ends_sequence=True, explains_codes=ipv6_offset_differs),
+    Difference("restricting-option", ends_sequence=True, explains_codes=option_restricts),
+]
+
+
+def documented(manual: str) -> list[str]:
+    """Returns the ids in the manual's table of differences."""
+    section = manual.partition("\n## Differences from Docker's bridge\n")[2].partition("\n## ")[0]
+    return re.findall(r"^\| `([a-z0-9-]+)` \|", section, re.MULTILINE)
