@@ -9,17 +9,18 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::{BoxError, Codec, Mirror, NetworkId};
+use networkdb::{BoxError, Codec, Key, Mirror, NetworkId};
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::record::EndpointRecord;
 use overlay_sync::shim::{Entry, Shim};
 use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::{Endpoint, GATEWAY, Host};
-use crate::dns::{self, Scope};
+use super::{Controller, Endpoint, GATEWAY, Host};
+use crate::dns::{self, Scope, View};
 use crate::drivers::{Driver, Network, blocking, open};
 
 /// Longest wait for the names of a network when its first container is attached.
@@ -61,6 +62,8 @@ pub(super) struct Names {
     followed: Mutex<BTreeMap<NetworkId, watch::Receiver<bool>>>,
     /// Names of an earlier run.
     earlier: Mutex<BTreeMap<NetworkId, Lines>>,
+    /// Views by the id of an endpoint whose container is not known yet.
+    early_views: Mutex<BTreeMap<Key, View>>,
 }
 
 impl Names {
@@ -73,11 +76,12 @@ impl Names {
         let mut earlier = BTreeMap::new();
         for entry in entries {
             let network = dns::network_of(&entry.key);
-            if network.is_none() && !dns::is_container(&entry.key) {
+            let container = dns::container_of(&entry.key);
+            if network.is_none() && container.is_none() {
                 // It belongs to the data path.
                 continue;
             }
-            if !is_used(&entry.key) {
+            if !is_used(&container.map_or(entry.key.clone(), dns::container_key)) {
                 shim.remove(&entry.key);
                 continue;
             }
@@ -89,8 +93,8 @@ impl Names {
         }
         Self {
             shim: Some(shim),
-            followed: Mutex::default(),
             earlier: Mutex::new(earlier),
+            ..Self::default()
         }
     }
 
@@ -115,7 +119,66 @@ impl Names {
     }
 }
 
+impl Controller {
+    /// Sets the order in which the container of an endpoint searches its networks for a name. The shim keeps it until the next call,
+    /// or until the container has left our networks.
+    #[expect(dead_code, reason = "only engines create views")]
+    pub(crate) async fn set_view(&self, endpoint: &Endpoint, view: View) {
+        let host = &self.0;
+        let is_known = |id: &Key| host.endpoints.any(|it| it.id == *id);
+        {
+            let mut views = host.names.early_views.lock();
+            views.insert(endpoint.id.clone(), view);
+            views.retain(|id, _| is_known(id));
+        }
+        // The caller's copy can be older.
+        for current in host.endpoints.filter(|it| it.id == endpoint.id) {
+            let key = dns::container_key(current.namespace_id.number());
+            let _lock = host.name_locks.lock(&key).await;
+            host.publish_view(&current);
+        }
+    }
+}
+
 impl Host {
+    /// Passes the view that was set for an endpoint to the name server, if its container is known.
+    fn publish_view(&self, endpoint: &Endpoint) {
+        let Some(shim) = &self.names.shim else {
+            return;
+        };
+        let is_same = |it: &Endpoint| it.id == endpoint.id && it.is_in(&endpoint.namespace_id);
+        if !self.endpoints.any(|it| is_same(it) && !it.is_starting) {
+            return;
+        }
+        let Some(view) = self.names.early_views.lock().remove(&endpoint.id) else {
+            return;
+        };
+        let key = dns::view_key(endpoint.namespace_id.number());
+        let held = shim.text(&key);
+        if view.is_trivial() {
+            if held.is_some() {
+                shim.remove(&key);
+            }
+            return;
+        }
+        let json = serde_json::to_string(&view).expect("texts are JSON");
+        let hash = Sha256::digest(&json);
+        let text: String = hash[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        if held.as_ref() == Some(&text) {
+            return;
+        }
+        match dns::file_of(&json) {
+            Ok(file) => shim.put(Entry {
+                key,
+                text,
+                descriptors: vec![file.into()],
+            }),
+            Err(error) => {
+                warn!(endpoint = %endpoint.name, %error, "cannot pass a view to the name server")
+            }
+        }
+    }
+
     /// Returns the name server of a container, `None` if it has none.
     pub(super) fn name_server(&self, container: &NamespaceId) -> Option<Ipv4Addr> {
         let shim = self.names.shim.as_ref()?;
@@ -213,12 +276,16 @@ impl Host {
         let _lock = self.name_locks.lock(&key).await;
         match self.scope_of(&container.namespace_id).await {
             Some(scope) => {
+                self.publish_view(container);
                 let scope = scope.to_string();
                 if shim.text(&key).is_some_and(|held| held != scope) {
                     shim.set_text(&key, scope);
                 }
             }
-            None => shim.remove(&key),
+            None => {
+                shim.remove(&key);
+                shim.remove(&dns::view_key(container.namespace_id.number()));
+            }
         }
     }
 

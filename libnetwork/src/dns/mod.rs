@@ -13,6 +13,7 @@ mod relay;
 mod reply;
 mod server;
 mod upstream;
+mod view;
 mod zone;
 
 use std::fmt;
@@ -22,6 +23,8 @@ use networkdb::NetworkId;
 
 pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
+#[expect(unused_imports, reason = "only engines create views")]
+pub(crate) use self::view::{Origin, Source, View};
 pub use self::zone::{Zone, lines_of};
 
 /// Address of the name server in each container.
@@ -30,6 +33,9 @@ pub const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// Start of the keys of the networks' names. They come before [`CONTAINERS`], because a new version of the name server gets the entries
 /// in this order, and must know the names before the first query.
 const ZONES: &str = "dns-names/";
+
+/// Start of the keys of the containers' views.
+const VIEWS: &str = "dns-view/";
 
 /// Start of the keys of the containers' sockets.
 const CONTAINERS: &str = "dns/";
@@ -73,14 +79,20 @@ pub fn container_key(container: u64) -> String {
     format!("{CONTAINERS}{container}")
 }
 
+/// Returns the key of a container's [`View`] in the shim.
+pub(crate) fn view_key(container: u64) -> String {
+    format!("{VIEWS}{container}")
+}
+
 /// Returns the network whose names an entry of the shim has.
 pub(crate) fn network_of(key: &str) -> Option<NetworkId> {
     NetworkId::new(key.strip_prefix(ZONES)?).ok()
 }
 
-/// Returns true if an entry of the shim has the sockets of a container.
-pub(crate) fn is_container(key: &str) -> bool {
-    key.starts_with(CONTAINERS)
+/// Returns the container to which an entry of the shim belongs.
+pub(crate) fn container_of(key: &str) -> Option<u64> {
+    let mut kinds = [CONTAINERS, VIEWS].into_iter();
+    kinds.find_map(|kind| key.strip_prefix(kind)?.parse().ok())
 }
 
 #[cfg(test)]
