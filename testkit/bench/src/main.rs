@@ -13,7 +13,7 @@
 //! | `join`, `repair`, `idle` | cost of syncs and of idle nodes |
 //! | `detect` | crashed nodes and partitions |
 //! | `fdb`, `services`, `datapath` | the data path in the kernel |
-//! | `attach`, `names` | containers and their names |
+//! | `attach`, `docker`, `names` | containers and their names |
 //! | `scale` | large clusters, simulated |
 //! | `peers` | chitchat in the same rows (feature `peers`) |
 //!
@@ -46,6 +46,7 @@ mod bulk;
 mod cluster;
 mod datapath;
 mod detect;
+mod docker;
 mod fdb;
 mod figure;
 mod floor;

@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::figure::Report;
 use crate::{
-    addresses, attach, bulk, datapath, detect, fdb, floor, idle, join, memory, names, ops,
+    addresses, attach, bulk, datapath, detect, docker, fdb, floor, idle, join, memory, names, ops,
     propagate, rate, repair, scale, services,
 };
 
@@ -89,9 +89,11 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("services", "services in the kernel (root)", services::run),
     Row::new("datapath", "from host to host (root)", datapath::run),
     Row::new("attach", "containers on a network (root)", attach::run),
+    Row::new("docker", "docker run on three drivers (root)", docker::run),
     Row::new("names", "names of containers (root)", names::run),
     Row::new("scale", "an event in large clusters", scale::scale),
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 5] = ["fdb", "services", "datapath", "attach", "names"];
+pub(crate) const ROOT_ROWS: [&str; 6] =
+    ["fdb", "services", "datapath", "attach", "docker", "names"];
