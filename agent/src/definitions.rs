@@ -307,7 +307,9 @@ fn create_problem(error: CreateError) -> Problem {
     match error {
         CreateError::Undefined(error) => Problem::undefined(error),
         CreateError::Config(error) => Problem::shape(error),
-        CreateError::Vip(error) => Problem::shape(error),
+        CreateError::Vip(_) | CreateError::ReservedName(_) | CreateError::Options(_) => {
+            Problem::shape(error)
+        }
         CreateError::Consent(ConsentError::Write(error)) => error.into(),
         CreateError::Attach(error) => error.into(),
         CreateError::Closed(error) => error.into(),

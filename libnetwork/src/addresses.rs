@@ -86,7 +86,7 @@ impl Subnets {
     }
 
     /// Returns the number of offsets.
-    fn size(self) -> u32 {
+    pub(crate) fn size(self) -> u32 {
         let bits = |subnet: IpNet| subnet.max_prefix_len() - subnet.prefix_len();
         let bits = self.iter().map(bits).min().unwrap_or_default();
         1 << bits.min(OFFSET_BITS_MAX)

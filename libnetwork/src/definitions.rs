@@ -7,6 +7,8 @@
 //! Hosts create a network only if no live host knows a [`Conflict`]. During a partition two networks can get the same
 //! name or VNI. Afterwards the lower id counts on all hosts, and [`Networks::conflicts`] lists the other network.
 
+pub(crate) mod options;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +21,21 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+pub use self::options::{NetworkOptions, OptionsError};
 use crate::addresses::{Subnets, overlap};
+
+/// Names of networks that container engines or the agents create themselves.
+const RESERVED_NAMES: [&str; 6] = [
+    "host",
+    "none",
+    "bridge",
+    "default",
+    "docker_gwbridge",
+    "networkdb-gateway",
+];
+
+/// Field of a record with the [`NetworkOptions`]. Release 86a5d80 keeps it as an unknown one.
+const OPTIONS: &str = "options";
 
 /// Limit on the length of a name.
 const NAME_MAX: usize = 128;
@@ -49,6 +65,12 @@ impl Name {
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// Returns true if no new network of the cluster can have this name, because engines or agents use it.
+    #[must_use]
+    pub fn is_reserved(&self) -> bool {
+        RESERVED_NAMES.contains(&self.as_str())
     }
 
     /// Returns the numbers below `count` in the order in which the owner of this name tries them. It begins at a hash of the
@@ -102,7 +124,7 @@ pub struct NetworkDefinition {
     /// Labels of the operator.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Fields that only later versions know. They are kept when this version writes the record again.
+    /// The [options](Self::options), and fields that only later versions know. They are kept when the record is written again.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, Value>,
 }
@@ -117,6 +139,9 @@ pub enum DefinitionError {
     /// The data path cannot use it.
     #[error("unusable network")]
     Config(#[from] NetworkConfigError),
+    /// The options do not fit the subnets.
+    #[error("unusable options")]
+    Options(#[from] OptionsError),
     /// The record is stored under the key of another definition.
     #[error("the key is not that of this definition")]
     Key,
@@ -126,6 +151,9 @@ impl NetworkDefinition {
     /// Decodes the record of a network. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
         let definition: Self = serde_json::from_slice(value)?;
+        if let Some(options) = definition.unknown.get(OPTIONS) {
+            NetworkOptions::deserialize(options)?.check(definition.subnets)?;
+        }
         definition.config()?;
         match definition.id().as_str() == key.as_str() {
             true => Ok(definition),
@@ -151,12 +179,33 @@ impl NetworkDefinition {
         NetworkId::new(digits.collect::<String>()).expect("32 characters")
     }
 
+    /// Returns the options. They are valid in every definition that [`NetworkDefinition::decode`] returns.
+    #[must_use]
+    pub fn options(&self) -> NetworkOptions {
+        let options = self.unknown.get(OPTIONS);
+        let options = options.and_then(|options| NetworkOptions::deserialize(options).ok());
+        options.unwrap_or_default()
+    }
+
+    /// Returns this definition with other options. The id stays the same.
+    pub fn with_options(mut self, options: &NetworkOptions) -> Result<Self, OptionsError> {
+        options.check(self.subnets)?;
+        self.unknown.remove(OPTIONS);
+        if *options != NetworkOptions::default() {
+            let value = serde_json::to_value(options).expect("texts are JSON");
+            self.unknown.insert(OPTIONS.to_owned(), value);
+        }
+        Ok(self)
+    }
+
     /// Returns the configuration for the data path, or why there is none.
     pub fn config(&self) -> Result<NetworkConfig, NetworkConfigError> {
+        let options = self.options();
+        let gateways = || options.gateways_of(self.subnets).collect();
         let segment = SegmentConfig {
             vni: self.vni,
             subnets: self.subnets.into(),
-            gateways: None,
+            gateways: (!options.gateways.is_empty()).then(gateways),
         };
         let config = NetworkConfig {
             segments: vec![segment],

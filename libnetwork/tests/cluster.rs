@@ -6,10 +6,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use libnetwork::Name;
 use libnetwork::cluster::{
-    Created, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
+    CLUSTER, Created, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings,
+    VipRequest,
 };
-use networkdb::Db;
+use libnetwork::definitions::NetworkOptions;
 use networkdb::test::{Cluster, eventually};
+use networkdb::{Db, Raw, TableName, TableOptions};
 use tokio::time::sleep;
 
 /// Time after which hosts know that they cannot reach each other.
@@ -257,5 +259,49 @@ async fn vip_is_in_the_range_of_its_network() -> Result<()> {
     let without = service("app", "web", VipRequest::None);
     let created = host.definitions.create_service(&without).await?;
     ensure!(created.definition.vip.is_none());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn options_reach_all_hosts_and_outlast_a_change() -> Result<()> {
+    let cluster = Cluster::new(8);
+    let one = Host::start(&cluster, "one").await?;
+    let two = Host::start(&cluster, "two").await?;
+    let new = NewNetwork {
+        subnets: Some(vec!["192.168.0.0/24".to_owned()].try_into()?),
+        ..network("app")
+    };
+    let mut options = NetworkOptions::default();
+    options.ranges.push("192.168.1.0/25".parse()?);
+    let refused = one.definitions.create_network_with(&new, &options).await;
+    ensure!(refused.is_err() && one.names().is_empty());
+    options.ranges = vec!["192.168.0.128/25".parse()?];
+    options.driver.insert("a".to_owned(), "b".to_owned());
+    one.definitions.create_network_with(&new, &options).await?;
+    let settings = NetworkSettings::default();
+    let changed = two.definitions.change_network("app", &settings).await?;
+    ensure!(changed.options() == options);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn reserved_name_is_refused_unless_the_network_exists() -> Result<()> {
+    let cluster = Cluster::new(9);
+    let host = Host::start(&cluster, "one").await?;
+    for text in "host none bridge default docker_gwbridge networkdb-gateway".split(' ') {
+        let refused = host.definitions.create_network(&network(text)).await;
+        let refused = refused.err().context(text)?.to_string();
+        ensure!(refused.starts_with(&format!("the name {text} is reserved")));
+    }
+    let created = host.definitions.create_network(&network("app")).await?;
+    let mut old = created.definition;
+    old.name = name("host");
+    let options = TableOptions::default().stored().cluster_owned();
+    let table = TableName::with_options("networks", options)?;
+    let node = host.db.clone().into_node();
+    let networks = node.typed_table::<Raw>(&CLUSTER.parse()?, &table);
+    networks.put(old.id().as_str(), &old.encode()).await?;
+    let found = host.definitions.create_network(&network("host")).await?;
+    ensure!(!found.is_new && found.definition == old);
     Ok(())
 }

@@ -24,7 +24,7 @@ use self::decoded::Decoded;
 pub(crate) use self::networks::routes;
 pub use self::networks::{NetworkSettings, NewNetwork};
 pub use self::services::{NewService, ServiceSettings, VipRequest};
-use crate::definitions::{Conflict, InUse, NetworkDefinition, Networks};
+use crate::definitions::{Conflict, InUse, Name, NetworkDefinition, Networks, OptionsError};
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::services::{ServiceConflict, ServiceDefinition};
 
@@ -85,6 +85,12 @@ pub enum CreateError {
     /// The data path cannot use the network.
     #[error(transparent)]
     Config(#[from] NetworkConfigError),
+    /// Container engines or the agents have a network of their own with the name.
+    #[error("the name {0} is reserved for a network that every host has itself")]
+    ReservedName(Name),
+    /// The options do not fit the subnets of the network.
+    #[error(transparent)]
+    Options(#[from] OptionsError),
     /// The requested VIP is not in the range of the network's VIPs.
     #[error("{0}")]
     Vip(String),

@@ -10,7 +10,7 @@ use overlay_sync::Vni;
 
 use super::{ChangeError, CreateError, Created, Definitions, Proposal, Undefined};
 use crate::addresses::Subnets;
-use crate::definitions::{Name, NetworkDefinition, Networks, check_removal};
+use crate::definitions::{Name, NetworkDefinition, NetworkOptions, Networks, check_removal};
 
 /// A network to create. The host chooses what is not given.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -47,11 +47,15 @@ impl NewNetwork {
     /// Chooses what was not given. `occupied` has the addresses that default subnets avoid.
     fn propose(
         &self,
+        options: &NetworkOptions,
         known: &Networks,
         occupied: &[IpNet],
     ) -> Result<Proposal<NetworkDefinition>, CreateError> {
         if let Some(existing) = known.iter().find(|other| self.is_defined_by(other)) {
             return Ok(Proposal::Exists(existing.clone(), existing.id().into()));
+        }
+        if self.name.is_reserved() {
+            return Err(CreateError::ReservedName(self.name.clone()));
         }
         let vni = self.vni.or_else(|| known.default_vni(&self.name));
         let default_subnets = || {
@@ -73,6 +77,7 @@ impl NewNetwork {
             labels,
             unknown: BTreeMap::new(),
         };
+        let definition = definition.with_options(options)?;
         definition.config()?;
         if let Some(conflict) = known.conflict(&definition) {
             return Err(conflict.into());
@@ -114,9 +119,22 @@ impl Definitions {
         &self,
         new: &NewNetwork,
     ) -> Result<Created<NetworkDefinition>, CreateError> {
+        let options = NetworkOptions::default();
+        self.create_network_with(new, &options).await
+    }
+
+    /// Creates a network with options, like [`Definitions::create_network`].
+    ///
+    /// An existing network is returned with the options that it has, which can be others. Hosts of release 86a5d80 ignore
+    /// the options, and do not make this call fail.
+    pub async fn create_network_with(
+        &self,
+        new: &NewNetwork,
+        options: &NetworkOptions,
+    ) -> Result<Created<NetworkDefinition>, CreateError> {
         self.attach().await?;
         let occupied = self.occupied().await?;
-        let propose = || new.propose(&self.known_networks(), &occupied);
+        let propose = || new.propose(options, &self.known_networks(), &occupied);
         self.create(&self.networks, propose).await
     }
 

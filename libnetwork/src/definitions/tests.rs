@@ -37,6 +37,24 @@ fn record_round_trips_with_fields_of_later_versions() {
 }
 
 #[test]
+fn options_are_one_more_field_and_reach_the_data_path() {
+    let key = Key::new(ID).unwrap();
+    let plain = NetworkDefinition::decode(&key, TEXT.as_bytes()).unwrap();
+    let options = options::tests::options("range=10.0.17.0/24 gateway=10.0.16.9 a=10.0.17.1");
+    let encoded = plain.clone().with_options(&options).unwrap().encode();
+    let field = r#","options":{"gateways":["10.0.16.9"],"ranges":["10.0.17.0/24"],"reserved":{"a":"10.0.17.1"}}}"#;
+    let expected = format!("{}{field}", &TEXT[..TEXT.len() - 1]);
+    let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap();
+    assert_eq!(json(&encoded), json(expected.as_bytes()));
+    let decoded = NetworkDefinition::decode(&key, &encoded).unwrap();
+    assert_eq!(decoded.options(), options);
+    let gateways = decoded.config().unwrap().segments[0].gateways();
+    let gateways: Vec<String> = gateways.iter().map(ToString::to_string).collect();
+    assert_eq!(gateways, ["10.0.16.9/20", "fd00:1::1/64"]);
+    assert_eq!(decoded.with_options(&NetworkOptions::default()), Ok(plain));
+}
+
+#[test]
 fn id_depends_on_name_vni_and_subnets_only() {
     let first = network("app", 5_000, "10.0.0.0/20");
     let mut changed = first.clone();
@@ -62,6 +80,7 @@ fn invalid_records_are_refused() {
         match error {
             DefinitionError::Json(error) => error.to_string(),
             DefinitionError::Config(error) => error.to_string(),
+            DefinitionError::Options(error) => error.to_string(),
             DefinitionError::Key => "key".to_owned(),
         }
     };
@@ -77,6 +96,12 @@ fn invalid_records_are_refused() {
     for (from, to, error) in [
         ("app", "a/b", "a name has up to 128 letters"),
         ("app", "", "a name has up to 128 letters"),
+        ("\"driver\":{\"a", "\"options\":{\"ranges", "invalid type"),
+        (
+            "\"driver\"",
+            r#""options":{"gateways":["10.9.0.1"]},"driver""#,
+            "the gateway 10.9.0.1 is not in",
+        ),
         ("1048576", "1", "VNI 1 is not between 4096"),
         ("10.0.16.0/20", "10.0.16.0", "\"10.0.16.0\" is not"),
         (

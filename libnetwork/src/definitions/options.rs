@@ -1,0 +1,219 @@
+//! Options of a network that are set when it is created, and never change.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::Range;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::addresses::Subnets;
+
+/// Limit on the auxiliary addresses of a network, and on its driver options.
+const ENTRIES_MAX: usize = 256;
+
+/// Options of a network, as `docker network create` has them.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct NetworkOptions {
+    /// Ranges of the automatic addresses (`--ip-range`), at most one of each address family. Default: the whole subnet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ranges: Vec<IpNet>,
+    /// Gateways (`--gateway`), at most one of each address family. Default: the first address of the subnet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gateways: Vec<IpAddr>,
+    /// Auxiliary addresses by name (`--aux-address`). No container, service or balancer gets them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub reserved: BTreeMap<String, IpAddr>,
+    /// Driver options (`--opt`) that are only passed on to the container engines.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub driver: BTreeMap<String, String>,
+}
+
+/// Why a network cannot have its options.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[non_exhaustive]
+pub enum OptionsError {
+    /// A range is not part of a subnet.
+    #[error("the address range {0} is not within a subnet of the network")]
+    RangeOutside(IpNet),
+    /// Two ranges are of the same address family.
+    #[error("a network has one address range of each address family, not both {0} and {1}")]
+    TwoRanges(IpNet, IpNet),
+    /// No endpoint can have an address of the range, because its other address would be outside the other range or subnet.
+    #[error(
+        "the address range {0} cannot be used: a container has the same offset in each subnet and range, below 16777216"
+    )]
+    Offsets(IpNet),
+    /// Two gateways are of the same address family.
+    #[error("a network has one gateway of each address family, not both {0} and {1}")]
+    TwoGateways(IpAddr, IpAddr),
+    /// A gateway or an auxiliary address is not in a subnet.
+    #[error("the {what} {ip} is not in a subnet of the network")]
+    Outside {
+        /// `gateway` or `auxiliary address`.
+        what: &'static str,
+        /// The address.
+        ip: IpAddr,
+    },
+    /// A gateway or an auxiliary address is the network address or the broadcast address of its subnet.
+    #[error("the {what} {ip} is the network address or the broadcast address of its subnet")]
+    Boundary {
+        /// `gateway` or `auxiliary address`.
+        what: &'static str,
+        /// The address.
+        ip: IpAddr,
+    },
+    /// An auxiliary address is also a gateway, or has two names.
+    #[error("the auxiliary address {0} is already in use, as a gateway or under another name")]
+    Duplicate(IpAddr),
+    /// There are too many auxiliary addresses or driver options.
+    #[error("a network has at most {ENTRIES_MAX} {0}")]
+    TooMany(&'static str),
+}
+
+impl NetworkOptions {
+    /// Checks that a network with these subnets can have the options.
+    pub fn check(&self, subnets: Subnets) -> Result<(), OptionsError> {
+        if self.reserved.len() > ENTRIES_MAX {
+            return Err(OptionsError::TooMany("auxiliary addresses"));
+        }
+        if self.driver.len() > ENTRIES_MAX {
+            return Err(OptionsError::TooMany("driver options"));
+        }
+        if let Some((one, two)) = same_family(&self.ranges, |range| range.addr()) {
+            return Err(OptionsError::TwoRanges(one, two));
+        }
+        if let Some((one, two)) = same_family(&self.gateways, |gateway| *gateway) {
+            return Err(OptionsError::TwoGateways(one, two));
+        }
+        for range in &self.ranges {
+            if !subnets.iter().any(|subnet| subnet.contains(range)) {
+                return Err(OptionsError::RangeOutside(*range));
+            }
+        }
+        if let Some(range) = self.ranges.last()
+            && self.range(subnets).is_empty()
+        {
+            return Err(OptionsError::Offsets(*range));
+        }
+        for gateway in &self.gateways {
+            check_address("gateway", *gateway, subnets)?;
+        }
+        // On Docker's bridge, the default gateway is in the range. So an auxiliary address outside it can be the first one.
+        let gateways = self.gateways_of(subnets).map(|gateway| gateway.addr());
+        let is_in_range = |ip: &IpAddr| {
+            let mut ranges = self.ranges.iter();
+            ranges.all(|range| range.addr().is_ipv4() != ip.is_ipv4() || range.contains(ip))
+        };
+        let gateways = gateways.filter(|ip| self.gateways.contains(ip) || is_in_range(ip));
+        let mut used: Vec<IpAddr> = gateways.collect();
+        for ip in self.reserved.values() {
+            check_address("auxiliary address", *ip, subnets)?;
+            if used.contains(ip) {
+                return Err(OptionsError::Duplicate(*ip));
+            }
+            used.push(*ip);
+        }
+        Ok(())
+    }
+
+    /// Returns the gateway of each subnet, with its prefix length. IPv4 is first.
+    pub fn gateways_of(&self, subnets: Subnets) -> impl Iterator<Item = IpNet> {
+        subnets.addresses(1).map(|first| {
+            let given = self.gateways.iter().find(|ip| first.contains(*ip));
+            let given = given.and_then(|ip| IpNet::new(*ip, first.prefix_len()).ok());
+            given.unwrap_or(first)
+        })
+    }
+
+    /// Returns the offsets that are in all ranges.
+    pub(crate) fn range(&self, subnets: Subnets) -> Range<u32> {
+        let mut common = 0..subnets.size();
+        for range in &self.ranges {
+            let start = subnets.offset_of(range.network());
+            let last = subnets.offset_of(range.broadcast());
+            common.start = common.start.max(start.unwrap_or(u32::MAX));
+            common.end = common.end.min(last.map_or(u32::MAX, |last| last + 1));
+        }
+        common
+    }
+}
+
+/// Returns two items of the same address family, if there are such.
+fn same_family<T: Copy>(items: &[T], ip: impl Fn(&T) -> IpAddr) -> Option<(T, T)> {
+    [true, false].into_iter().find_map(|is_v4| {
+        let mut family = items.iter().filter(|item| ip(item).is_ipv4() == is_v4);
+        Some((*family.next()?, *family.next()?))
+    })
+}
+
+fn check_address(what: &'static str, ip: IpAddr, subnets: Subnets) -> Result<(), OptionsError> {
+    let subnet = subnets.iter().find(|subnet| subnet.contains(&ip));
+    let subnet = subnet.ok_or(OptionsError::Outside { what, ip })?;
+    match ip == subnet.network() || (ip.is_ipv4() && ip == subnet.broadcast()) {
+        true => Err(OptionsError::Boundary { what, ip }),
+        false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::addresses::tests::subnets;
+
+    /// Parses flags such as `range=10.0.0.0/25 gateway=10.0.0.9 router=10.0.0.7`. Other names are auxiliary addresses.
+    pub(crate) fn options(flags: &str) -> NetworkOptions {
+        let mut options = NetworkOptions::default();
+        for flag in flags.split_whitespace() {
+            match flag.split_once('=').unwrap() {
+                ("range", range) => options.ranges.push(range.parse().unwrap()),
+                ("gateway", ip) => options.gateways.push(ip.parse().unwrap()),
+                (name, ip) => drop(options.reserved.insert(name.into(), ip.parse().unwrap())),
+            }
+        }
+        options
+    }
+
+    #[test]
+    fn options_that_the_bridge_accepts_are_accepted() {
+        let subnets = subnets(&["10.0.0.0/16", "fd00::/64"]);
+        for flags in [
+            "",
+            "range=10.0.0.0/16 range=fd00::/80",
+            "range=10.0.5.7/32",
+            "range=10.0.5.7/24 gateway=10.0.255.254 gateway=fd00::ffff:1:1",
+            "gateway=10.0.0.2 router=10.0.0.1 six=fd00::1:0:0:1",
+            "range=10.0.5.0/24 router=10.0.0.1",
+        ] {
+            assert_eq!(options(flags).check(subnets), Ok(()), "{flags}");
+        }
+    }
+
+    #[test]
+    fn invalid_options_are_refused_with_the_reason() {
+        let subnets = subnets(&["10.0.0.0/16", "fd00::/64"]);
+        for (flags, error) in [
+            ("range=10.0.0.0/15", "range 10.0.0.0/15 is not within"),
+            ("range=10.1.0.0/24", "range 10.1.0.0/24 is not within"),
+            ("range=10.0.1.0/24 range=10.0.2.0/24", "not both 10.0.1.0"),
+            ("range=10.0.1.0/24 range=fd00::/120", "the same offset"),
+            ("range=fd00::1:0:0/96", "the same offset"),
+            ("gateway=10.0.0.2 gateway=10.0.0.3", "not both 10.0.0.2"),
+            ("gateway=10.1.0.1", "gateway 10.1.0.1 is not in a subnet"),
+            ("gateway=10.0.255.255", "or the broadcast address"),
+            ("a=fd00::", "auxiliary address fd00:: is the network"),
+            ("a=10.1.0.1", "auxiliary address 10.1.0.1 is not in"),
+            ("a=10.0.0.1", "10.0.0.1 is already in use"),
+            ("a=10.0.0.9 b=10.0.0.9", "10.0.0.9 is already in use"),
+            ("range=10.0.1.0/24 gateway=10.0.0.9 a=10.0.0.9", "already"),
+        ] {
+            let refused = options(flags).check(subnets).unwrap_err().to_string();
+            assert!(refused.contains(error), "{flags}: {refused}");
+        }
+        let many: String = (0..257).map(|n| format!("a{n}=fd00::1:{n} ")).collect();
+        let refused = options(&many).check(subnets);
+        assert_eq!(refused, Err(OptionsError::TooMany("auxiliary addresses")));
+    }
+}
