@@ -53,6 +53,10 @@ impl Faults {
         };
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     /// Returns the faults. Forgets those whose object, the part of the key after the first `/`, no longer `exists`.
     pub(crate) fn list(&self, exists: impl Fn(&str) -> bool) -> Vec<Fault> {
         let mut faults = self.0.lock();

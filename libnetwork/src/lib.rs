@@ -5,6 +5,7 @@
 //!
 //! * [`controller`]: the networks of this host and the containers in them.
 //! * [`drivers`]: they connect containers to the networks of one kind.
+//! * [`engine`]: keeps the networks and containers of an engine such as Docker in line with the cluster.
 //! * [`sandbox`]: a network namespace for a program, with its own host name and files in `/etc`.
 //! * [`cluster`]: the definitions and addresses of a running cluster, with I/O.
 //! * [`definitions`]: networks that outlive the host that created them; their names, VNIs and subnets.
@@ -22,6 +23,8 @@ pub mod controller;
 pub mod definitions;
 pub mod dns;
 pub mod drivers;
+mod endpoint;
+pub mod engine;
 mod fault;
 pub mod leases;
 pub mod overlaps;

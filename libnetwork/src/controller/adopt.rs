@@ -1,9 +1,24 @@
 //! Endpoints whose interface a container engine moves into the container.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use networkdb::Key;
+use overlay_sync::Mac;
+
 use super::{AttachError, Controller, Endpoint, Host, NewEndpoint, Stored, run_to_end};
-use crate::drivers::open;
+use crate::definitions::Name;
+use crate::drivers::engine_port;
+
+/// Changes of an endpoint. What is `None` stays.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Identity {
+    /// Its name and its further names.
+    pub(crate) names: Option<(Name, Vec<String>)>,
+    pub(crate) mac: Option<Mac>,
+    /// Namespace of the container that has its interface.
+    pub(crate) namespace: Option<PathBuf>,
+}
 
 impl Controller {
     /// Gives an endpoint to the container to which a container engine has moved its interface.
@@ -12,8 +27,19 @@ impl Controller {
         endpoint: &Endpoint,
         container: NewEndpoint,
     ) -> Result<(), AttachError> {
-        let (host, endpoint) = (Arc::clone(&self.0), endpoint.clone());
-        run_to_end(async move { host.adopt(endpoint, container).await }).await
+        let aliases = container.aliases.into_iter().map(String::from).collect();
+        let identity = Identity {
+            names: Some((container.name, aliases)),
+            mac: container.mac,
+            namespace: (!container.is_for_engine).then_some(container.namespace),
+        };
+        self.identify(&endpoint.id, identity).await
+    }
+
+    /// Changes an endpoint. Does nothing if it was removed.
+    pub(crate) async fn identify(&self, id: &Key, identity: Identity) -> Result<(), AttachError> {
+        let (host, id) = (Arc::clone(&self.0), id.clone());
+        run_to_end(async move { host.identify(&id, identity).await }).await
     }
 
     /// Follows a restart of the engine that runs the container of an endpoint. Its name server has another port now.
@@ -25,56 +51,71 @@ impl Controller {
 }
 
 impl Host {
-    /// Changes the name, the MAC address and the container of an endpoint.
-    pub(super) async fn adopt(
-        self: &Arc<Self>,
-        endpoint: Endpoint,
-        container: NewEndpoint,
-    ) -> Result<(), AttachError> {
-        let (network, driver) = self.network(endpoint.network.as_str()).await?;
-        let (mut namespace, namespace_id) = open(&container.namespace)?;
-        let mac = container.mac.unwrap_or_else(|| endpoint.mac());
-        let adopted = Endpoint {
-            name: container.name,
-            aliases: container.aliases,
-            mac: container.mac.or(endpoint.mac),
-            namespace: container.namespace,
-            namespace_id,
-            is_starting: container.is_for_engine,
-            // The engine has renamed it.
-            interface: match container.is_for_engine {
-                true => endpoint.interface.clone(),
-                false => namespace.interface_with(mac).unwrap_or_default(),
-            },
-            ..endpoint.clone()
+    async fn identify(&self, id: &Key, identity: Identity) -> Result<(), AttachError> {
+        let (endpoint, new, _locks) = loop {
+            let Some(endpoint) = self.endpoints.with_id(id) else {
+                return Ok(());
+            };
+            let old = endpoint.key();
+            let new = match &identity.names {
+                Some((name, _)) => format!("{}/{name}", endpoint.network),
+                None => old.clone(),
+            };
+            let locks = self.endpoint_locks.lock_both([&old, &new]).await;
+            // It may have changed in the meantime.
+            if self.endpoints.with_id(id).as_ref() == Some(&endpoint) {
+                break (endpoint, new, locks);
+            }
         };
-        let (old, new) = (endpoint.key(), adopted.key());
-        let _locks = self.endpoint_locks.lock_both([&old, &new]).await;
-        match self.endpoints.get(&old) {
-            Some(Stored::Attached(current)) if current.id == endpoint.id => {}
-            // It was detached or renamed in the meantime.
-            Some(_) | None => return Ok(()),
-        }
+        let (network, driver) = self.network(endpoint.network.as_str()).await?;
+        let changed = self.changed(endpoint.clone(), identity)?;
         match self.endpoints.get(&new) {
-            // A crash has interrupted this before the last step.
-            Some(stored) if *stored.id() == endpoint.id => {}
+            Some(stored) if stored.id() == id => {}
             Some(Stored::Attached(Endpoint {
                 name, namespace, ..
-            })) => {
-                return Err(AttachError::Exists { name, namespace });
+            })) => return Err(AttachError::Exists { name, namespace }),
+            Some(Stored::Incomplete(left)) => {
+                self.clear(&*driver, &network.id, &new, &left).await?;
             }
-            Some(Stored::Incomplete(_)) | None => {}
+            None => {}
         }
+        let stored = Stored::Attached(changed.clone());
         self.endpoints
-            .set(&new, Stored::Attached(adopted.clone()))
+            .replace(&endpoint.key(), &new, stored)
             .await?;
-        if old != new {
-            self.endpoints.remove(&old).await?;
-        }
-        driver.rename(&adopted).await?;
         self.update_scope(&endpoint).await;
-        self.open_queries(&network, &adopted).await;
-        self.update_scope(&adopted).await;
+        self.open_queries(&network, &changed).await;
+        self.update_scope(&changed).await;
+        // An endpoint that has lost its address has no records.
+        if driver.announce(&changed).await? {
+            driver.rename(&changed).await?;
+        }
         Ok(())
+    }
+
+    /// Returns an endpoint with changes.
+    fn changed(&self, mut endpoint: Endpoint, identity: Identity) -> Result<Endpoint, AttachError> {
+        if let Some((name, further)) = identity.names {
+            endpoint.name = name;
+            endpoint.aliases.clear();
+            endpoint.other_names.clear();
+            for text in further {
+                match Name::try_from(text.clone()) {
+                    Ok(alias) => endpoint.aliases.push(alias),
+                    Err(_) => endpoint.other_names.push(text),
+                }
+            }
+        }
+        endpoint.mac = identity.mac.or(endpoint.mac);
+        if let Some(path) = identity.namespace {
+            endpoint.namespace_id = self.namespaces.open(&path)?;
+            let interface = self.namespaces.interface_with(&path, endpoint.mac());
+            // The engine renames it after the move.
+            let interface = interface.filter(|name| *name != engine_port(&endpoint.id));
+            endpoint.interface = interface.unwrap_or_default();
+            endpoint.namespace = path;
+            endpoint.is_starting = false;
+        }
+        Ok(endpoint)
     }
 }

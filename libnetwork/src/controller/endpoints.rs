@@ -1,6 +1,6 @@
 //! The endpoints of this host, on disk and decoded in memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use networkdb::internal::NetworkDb;
 use networkdb::{Codec, Key, NetworkId, Table, WriteError};
@@ -13,6 +13,7 @@ use crate::cluster::leases::disk;
 
 /// State of an endpoint.
 #[derive(Clone, Debug, Deserialize, Serialize)]
+#[expect(clippy::large_enum_variant, reason = "almost all are attached")]
 pub(super) enum Stored {
     /// It is being attached or detached, and has this id. After a crash it is removed.
     Incomplete(Key),
@@ -42,6 +43,25 @@ impl Endpoints {
         }
     }
 
+    /// Removes the second key of each endpoint whose renaming was interrupted by a crash.
+    pub(super) async fn finish_renames(&self) -> Result<(), WriteError> {
+        let (mut ids, mut second) = (BTreeSet::new(), Vec::new());
+        self.each(|key, stored| {
+            if !ids.insert(stored.id().clone()) {
+                second.push(key.to_owned());
+            }
+        });
+        for key in second {
+            self.remove(&key).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the attached endpoint with an id.
+    pub(super) fn with_id(&self, id: &Key) -> Option<Endpoint> {
+        self.filter(|endpoint| endpoint.id == *id).pop()
+    }
+
     /// Returns a receiver of all further changes.
     pub(super) fn watch(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
@@ -61,6 +81,28 @@ impl Endpoints {
         self.insert(key, stored.clone());
         self.table.put(key, &stored).await?;
         Ok(())
+    }
+
+    /// Changes an endpoint and its key. The change is on disk before all later ones.
+    pub(super) async fn replace(
+        &self,
+        old: &str,
+        new: &str,
+        stored: Stored,
+    ) -> Result<(), WriteError> {
+        {
+            // Readers see exactly one of the keys.
+            let mut known = self.known.lock();
+            known.remove(old);
+            known.insert(new.to_owned(), stored.clone());
+        }
+        self.changes.send_replace(());
+        let table = self.table.unsynced();
+        table.put(new, &stored).await?;
+        match old == new {
+            true => Ok(()),
+            false => delete(&table, old).await,
+        }
     }
 
     /// Records that an endpoint is being attached or detached, so that the next start removes it. This is on disk before all later

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{AttachError, DetachError, Endpoint, GATEWAY, Host, NewNetwork, Stored};
 use crate::controller::CreateError;
 use crate::definitions::Name;
-use crate::drivers::{Driver, Gateway, Network, open, port_name};
+use crate::drivers::{Driver, Gateway, Network, port_name};
 
 impl Host {
     /// Returns the gateway network with its driver. Creates it when it is needed for the first time.
@@ -50,7 +50,6 @@ impl Host {
             }
             None => {}
         }
-        let (namespace, _) = open(&container.namespace)?;
         let mut endpoint = Endpoint {
             id: self.new_id(&key),
             network: id.clone(),
@@ -63,7 +62,7 @@ impl Host {
             ..container.clone()
         };
         let of = (&network, &*driver);
-        match self.connect(of, &mut endpoint, None, namespace).await {
+        match self.connect(of, &mut endpoint, None).await {
             Ok(()) => {
                 let attached = Stored::Attached(endpoint);
                 self.endpoints.set(&key, attached).await?;

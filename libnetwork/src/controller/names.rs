@@ -122,7 +122,6 @@ impl Names {
 impl Controller {
     /// Sets the order in which the container of an endpoint searches its networks for a name. The shim keeps it until the next call,
     /// or until the container has left our networks.
-    #[expect(dead_code, reason = "only engines create views")]
     pub(crate) async fn set_view(&self, endpoint: &Endpoint, view: View) {
         let host = &self.0;
         let is_known = |id: &Key| host.endpoints.any(|it| it.id == *id);

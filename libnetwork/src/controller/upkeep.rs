@@ -1,16 +1,20 @@
 //! Keeps the networks and endpoints of this host in line with the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::NetworkId;
+use networkdb::{Key, NetworkId, TableName};
+use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use tokio::sync::MutexGuard;
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use tracing::{info, warn};
+use tracing::info;
 
-use super::{AttachError, Endpoint, GATEWAY, Host, Stored};
-use crate::drivers::{Driver, Network, is_port_name, is_running, open, port_name};
+use super::{AttachError, DetachError, Endpoint, GATEWAY, Host, Stored, is_own_id};
+use crate::drivers::{Driver, Network, is_port_name, is_running, port_name};
+use crate::endpoint::Phase;
+use crate::fault::{Fault, Subject};
 
 /// Interval between two checks if nothing happens.
 const PERIOD: Duration = Duration::from_secs(30);
@@ -19,8 +23,25 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// reports nothing.
 const ENDED_PERIOD: Duration = Duration::from_secs(1);
 
+/// Interval between two checks while there is a fault.
+const RETRY_PERIOD: Duration = Duration::from_secs(3);
+
 /// Pause after a check. Changes in the meantime lead to one check.
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// Remedy of a fault whose text has the cause.
+const RETRIED: &str = "remove the cause; the agent tries again";
+
+/// Next action on an endpoint.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Step {
+    Wait,
+    /// Write its records and open its name server, if they are missing.
+    Announce,
+    /// Create its interface again.
+    Connect,
+    Remove,
+}
 
 /// Checks the networks of a driver, now and after each change of an interface, until the driver ends or the node stops.
 pub(super) async fn run(host: Arc<Host>, driver: Arc<dyn Driver>) {
@@ -28,9 +49,11 @@ pub(super) async fn run(host: Arc<Host>, driver: Arc<dyn Driver>) {
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
+            biased;
             _ = host.db.stopped() => return,
             _ = period.tick() => {}
             () = host.container_ended() => {}
+            () = sleep(RETRY_PERIOD), if !host.faults.is_empty() => {}
             is_running = driver.changed() => if !is_running {
                 return;
             },
@@ -66,19 +89,31 @@ impl Host {
                     cleared.map_err(AttachError::from)
                 }
             };
-            if let Err(error) = checked {
-                warn!(network = %network.name, %error, "cannot repair a network; trying again");
-            }
+            self.report_network("repair", (&network.id, network.name.as_str()), checked);
         }
     }
 
     /// Repairs what a driver needs for a network, and its published ports.
     async fn repair(&self, driver: &dyn Driver, network: &Network) -> Result<(), AttachError> {
         let ports = self.forwarded_ports(network);
-        for (_, error) in driver.set_up(network, &ports).await? {
-            warn!(network = %network.name, %error, "cannot forward a published port; trying again");
-        }
+        let refused = driver.set_up(network, &ports).await?.into_iter().next();
+        let refused = refused.map_or(Ok(()), |(_, error)| Err(error.into()));
+        self.report_network("ports", (&network.id, network.name.as_str()), refused);
         Ok(())
+    }
+
+    /// Keeps the result of an action on a network.
+    fn report_network(
+        &self,
+        action: &str,
+        (id, name): (&NetworkId, &str),
+        done: Result<(), AttachError>,
+    ) {
+        let fault = done.err().map(|error| {
+            let text = format!("network {name} does not work on this host: {error}");
+            Fault::new(Subject::Network(name.to_owned()), text, RETRIED)
+        });
+        self.faults.set(&format!("{action}/{id}"), fault);
     }
 
     /// Removes endpoints that are incomplete or whose container has ended, and connects those again that have lost their
@@ -92,15 +127,35 @@ impl Host {
             }
         });
         for (id, keys) in networks {
-            let checked = match self.network(id.as_str()).await {
-                Ok((network, _)) if network.driver != driver.name() => Ok(()),
-                Ok((network, _)) => self.check_network(&network, driver, keys).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = checked {
-                warn!(network = %id, %error, "cannot check the containers of a network; trying again");
+            match self.network(id.as_str()).await {
+                Ok((network, _)) if network.driver != driver.name() => {}
+                Ok((network, _)) => {
+                    let checked = self.check_network(&network, driver, keys).await;
+                    self.report_network("check", (&id, network.name.as_str()), checked);
+                }
+                Err(error) => {
+                    let cleared = self.clear_undefined(&id, keys).await;
+                    let checked = cleared.and(Err(error));
+                    self.report_network("check", (&id, id.as_str()), checked);
+                }
             }
         }
+    }
+
+    /// Removes the endpoints without a container in a network that is no longer defined.
+    async fn clear_undefined(&self, id: &NetworkId, keys: Vec<String>) -> Result<(), AttachError> {
+        let driver = self.driver_of(id).await?;
+        for key in keys {
+            let _lock = self.endpoint_locks.lock(&key).await;
+            match self.endpoints.get(&key) {
+                Some(Stored::Incomplete(left)) => self.clear(&*driver, id, &key, &left).await?,
+                Some(Stored::Attached(ended)) if !is_running(&ended) => {
+                    self.remove(&*driver, &ended).await?;
+                }
+                Some(Stored::Attached(_)) | None => {}
+            }
+        }
+        Ok(())
     }
 
     async fn check_network(
@@ -119,28 +174,36 @@ impl Host {
             }
             self.repair(driver, network).await?;
         }
-        let ports = driver.ports(network).await?;
+        // First, so that a container that is connected again gets the same interface name.
+        let ports = self.remove_unknown_ports(network, driver).await?;
         for key in keys {
             let _lock = self.lock_endpoint(network, &key).await;
-            let checked = match self.endpoints.get(&key) {
-                Some(Stored::Incomplete(id)) => {
+            let Some(stored) = self.endpoints.get(&key) else {
+                continue;
+            };
+            let action = format!("connect/{}", stored.id());
+            let checked = match stored {
+                Stored::Incomplete(id) => {
                     let removed = self.clear(driver, &network.id, &key, &id).await;
                     removed.map_err(AttachError::from)
                 }
-                Some(Stored::Attached(endpoint)) => {
-                    // It may have been attached after the ports were listed.
-                    let is_connected = ports.contains(&port_name(&endpoint.id))
-                        || driver.is_connected(network, &endpoint).await?;
-                    self.check_endpoint((network, driver), endpoint, is_connected)
+                Stored::Attached(endpoint) => {
+                    self.check_endpoint((network, driver), endpoint, &ports)
                         .await
                 }
-                None => Ok(()),
             };
-            if let Err(error) = checked {
-                warn!(network = %network.name, endpoint = key, %error, "cannot update an endpoint; trying again");
-            }
+            let name = key.split_once('/').map_or("", |(_, name)| name);
+            let fault = checked.err().map(|error| {
+                let text = format!(
+                    "container {name} is not connected to network {}: {error}",
+                    network.name
+                );
+                let remedy = "restart the container if this lasts";
+                Fault::new(Subject::Container(name.to_owned()), text, remedy)
+            });
+            self.faults.set(&action, fault);
         }
-        self.remove_unknown_ports(network, driver, ports).await
+        Ok(self.remove_stale_records(driver, &network.id, None).await?)
     }
 
     async fn lock_endpoint(&self, network: &Network, key: &str) -> MutexGuard<'_, ()> {
@@ -157,7 +220,7 @@ impl Host {
         &self,
         (network, driver): (&Network, &dyn Driver),
         mut endpoint: Endpoint,
-        is_connected: bool,
+        ports: &BTreeSet<String>,
     ) -> Result<(), AttachError> {
         let (id, key) = (&network.id, endpoint.key());
         let (network_name, name) = (&network.name, endpoint.name.clone());
@@ -166,27 +229,29 @@ impl Host {
             self.clear(driver, id, &key, &endpoint.id).await?;
             return Ok(());
         }
-        if is_connected && is_running(&endpoint) {
-            self.open_queries(network, &endpoint).await;
-            self.update_scope(&endpoint).await;
-            if !driver.announce(&endpoint).await? {
-                warn!(network = %network_name, endpoint = %name, "another host has the address of a container, so it is disconnected");
-                driver.disconnect(id, &endpoint.id).await?;
-            }
-            return Ok(());
-        }
-        match open(&endpoint.namespace) {
-            Ok((container, found)) if endpoint.is_in(&found) => {
-                if driver.announce(&endpoint).await? {
-                    endpoint.interface = driver.connect(network, &endpoint, container).await?;
-                    let attached = Stored::Attached(endpoint);
-                    self.endpoints.set(&key, attached).await?;
-                    info!(network = %network_name, endpoint = %name, "container connected again");
+        // It may have been attached after the ports were listed.
+        let is_connected = ports.contains(&port_name(&endpoint.id))
+            || driver.is_connected(network, &endpoint).await?;
+        let lost = || AttachError::Other("another host has its address".into());
+        match plan(self.phase(&endpoint), endpoint.is_of_engine, is_connected) {
+            Step::Wait => {}
+            Step::Announce => {
+                self.open_queries(network, &endpoint).await;
+                self.update_scope(&endpoint).await;
+                if !driver.announce(&endpoint).await? {
+                    driver.disconnect(id, &endpoint.id).await?;
+                    return Err(lost());
                 }
             }
-            // The engine removes it.
-            Ok(_) | Err(_) if endpoint.is_of_engine => {}
-            Ok(_) | Err(_) => {
+            Step::Connect => {
+                if !driver.announce(&endpoint).await? {
+                    return Err(lost());
+                }
+                endpoint.interface = self.namespaces.connect(driver, network, &endpoint).await?;
+                self.endpoints.set(&key, Stored::Attached(endpoint)).await?;
+                info!(network = %network_name, endpoint = %name, "container connected again");
+            }
+            Step::Remove => {
                 info!(network = %network_name, endpoint = %name, "container has ended, its endpoint is removed");
                 self.remove(driver, &endpoint).await?;
             }
@@ -194,22 +259,64 @@ impl Host {
         Ok(())
     }
 
-    /// Removes ports of endpoints that no longer exist.
-    async fn remove_unknown_ports(
+    /// Removes ports of endpoints that no longer exist. Returns all ports that there were.
+    pub(super) async fn remove_unknown_ports(
         &self,
         network: &Network,
         driver: &dyn Driver,
-        ports: BTreeSet<String>,
-    ) -> Result<(), AttachError> {
+    ) -> Result<BTreeSet<String>, AttachError> {
+        let ports = driver.ports(network).await?;
         let mut known = BTreeSet::new();
         self.endpoints.each(|_, stored| {
             known.insert(port_name(stored.id()));
         });
-        for port in ports {
-            if is_port_name(&port) && !known.contains(&port) {
-                driver.remove_port(network, &port).await?;
+        for port in &ports {
+            if is_port_name(port) && !known.contains(port) {
+                driver.remove_port(network, port).await?;
             }
         }
+        Ok(ports)
+    }
+
+    /// Deletes the records of endpoints that this host has forgotten, as after a restored backup. The other hosts send them back.
+    ///
+    /// Ids of earlier versions have no checksum. Their records are deleted only for a container that gets the address `wanted`.
+    pub(super) async fn remove_stale_records(
+        &self,
+        driver: &dyn Driver,
+        network: &NetworkId,
+        wanted: Option<IpAddr>,
+    ) -> Result<(), DetachError> {
+        let mut stale = BTreeSet::new();
+        let table = TableName::new(PEER_TABLE).expect("a short name");
+        self.db.walk(network, &table, |key, value, owner| {
+            let is_wanted = || {
+                let address = PeerRecord::decode(value).map(|it| it.endpoint.addr());
+                let is_id = key.len() == 32 && key.bytes().all(|it| it.is_ascii_hexdigit());
+                is_id && address.is_ok_and(|address| Some(address) == wanted)
+            };
+            if owner == self.db.id() && (is_own_id(key) || is_wanted()) {
+                stale.extend(Key::new(key));
+            }
+        });
+        // An endpoint is stored before its records are written, so this order misses none.
+        self.endpoints.each(|_, stored| {
+            stale.remove(stored.id());
+        });
+        for id in stale {
+            driver.disconnect(network, &id).await?;
+        }
         Ok(())
+    }
+}
+
+/// Returns what an endpoint needs.
+fn plan(phase: Phase, is_of_engine: bool, is_connected: bool) -> Step {
+    match (phase, is_of_engine, is_connected) {
+        // The reconciler of the engine removes it, and the caller joins a sandbox to it.
+        (Phase::Ended, true, _) | (Phase::Reserved, false, _) => Step::Wait,
+        (Phase::Ended, false, _) => Step::Remove,
+        (Phase::Reserved | Phase::Running, _, true) => Step::Announce,
+        (Phase::Reserved | Phase::Running, _, false) => Step::Connect,
     }
 }

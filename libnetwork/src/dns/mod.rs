@@ -23,7 +23,6 @@ use networkdb::NetworkId;
 
 pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
-#[expect(unused_imports, reason = "only engines create views")]
 pub(crate) use self::view::{Origin, Source, View};
 pub use self::zone::{Zone, lines_of};
 

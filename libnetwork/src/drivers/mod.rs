@@ -37,10 +37,12 @@ pub use self::bridge::Bridge;
 pub use self::host::HostNetwork;
 pub use self::null::Null;
 pub use self::overlay::Overlay;
+pub(crate) use self::overlay::engine_port;
 pub use self::remote::{PluginError, Remote};
 use crate::addresses::Subnets;
 use crate::controller::{AttachError, DetachError, Endpoint};
 use crate::definitions::Name;
+use crate::endpoint::Phase;
 
 /// Start of the names of ports. Digits of the endpoint's id follow.
 const PORT_PREFIX: &str = "nd";
@@ -234,8 +236,8 @@ fn built_in(name: &str, driver: &str, id_or_name: &str) -> Option<Network> {
 
 /// Returns true if the container of an endpoint still runs. That of an engine does until the engine removes the endpoint.
 pub(crate) fn is_running(endpoint: &Endpoint) -> bool {
-    let exists = || NamespaceId::of(&endpoint.namespace).is_ok_and(|id| endpoint.is_in(&id));
-    endpoint.is_of_engine || exists()
+    let found = || NamespaceId::of(&endpoint.namespace).ok();
+    endpoint.is_of_engine || endpoint.phase(found()) != Phase::Ended
 }
 
 /// Runs calls of the kernel on a thread for them.

@@ -333,7 +333,7 @@ impl Driver for Overlay {
 }
 
 /// Returns the name of an interface on the host that a container engine gives to a container.
-fn engine_port(endpoint: &Key) -> String {
+pub(crate) fn engine_port(endpoint: &Key) -> String {
     format!("{ENGINE_PREFIX}{:.12}", endpoint.as_str())
 }
 

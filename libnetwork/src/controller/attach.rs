@@ -1,0 +1,361 @@
+//! Creates and removes endpoints.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use networkdb::{Key, NetworkId};
+use overlay_sync::kernel::KernelError;
+use overlay_sync::kernel::host_bridge::ForwardedPort;
+use overlay_sync::kernel::netns::NamespaceId;
+use tokio::join;
+use tokio::sync::MutexGuard;
+use tracing::warn;
+
+use super::{AttachError, DetachError, Endpoint, HOST, Host, NewEndpoint, NoEndpoint, Stored};
+use crate::drivers::{Driver, Gateway, Network, is_running};
+
+/// The program that runs the container of a new endpoint.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Owner {
+    /// The caller. The controller connects the container to the outside, and removes the endpoint when the container ends.
+    Caller,
+    /// An engine, with its name if that is known.
+    Engine(Option<String>),
+}
+
+impl Host {
+    pub(super) async fn attach(
+        self: &Arc<Self>,
+        network: &str,
+        new: NewEndpoint,
+        owner: Owner,
+    ) -> Result<Endpoint, AttachError> {
+        let (network, driver) = self.network(network).await?;
+        let key = format!("{}/{}", network.id, new.name);
+        let _lock = self.endpoint_locks.lock(&key).await;
+        let namespace_id = self.namespaces.open(&new.namespace)?;
+        match self.endpoints.get(&key) {
+            Some(Stored::Attached(existing)) => {
+                let is_same = existing.is_in(&namespace_id);
+                let is_connected = is_same && driver.is_connected(&network, &existing).await?;
+                if is_connected && existing.ports == new.ports {
+                    return Ok(existing);
+                }
+                if is_connected || !is_same && is_running(&existing) {
+                    let Endpoint {
+                        name, namespace, ..
+                    } = existing;
+                    return Err(AttachError::Exists { name, namespace });
+                }
+                // Its container has ended. The namespace of the new one can have the same number.
+                self.remove(&*driver, &existing).await?;
+            }
+            // The upkeep has not removed it yet.
+            Some(Stored::Incomplete(left)) => {
+                driver.disconnect(&network.id, &left).await?;
+                self.release(&*driver, &network.id, &left).await?;
+            }
+            None => {}
+        }
+        if owner == Owner::Caller {
+            self.check_namespace((&network, &*driver), &new.namespace, &namespace_id)
+                .await?;
+        }
+        self.remove_ended(&new.ports).await?;
+        self.check_ports((&network, &*driver), &new.ports)?;
+        let ip = new.ip;
+        let mut endpoint = self.new_endpoint(&network, new, namespace_id, owner);
+        endpoint.uses_gateway = !endpoint.is_of_engine && needs_gateway(&network, &*driver);
+        let as_asked = endpoint.clone();
+        let (joined, ()) = join!(
+            self.establish((&network, &*driver), &mut endpoint, ip),
+            self.open_queries(&network, &as_asked)
+        );
+        match joined {
+            Ok(()) => {
+                join!(
+                    self.follow_names(&network, &driver),
+                    self.update_scope(&endpoint)
+                );
+                Ok(endpoint)
+            }
+            Err(error) => {
+                // The upkeep removes what is left.
+                drop(self.remove(&*driver, &endpoint).await);
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns an endpoint without addresses and interfaces.
+    pub(super) fn new_endpoint(
+        &self,
+        network: &Network,
+        new: NewEndpoint,
+        namespace_id: NamespaceId,
+        owner: Owner,
+    ) -> Endpoint {
+        Endpoint {
+            id: self.new_id(&format!("{}/{}", network.id, new.name)),
+            network: network.id.clone(),
+            name: new.name,
+            aliases: new.aliases,
+            other_names: Vec::new(),
+            addresses: Vec::new(),
+            mac: new.mac,
+            interface: String::new(),
+            ports: new.ports,
+            namespace: new.namespace,
+            namespace_id,
+            uses_gateway: false,
+            is_starting: new.is_for_engine,
+            is_of_engine: owner != Owner::Caller,
+            engine: match owner {
+                Owner::Engine(name) => name,
+                Owner::Caller => None,
+            },
+        }
+    }
+
+    /// Refuses the namespace of the host for networks of containers, and that of a container for the network of the host.
+    pub(super) async fn check_namespace(
+        &self,
+        (network, driver): (&Network, &dyn Driver),
+        path: &Path,
+        id: &NamespaceId,
+    ) -> Result<(), AttachError> {
+        let host = self.namespaces.open(HOST.as_ref())?;
+        match (host == *id, driver.is_host()) {
+            (true, false) => return Err(AttachError::HostNamespace(path.to_owned())),
+            (false, true) => return Err(AttachError::OwnNamespace(path.to_owned())),
+            (true, true) => {}
+            (false, false) => self.check_other_networks(network, id).await?,
+        }
+        Ok(())
+    }
+
+    /// Refuses a container that is in the network already, or in another one with common addresses.
+    async fn check_other_networks(
+        &self,
+        network: &Network,
+        container: &NamespaceId,
+    ) -> Result<(), AttachError> {
+        let others = self.endpoints.filter(|other| other.is_in(container));
+        for other in others {
+            if other.network == network.id {
+                return Err(AttachError::Attached(other.name));
+            }
+            let Ok((other, _)) = self.network(other.network.as_str()).await else {
+                continue;
+            };
+            let subnets = network.subnets.zip(other.subnets);
+            let overlap = subnets.and_then(|(one, other)| one.overlap(other));
+            if let Some((subnet, theirs)) = overlap {
+                let name = other.name;
+                return Err(AttachError::Overlap {
+                    subnet,
+                    theirs,
+                    name,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives an address and its interfaces to a new endpoint, stores it and announces it.
+    async fn establish(
+        &self,
+        (network, driver): (&Network, &dyn Driver),
+        endpoint: &mut Endpoint,
+        ip: Option<IpAddr>,
+    ) -> Result<(), AttachError> {
+        self.connect((network, driver), endpoint, ip).await?;
+        self.complete(driver, endpoint).await
+    }
+
+    /// Stores and announces an endpoint that has its interface, and connects its container to the outside.
+    pub(super) async fn complete(
+        &self,
+        driver: &dyn Driver,
+        endpoint: &Endpoint,
+    ) -> Result<(), AttachError> {
+        {
+            // From the write on, the gateway is in use.
+            let container = endpoint.container();
+            let _lock = self.gateway_locks.lock(container.as_str()).await;
+            if endpoint.uses_gateway {
+                self.connect_gateway(endpoint).await?;
+            }
+            let attached = Stored::Attached(endpoint.clone());
+            self.endpoints.set(&endpoint.key(), attached).await?;
+        }
+        driver.announce(endpoint).await?;
+        self.update_ports(endpoint).await
+    }
+
+    /// Gives an address and an interface to a new endpoint, which is incomplete until it is stored.
+    pub(super) async fn connect(
+        &self,
+        (network, driver): (&Network, &dyn Driver),
+        endpoint: &mut Endpoint,
+        ip: Option<IpAddr>,
+    ) -> Result<(), AttachError> {
+        self.assign((network, driver), endpoint, ip).await?;
+        endpoint.interface = self.namespaces.connect(driver, network, endpoint).await?;
+        Ok(())
+    }
+
+    /// Gives an address to a new endpoint, which is incomplete until it is stored.
+    pub(super) async fn assign(
+        &self,
+        (network, driver): (&Network, &dyn Driver),
+        endpoint: &mut Endpoint,
+        ip: Option<IpAddr>,
+    ) -> Result<(), AttachError> {
+        {
+            let _lock = self.network_locks.lock(network.id.as_str()).await;
+            // It may have been removed in the meantime. From the write on it is in use.
+            self.network(network.id.as_str()).await?;
+            self.endpoints.begin(&endpoint.key(), &endpoint.id).await?;
+            // Refused ports are those of other containers.
+            let ports = self.forwarded_ports(network);
+            driver.set_up(network, &ports).await?;
+        }
+        endpoint.addresses = match driver.assign(network, &endpoint.id, ip).await? {
+            Some(addresses) => addresses,
+            None => self.networks.assign(network, &endpoint.id, ip).await?,
+        };
+        Ok(())
+    }
+
+    /// Forwards the ports of all containers that have the same gateway as an endpoint, if it has ports.
+    pub(super) async fn update_ports(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
+        if endpoint.ports.is_empty() {
+            return Ok(());
+        }
+        let (network, driver) = match endpoint.uses_gateway {
+            true => self.gateway_network().await?,
+            false => self.network(endpoint.network.as_str()).await?,
+        };
+        let _lock = self.network_locks.lock(network.id.as_str()).await;
+        let ports = self.forwarded_ports(&network);
+        let refused = driver.set_up(&network, &ports).await?;
+        let is_own = |(port, _): &(ForwardedPort, KernelError)| endpoint.has_port(port);
+        match refused.into_iter().find(is_own) {
+            Some((_, error)) => Err(error.into()),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) async fn detach(&self, network: String, name: String) -> Result<(), DetachError> {
+        let found = self.network(&network).await;
+        let Ok((found, driver)) = found else {
+            return Err(NoEndpoint { network, name }.into());
+        };
+        let key = format!("{}/{name}", found.id);
+        let _lock = self.endpoint_locks.lock(&key).await;
+        match self.endpoints.get(&key) {
+            Some(Stored::Attached(endpoint)) => self.remove(&*driver, &endpoint).await,
+            Some(Stored::Incomplete(_)) | None => Err(NoEndpoint { network, name }.into()),
+        }
+    }
+
+    /// Removes an endpoint, and the interface to the outside if the container no longer needs it.
+    pub(super) async fn remove(
+        &self,
+        driver: &dyn Driver,
+        endpoint: &Endpoint,
+    ) -> Result<(), DetachError> {
+        let (key, id) = (endpoint.key(), &endpoint.id);
+        self.endpoints.begin(&key, id).await?;
+        if let Err(error) = self.update_ports(endpoint).await {
+            // The upkeep repeats it.
+            warn!(endpoint = %endpoint.name, %error, "cannot stop forwarding the ports of a container");
+        }
+        self.update_scope(endpoint).await;
+        let cleared = self.clear(driver, &endpoint.network, &key, id);
+        if !endpoint.uses_gateway {
+            return cleared.await;
+        }
+        // The kernel takes some 30 ms to remove an interface, but removes two at the same time.
+        let container = endpoint.container();
+        let (cleared, disconnected) = join!(cleared, self.disconnect_gateway(&container));
+        cleared.and(disconnected)
+    }
+
+    /// Removes an incomplete endpoint, and what the driver needs for the network if it was the last one.
+    pub(super) async fn clear(
+        &self,
+        driver: &dyn Driver,
+        network: &NetworkId,
+        key: &str,
+        id: &Key,
+    ) -> Result<(), DetachError> {
+        driver.disconnect(network, id).await?;
+        self.release(driver, network, id).await?;
+        let _lock = self.network_locks.lock(network.as_str()).await;
+        self.tear_down_unused(driver, network, key).await?;
+        // The last step, so that the next start repeats all if one was interrupted.
+        self.endpoints.remove(key).await?;
+        Ok(())
+    }
+
+    /// Frees the addresses of an endpoint.
+    pub(super) async fn release(
+        &self,
+        driver: &dyn Driver,
+        network: &NetworkId,
+        id: &Key,
+    ) -> Result<(), DetachError> {
+        driver.release(network, id).await?;
+        self.networks.release(network, id).await?;
+        Ok(())
+    }
+
+    /// Returns the present state of an endpoint, which may have been renamed, with its lock. Returns `None` if it was removed.
+    pub(super) async fn lock_current(&self, id: &Key) -> Option<(Endpoint, MutexGuard<'_, ()>)> {
+        loop {
+            let key = self.endpoints.with_id(id)?.key();
+            let lock = self.endpoint_locks.lock(&key).await;
+            let current = self.endpoints.with_id(id)?;
+            if current.key() == key {
+                return Some((current, lock));
+            }
+        }
+    }
+
+    /// Removes an endpoint. Does nothing if it was removed.
+    pub(super) async fn delete_endpoint(&self, id: &Key) -> Result<(), DetachError> {
+        let Some((endpoint, _lock)) = self.lock_current(id).await else {
+            return Ok(());
+        };
+        let driver = self.driver_of(&endpoint.network).await;
+        let driver = driver.map_err(|error| DetachError::Other(error.into()))?;
+        self.remove(&*driver, &endpoint).await
+    }
+
+    /// Removes what the driver needs for a network of the cluster, unless it has another user than the key `leaving`.
+    /// The caller holds the lock of the network.
+    pub(super) async fn tear_down_unused(
+        &self,
+        driver: &dyn Driver,
+        network: &NetworkId,
+        leaving: &str,
+    ) -> Result<(), DetachError> {
+        let holders = self.held.prefix(&format!("{network}/"));
+        let holders = holders.map(|entry| entry.key.to_string());
+        let mut users = holders.chain(self.endpoints.keys_in(network));
+        let is_unused = users.all(|key| key == leaving);
+        drop(users);
+        if is_unused && self.networks.find(network.as_str()).is_none() {
+            driver.tear_down(network).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if the containers of a network reach the outside through the gateway network.
+pub(super) fn needs_gateway(network: &Network, driver: &dyn Driver) -> bool {
+    driver.gateway() == Gateway::Shared && !network.internal
+}

@@ -1,0 +1,132 @@
+//! Calls for the [reconciler](crate::engine) of an engine.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use networkdb::{Key, NetworkId};
+use overlay_sync::Mac;
+
+use super::{
+    AttachError, Controller, DetachError, Endpoint, HOST, NewEndpoint, Owner, delete, run_to_end,
+};
+use crate::definitions::Name;
+use crate::endpoint::Phase;
+
+impl Controller {
+    /// Creates an endpoint for a container that an engine is about to start. Its interface is in the namespace of the host.
+    pub(crate) async fn reserve(
+        &self,
+        engine: &str,
+        network: &NetworkId,
+        ip: Option<IpAddr>,
+    ) -> Result<Endpoint, AttachError> {
+        let new = NewEndpoint {
+            ip,
+            is_for_engine: true,
+            ..NewEndpoint::new(temporary_name(engine, &self.0.new_id(engine)), HOST.into())
+        };
+        self.attach_for(engine, network, new).await
+    }
+
+    /// Creates an endpoint for a container that runs and has an address already.
+    pub(crate) async fn reclaim(
+        &self,
+        engine: &str,
+        network: &NetworkId,
+        (ip, mac): (IpAddr, Option<Mac>),
+        namespace: PathBuf,
+    ) -> Result<Endpoint, AttachError> {
+        // The container may still have the interface of an endpoint that this host has forgotten.
+        self.hold(engine, network).await?;
+        let (found, driver) = self.0.network(network.as_str()).await?;
+        self.0.remove_unknown_ports(&found, &*driver).await?;
+        self.0
+            .remove_stale_records(&*driver, network, Some(ip))
+            .await?;
+        let new = NewEndpoint {
+            ip: Some(ip),
+            mac,
+            ..NewEndpoint::new(temporary_name(engine, &self.0.new_id(engine)), namespace)
+        };
+        self.attach_for(engine, network, new).await
+    }
+
+    async fn attach_for(
+        &self,
+        engine: &str,
+        network: &NetworkId,
+        new: NewEndpoint,
+    ) -> Result<Endpoint, AttachError> {
+        let (host, network) = (Arc::clone(&self.0), network.clone());
+        let owner = Owner::Engine(Some(engine.to_owned()));
+        run_to_end(async move { host.attach(network.as_str(), new, owner).await }).await
+    }
+
+    /// Returns the phase of an endpoint.
+    pub(crate) fn phase(&self, endpoint: &Endpoint) -> Phase {
+        self.0.phase(endpoint)
+    }
+
+    /// Returns true if a namespace has an interface with a MAC address.
+    pub(crate) fn has_interface(&self, namespace: &Path, mac: Mac) -> bool {
+        self.0.namespaces.interface_with(namespace, mac).is_some()
+    }
+
+    /// Returns an error if a file is no namespace that this process can enter.
+    pub(crate) fn check_path(&self, namespace: &Path) -> Result<(), AttachError> {
+        self.0.namespaces.open(namespace).map(drop)
+    }
+
+    /// Returns the networks that this host stays in for an engine.
+    pub(crate) fn held(&self, engine: &str) -> BTreeSet<NetworkId> {
+        let of_engine = self.0.held.iter().filter_map(|entry| {
+            let (network, holder) = entry.key.as_str().split_once("/@")?;
+            NetworkId::new(network).ok().filter(|_| holder == engine)
+        });
+        of_engine.collect()
+    }
+
+    /// Keeps this host in a network, also without endpoints. No host can remove the network from the cluster then.
+    pub(crate) async fn hold(&self, engine: &str, network: &NetworkId) -> Result<(), AttachError> {
+        let (host, key) = (Arc::clone(&self.0), format!("{network}/@{engine}"));
+        let network = network.clone();
+        run_to_end(async move {
+            let _lock = host.network_locks.lock(network.as_str()).await;
+            let (network, driver) = host.network(network.as_str()).await?;
+            host.held.unsynced().put(&key, &()).await?;
+            let joined = driver.set_up(&network, &BTreeSet::new()).await;
+            if joined.is_err() {
+                delete(&host.held, &key).await?;
+            }
+            joined.map(drop)
+        })
+        .await
+    }
+
+    /// Reverses [`Controller::hold`].
+    pub(crate) async fn unhold(
+        &self,
+        engine: &str,
+        network: &NetworkId,
+    ) -> Result<(), DetachError> {
+        let (host, key) = (Arc::clone(&self.0), format!("{network}/@{engine}"));
+        let network = network.clone();
+        run_to_end(async move {
+            let _lock = host.network_locks.lock(network.as_str()).await;
+            let driver = host.driver_of(&network).await;
+            let driver = driver.map_err(|error| DetachError::Other(error.into()))?;
+            host.tear_down_unused(&*driver, &network, &key).await?;
+            // The last step, so that the next start repeats it after a crash.
+            Ok(delete(&host.held, &key).await?)
+        })
+        .await
+    }
+}
+
+/// Returns a name for an endpoint whose container is unknown, or cannot give it its own name.
+pub(crate) fn temporary_name(engine: &str, id: &Key) -> Name {
+    let name = Name::try_from(format!("{engine}-{:.16}", id.as_str()));
+    name.unwrap_or_else(|_| Name::try_from(id.to_string()).expect("hexadecimal digits"))
+}

@@ -1,0 +1,163 @@
+//! Endpoints: the connections of containers to networks.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use ipnet::IpNet;
+use networkdb::{Key, NetworkId};
+use overlay_sync::Mac;
+use overlay_sync::kernel::host_bridge::ForwardedPort;
+use overlay_sync::kernel::netns::NamespaceId;
+use serde::{Deserialize, Serialize};
+
+use crate::controller::PublishedPort;
+use crate::definitions::Name;
+
+/// The engine of an endpoint that names none.
+const DEFAULT_ENGINE: &str = "docker";
+
+/// An endpoint to create.
+#[derive(Clone, Debug)]
+pub struct NewEndpoint {
+    /// Its name. Two endpoints of a host in one network have different names.
+    pub name: Name,
+    /// Other names by which containers find it.
+    pub aliases: Vec<Name>,
+    /// A certain address. By default the host chooses one.
+    pub ip: Option<IpAddr>,
+    /// A certain MAC address. By default it follows from the address.
+    pub mac: Option<Mac>,
+    /// Ports of the host that lead to the container.
+    pub ports: Vec<PublishedPort>,
+    /// Network namespace of the container, for example `/run/netns/NAME` or `/proc/PID/ns/net`.
+    pub namespace: PathBuf,
+    /// A container engine moves the interface into the container later, and connects that to the outside. Until
+    /// [`Controller::adopt`](crate::Controller::adopt) is called, `namespace` is that of the host.
+    pub is_for_engine: bool,
+}
+
+impl NewEndpoint {
+    /// Returns an endpoint with a free address and without other names.
+    #[must_use]
+    pub fn new(name: Name, namespace: PathBuf) -> Self {
+        Self {
+            name,
+            aliases: Vec::new(),
+            ip: None,
+            mac: None,
+            ports: Vec::new(),
+            namespace,
+            is_for_engine: false,
+        }
+    }
+}
+
+/// Connection of a container to a network.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Endpoint {
+    /// Its id, the key of its records in the tables of the network.
+    pub id: Key,
+    /// The network.
+    pub network: NetworkId,
+    /// Its name.
+    pub name: Name,
+    /// Its other names.
+    pub aliases: Vec<Name>,
+    /// One address of each subnet, with its prefix length.
+    pub addresses: Vec<IpNet>,
+    /// The requested MAC address.
+    #[serde(default)]
+    pub(crate) mac: Option<Mac>,
+    /// Name of the interface in the container.
+    pub interface: String,
+    /// Ports of the host that lead to the container.
+    #[serde(default)]
+    pub ports: Vec<PublishedPort>,
+    /// Network namespace of the container.
+    pub namespace: PathBuf,
+    /// Identifies the namespace, because another one can have the same path later.
+    pub(crate) namespace_id: NamespaceId,
+    /// A container engine has moved the interface into the container, and says when it has ended.
+    #[serde(default)]
+    pub is_of_engine: bool,
+    /// It has no container yet: the engine is starting one, or no sandbox has joined.
+    #[serde(default)]
+    pub is_starting: bool,
+    /// The container has an interface in the gateway network.
+    #[serde(default)]
+    pub(crate) uses_gateway: bool,
+    /// Further names that are no [`Name`]. Engines accept almost any text as an alias.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) other_names: Vec<String>,
+    /// Name of the engine, if `is_of_engine` is true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) engine: Option<String>,
+}
+
+/// Stage in the life of an endpoint.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Phase {
+    /// It has its addresses, but no container yet.
+    Reserved,
+    /// The network namespace of its container exists.
+    Running,
+    /// That namespace has ended.
+    Ended,
+}
+
+impl Endpoint {
+    /// Returns its MAC address.
+    #[must_use]
+    pub fn mac(&self) -> Mac {
+        let first = self.addresses.first();
+        let first = first.map_or(IpAddr::from([0; 4]), IpNet::addr);
+        self.mac.unwrap_or_else(|| Mac::of_endpoint(first))
+    }
+
+    /// Returns all its names except the first one.
+    pub(crate) fn further_names(&self) -> impl Iterator<Item = &str> {
+        let aliases = self.aliases.iter().map(Name::as_str);
+        aliases.chain(self.other_names.iter().map(String::as_str))
+    }
+
+    /// Returns its phase. `found` is the namespace that is now at its path.
+    pub(crate) fn phase(&self, found: Option<NamespaceId>) -> Phase {
+        match (self.is_starting, found == Some(self.namespace_id)) {
+            (true, _) => Phase::Reserved,
+            (false, true) => Phase::Running,
+            (false, false) => Phase::Ended,
+        }
+    }
+
+    /// Returns true if it belongs to a container of an engine.
+    pub(crate) fn is_of(&self, engine: &str) -> bool {
+        self.is_of_engine && self.engine.as_deref().unwrap_or(DEFAULT_ENGINE) == engine
+    }
+
+    /// Returns true if it has an address.
+    #[must_use]
+    pub fn has_address(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|net| net.addr() == ip)
+    }
+
+    /// Returns true if the container has this namespace.
+    pub(crate) fn is_in(&self, namespace: &NamespaceId) -> bool {
+        self.namespace_id == *namespace
+    }
+
+    pub(crate) fn key(&self) -> String {
+        format!("{}/{}", self.network, self.name)
+    }
+
+    /// Returns true if a port of the host is forwarded because of this endpoint.
+    pub(crate) fn has_port(&self, port: &ForwardedPort) -> bool {
+        let mut ports = self.ports.iter();
+        ports.any(|own| (own.protocol, own.host_port) == (port.protocol, port.host_port))
+    }
+
+    /// Returns the name of the container's endpoint in the gateway network.
+    pub(crate) fn container(&self) -> Name {
+        let number = self.namespace_id.number().to_string();
+        Name::try_from(number).expect("digits")
+    }
+}

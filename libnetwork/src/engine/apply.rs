@@ -1,0 +1,229 @@
+//! Performs the steps of a plan, and describes those that fail.
+
+use std::time::Duration;
+
+use networkdb::{BoxError, NetworkId};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::plan::{Action, Step, argument};
+use super::{EngineError, Reconciler, Settings};
+use crate::addresses::Subnets;
+use crate::cluster::{ChangeError, NetworkSettings, NewNetwork};
+use crate::controller::{Endpoint, Identity, delete};
+use crate::definitions::Name;
+use crate::endpoint::Phase;
+use crate::fault::{Fault, Subject};
+
+/// Interval between two attempts to remove a network from the cluster, and their number. Another host may just be leaving it.
+const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
+const REMOVALS_MAX: u32 = 15;
+
+impl Reconciler {
+    /// Performs an action.
+    pub(super) async fn apply(&self, action: Action) -> Result<(), BoxError> {
+        let (engine, controller) = (&self.0.engine, &self.0.controller);
+        let name = engine.name();
+        match action {
+            Action::CreateNetwork(network) => {
+                let id = engine.create_network(&network).await?;
+                info!(engine = name, network = %network.name, "network created in the engine");
+                self.bind(id, network.id());
+            }
+            Action::RemoveNetwork(id) => self.remove_network(&id).await?,
+            Action::Define(id, name, settings) => self.define(id, name, settings).await?,
+            Action::Undefine(id, network) => self.undefine(id, network).await?,
+            Action::ForgetRequest(id) => delete(&self.0.requested, &id).await?,
+            Action::Hold(network) => controller.hold(name, &network).await?,
+            Action::Unhold(network) => controller.unhold(name, &network).await?,
+            Action::Reclaim(network, (address, mac), namespace) => {
+                controller.check_path(&namespace)?;
+                controller
+                    .reclaim(name, &network, (address, mac), namespace)
+                    .await?;
+                info!(engine = name, %network, %address, "running container connected again");
+            }
+            Action::Identify(endpoint, identity) => self.identify(&endpoint, identity).await?,
+            Action::SetView(endpoint, instance, view) => {
+                controller.set_view(&endpoint, view.clone()).await;
+                let known = self
+                    .state()
+                    .memory
+                    .views
+                    .insert(endpoint.id.clone(), (instance.clone(), view));
+                if known.is_none_or(|(earlier, _)| earlier != instance) {
+                    controller.renew_name_server(&endpoint).await;
+                }
+            }
+            Action::RemoveEndpoint(endpoint) => {
+                controller.delete_endpoint(&endpoint).await?;
+                info!(engine = name, endpoint = %endpoint.name, "container has ended, its endpoint is removed");
+            }
+            Action::Start(container) => {
+                engine.start_container(&container).await?;
+                info!(
+                    engine = name,
+                    container, "container started after a refusal"
+                );
+            }
+            Action::Reconnect(container, network) => engine.reconnect(&container, &network).await?,
+            Action::Report(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Removes a network from the engine, but not from the cluster.
+    pub(super) async fn remove_network(&self, id: &str) -> Result<(), EngineError> {
+        let engine = &self.0.engine;
+        self.state()
+            .memory
+            .dropped
+            .insert(id.to_owned(), self.now());
+        let removed = engine.remove_network(id).await;
+        match &removed {
+            Ok(()) => info!(
+                engine = engine.name(),
+                id, "network removed from the engine"
+            ),
+            Err(EngineError::Refused(_)) => drop(self.state().memory.dropped.remove(id)),
+            Err(EngineError::NoAnswer(_)) => {}
+        }
+        removed
+    }
+
+    fn bind(&self, id: String, network: NetworkId) {
+        self.state().memory.bound.insert(id, (network, self.now()));
+    }
+
+    async fn define(&self, id: String, name: Name, settings: Settings) -> Result<(), BoxError> {
+        let new = NewNetwork {
+            name,
+            vni: None,
+            subnets: Some(Subnets::new(settings.subnets)?),
+            settings: NetworkSettings {
+                mtu: settings.mtu,
+                internal: settings.internal,
+                labels: settings.labels,
+            },
+        };
+        let created = self
+            .0
+            .definitions
+            .create_network_with(&new, &settings.options)
+            .await?;
+        // Otherwise another host was first, and the next plan compares the settings.
+        if created.is_new {
+            info!(network = %new.name, "network of the engine created in the cluster");
+            self.bind(id.clone(), created.definition.id());
+            delete(&self.0.requested, &id).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes a network from the cluster, unless it is in use. It then returns to the engine.
+    async fn undefine(&self, id: String, network: NetworkId) -> Result<(), BoxError> {
+        self.0
+            .controller
+            .unhold(self.0.engine.name(), &network)
+            .await?;
+        for attempt in 1.. {
+            match self.0.definitions.remove_network(network.as_str()).await {
+                Ok(()) => info!(%network, "network removed from the cluster, as from the engine"),
+                Err(ChangeError::Undefined(_)) => {}
+                Err(ChangeError::InUse(_)) if attempt < REMOVALS_MAX => {
+                    sleep(REMOVAL_PERIOD).await;
+                    continue;
+                }
+                Err(ChangeError::InUse(error)) => {
+                    warn!(%network, %error, "a network that was removed from the engine returns");
+                    self.state()
+                        .memory
+                        .returned
+                        .insert(id.clone(), (network, self.now()));
+                }
+                Err(error) => return Err(error.into()),
+            }
+            break;
+        }
+        self.state().memory.dropped.insert(id, self.now());
+        Ok(())
+    }
+
+    async fn identify(&self, endpoint: &Endpoint, identity: Identity) -> Result<(), BoxError> {
+        let controller = &self.0.controller;
+        let namespace = identity.namespace.clone().unwrap_or_default();
+        controller.check_path(&namespace)?;
+        let mac = identity.mac.unwrap_or_else(|| endpoint.mac());
+        let has_interface = controller.has_interface(&namespace, mac);
+        let is_inside =
+            controller.phase(endpoint) == Phase::Running && namespace == endpoint.namespace;
+        if has_interface || is_inside {
+            controller.identify(&endpoint.id, identity).await?;
+        } else if !self.state().memory.starting.contains(&endpoint.id) {
+            // It is that of an earlier container. The next plan creates another one.
+            return Ok(controller.delete_endpoint(endpoint).await?);
+        }
+        match has_interface {
+            true => Ok(()),
+            false => Err("it has no interface in the network".into()),
+        }
+    }
+}
+
+/// Describes a step that has no effect.
+pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
+    let (Subject::Network(name) | Subject::Container(name) | Subject::Program(name)) =
+        &step.subject;
+    let restart = || format!("run `{engine} restart {}`", argument(name, "CONTAINER"));
+    let retried = || "remove the cause; the agent tries again".to_owned();
+    let (text, remedy) = match &step.action {
+        Action::Report(fault) => return fault.clone(),
+        Action::CreateNetwork(_) => (
+            format!("network {name} is missing in {engine}"),
+            format!("remove the cause, or run `networkdb network rm {name}`"),
+        ),
+        Action::Define(id, ..) => (
+            format!("network {name} of {engine} is missing in the cluster"),
+            format!(
+                "remove the cause, or run `{engine} network rm {}`",
+                argument(name, id)
+            ),
+        ),
+        Action::RemoveNetwork(_) => (
+            format!("network {name:?} cannot be removed from {engine}"),
+            retried(),
+        ),
+        Action::Undefine(..) => (
+            format!("network {name} cannot be removed from the cluster"),
+            retried(),
+        ),
+        Action::ForgetRequest(_) | Action::Hold(_) | Action::Unhold(_) => (
+            format!("the state of network {name} cannot be updated"),
+            retried(),
+        ),
+        Action::Reclaim(_, (address, _), _) => (
+            format!("container {name} at {address} is not connected"),
+            restart(),
+        ),
+        Action::Identify(..) | Action::SetView(..) => (
+            format!("container {name} is not found by its names"),
+            restart(),
+        ),
+        Action::RemoveEndpoint(_) => (
+            format!("the address of the ended container {name} is not free"),
+            retried(),
+        ),
+        Action::Start(id) => (
+            format!("container {name} has a restart policy, but does not start"),
+            format!(
+                "remove the cause, or run `{engine} rm {}`",
+                argument(name, id)
+            ),
+        ),
+        Action::Reconnect(_, network) => (
+            format!("the stopped container {name} has lost network {network}"),
+            "create the container again".to_owned(),
+        ),
+    };
+    Fault::new(step.subject.clone(), format!("{text}: {error}"), remedy)
+}

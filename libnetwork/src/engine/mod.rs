@@ -1,0 +1,73 @@
+//! Keeps a container engine, such as Docker, in line with the cluster.
+//!
+//! An [`Engine`] reports what it has in a [`Snapshot`]. A pure function compares that with the networks of the cluster and the
+//! endpoints of this host, in both directions, and plans steps. The [`Reconciler`] performs them. Each network and each
+//! container succeeds or fails alone, and is tried again. A difference that lasts is a [`Fault`](crate::Fault).
+//!
+//! | file | content |
+//! |---|---|
+//! | `snapshot` | what an engine reports |
+//! | `plan` | decides the steps, without I/O |
+//! | `schedule` | decides when a step runs, without I/O |
+//! | `apply` | performs a step |
+//! | `reconciler` | the loop |
+//! | `requests` | what an engine asks while it creates a network, or starts or stops a container |
+//!
+//! **To connect another engine**, implement [`Engine`], run [`Reconciler::run`] in a task, and pass the calls of the engine to
+//! the other methods of the reconciler.
+
+mod apply;
+mod plan;
+mod reconciler;
+mod requests;
+mod schedule;
+mod snapshot;
+
+use std::fmt;
+
+use async_trait::async_trait;
+
+pub use self::reconciler::Reconciler;
+pub use self::requests::{NetworkRequest, RequestError};
+pub use self::snapshot::{Attachment, Container, Network, Settings, Snapshot};
+use crate::NetworkDefinition;
+
+/// A container engine of this host. Networks and containers are given by their ids in the engine.
+#[async_trait]
+pub trait Engine: fmt::Debug + Send + Sync {
+    /// Returns its name, which is also that of its command.
+    fn name(&self) -> &str;
+
+    /// Returns what it has, `None` if it does not run.
+    ///
+    /// The snapshot shows the effect of all earlier calls for networks. Other changes may be missing for some seconds, unless
+    /// `refresh` is true.
+    async fn observe(&self, refresh: bool) -> Result<Option<Snapshot>, EngineError>;
+
+    /// Waits until the next snapshot may differ from the last one. Must be safe to cancel.
+    async fn changed(&self);
+
+    /// Creates the copy of a network, and returns its id. Fails if a network has the name.
+    async fn create_network(&self, network: &NetworkDefinition) -> Result<String, EngineError>;
+
+    /// Removes a network. Fails if running containers use it.
+    async fn remove_network(&self, network: &str) -> Result<(), EngineError>;
+
+    /// Starts a container.
+    async fn start_container(&self, container: &str) -> Result<(), EngineError>;
+
+    /// Connects a stopped container to the network that has the name of one that was removed. Its settings stay.
+    async fn reconnect(&self, container: &str, network_name: &str) -> Result<(), EngineError>;
+}
+
+/// Why a call of an engine failed.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[non_exhaustive]
+pub enum EngineError {
+    /// The engine has refused it. Nothing changed.
+    #[error("{0}")]
+    Refused(String),
+    /// There is no usable answer. The call may still take effect.
+    #[error("{0}")]
+    NoAnswer(String),
+}

@@ -1,0 +1,248 @@
+//! Compares the containers of the engine with the endpoints of this host. An address connects the two.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use networkdb::{Key, NetworkId};
+
+use super::names::{Views, names};
+use super::{Action, Facts, LATE, Plan, SHORTLY, UNFINISHED, argument};
+use crate::controller::{Endpoint, Identity};
+use crate::endpoint::Phase;
+use crate::engine::{Attachment, Container};
+use crate::fault::{Fault, Subject};
+
+/// A running container that has an address in a network of our driver.
+#[derive(Clone, Debug)]
+struct Claim<'a> {
+    container: &'a Container,
+    attachment: &'a Attachment,
+    address: IpAddr,
+    /// `None` if the cluster does not have the network.
+    network: Option<NetworkId>,
+}
+
+/// Adds the steps for containers. The plan has those for networks already.
+pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
+    let mut claims: BTreeMap<IpAddr, Vec<Claim<'_>>> = BTreeMap::new();
+    for container in &facts.snapshot.containers {
+        if !container.is_running {
+            plan_stopped(facts, container, plan);
+            continue;
+        }
+        for attachment in &container.attachments {
+            let network = facts.snapshot.network_of(attachment);
+            if let (Some(network), Some(address)) =
+                (network.filter(|it| it.is_ours), attachment.address)
+            {
+                claims.entry(address).or_default().push(Claim {
+                    network: plan.bound.get(&network.id).cloned(),
+                    container,
+                    attachment,
+                    address,
+                });
+            }
+        }
+    }
+    let mut views = Views::new(facts.snapshot, plan.bound.clone());
+    let own = facts
+        .endpoints
+        .iter()
+        .filter(|(it, _)| it.is_of(facts.engine));
+    for (endpoint, phase) in own {
+        let mut rivals = Vec::new();
+        for net in &endpoint.addresses {
+            let is_for_it = |claim: &mut Claim<'_>| {
+                claim
+                    .network
+                    .as_ref()
+                    .is_none_or(|it| *it == endpoint.network)
+            };
+            if let Some(claims) = claims.get_mut(&net.addr()) {
+                rivals.extend(claims.extract_if(.., is_for_it));
+            }
+        }
+        plan_endpoint(facts, (endpoint, *phase), &rivals, &mut views, plan);
+    }
+    for claim in claims.values().flatten() {
+        claim.reclaim(facts, plan);
+    }
+}
+
+/// Plans an endpoint and the containers that have its address.
+fn plan_endpoint(
+    facts: Facts<'_>,
+    (endpoint, phase): (&Endpoint, Phase),
+    claims: &[Claim<'_>],
+    views: &mut Views<'_>,
+    plan: &mut Plan,
+) {
+    let is_inside =
+        |claim: &&Claim<'_>| claim.container.namespace.as_ref() == Some(&endpoint.namespace);
+    let owner = match claims {
+        [only] => Some(only),
+        several => several.iter().find(is_inside),
+    };
+    for claim in claims {
+        match owner {
+            Some(owner) if owner.container.id == claim.container.id => {
+                claim.follow(facts, (endpoint, phase), views, plan);
+            }
+            Some(_) | None => claim.report(facts, "another container has its address", plan),
+        }
+    }
+    if claims.is_empty() {
+        let after = match phase {
+            Phase::Ended => SHORTLY,
+            _ if facts.memory.starting.contains(&endpoint.id) => UNFINISHED,
+            Phase::Reserved | Phase::Running => LATE,
+        };
+        let subject = Subject::Container(endpoint.name.to_string());
+        plan.add(
+            key(&endpoint.id),
+            subject,
+            Action::RemoveEndpoint(endpoint.clone()),
+            after,
+        );
+    }
+}
+
+/// Connects a stopped container to a network that has returned, or starts one that was refused.
+fn plan_stopped(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
+    let (id, snapshot) = (&container.id, facts.snapshot);
+    let bound: BTreeSet<&NetworkId> = plan.bound.values().collect();
+    let has_returned = |attachment: &&Attachment| {
+        let returned = attachment
+            .network
+            .as_ref()
+            .and_then(|id| facts.memory.returned.get(id));
+        returned.is_some_and(|(network, _)| bound.contains(network))
+    };
+    let is_ours = |it: &Attachment| snapshot.network_of(it).is_some_and(|it| it.is_ours);
+    let action = match container.attachments.iter().find(has_returned) {
+        Some(attachment) => Action::Reconnect(id.clone(), attachment.network_name.clone()),
+        None if container.is_refused && container.attachments.iter().any(is_ours) => {
+            Action::Start(id.clone())
+        }
+        None => return,
+    };
+    let subject = Subject::Container(container.name.clone());
+    plan.add(format!("container/{id}"), subject, action, Duration::ZERO);
+}
+
+impl Claim<'_> {
+    /// Makes an endpoint that of this container.
+    fn follow(
+        &self,
+        facts: Facts<'_>,
+        (endpoint, phase): (&Endpoint, Phase),
+        views: &mut Views<'_>,
+        plan: &mut Plan,
+    ) {
+        let Some(namespace) = &self.container.namespace else {
+            return self.report_unknown(facts, plan);
+        };
+        if self.network.is_none() {
+            // The network has a step, and the container keeps what it has.
+            return;
+        }
+        let is_inside = phase == Phase::Running && *namespace == endpoint.namespace;
+        let (name, further) = names(facts, endpoint, self.container, self.attachment);
+        let has_names = name == endpoint.name
+            && further
+                .iter()
+                .map(String::as_str)
+                .eq(endpoint.further_names().collect::<BTreeSet<_>>());
+        let mac = self.attachment.mac.filter(|mac| *mac != endpoint.mac());
+        if !is_inside || !has_names || mac.is_some() || endpoint.interface.is_empty() {
+            let identity = Identity {
+                names: Some((name, further.into_iter().collect())),
+                namespace: Some(namespace.clone()),
+                mac,
+            };
+            // A container that the snapshot lacks may have got the address.
+            let is_taken = phase == Phase::Running && !is_inside;
+            let after = if is_taken { LATE } else { Duration::ZERO };
+            plan.add(
+                key(&endpoint.id),
+                self.subject(),
+                Action::Identify(endpoint.clone(), identity),
+                after,
+            );
+        }
+        if is_inside {
+            plan.started.insert(endpoint.id.clone());
+            let (instance, view) = (&facts.snapshot.instance, views.of(self.container));
+            let known = facts.memory.views.get(&endpoint.id);
+            if known.is_none_or(|(of, known)| of != instance || *known != view) {
+                let action = Action::SetView(endpoint.clone(), instance.clone(), view);
+                plan.add(
+                    format!("view/{}", endpoint.id),
+                    self.subject(),
+                    action,
+                    Duration::ZERO,
+                );
+            }
+        }
+    }
+
+    /// Creates the endpoint of this container.
+    fn reclaim(&self, facts: Facts<'_>, plan: &mut Plan) {
+        let Some(network) = &self.network else {
+            return self.report(facts, "the cluster does not have that network", plan);
+        };
+        let Some(namespace) = &self.container.namespace else {
+            return self.report_unknown(facts, plan);
+        };
+        let address = self.address;
+        if facts
+            .memory
+            .released
+            .contains_key(&(network.clone(), address))
+        {
+            return;
+        }
+        let action = Action::Reclaim(
+            network.clone(),
+            (address, self.attachment.mac),
+            namespace.clone(),
+        );
+        let key = format!("address/{network}/{address}");
+        match plan.steps.contains_key(&key) {
+            true => self.report(facts, "another container has its address", plan),
+            false => plan.add(key, self.subject(), action, Duration::ZERO),
+        }
+    }
+
+    fn report_unknown(&self, facts: Facts<'_>, plan: &mut Plan) {
+        let error = self.container.error.as_deref().unwrap_or("no answer");
+        self.report(
+            facts,
+            &format!("{} does not describe it: {error}", facts.engine),
+            plan,
+        );
+    }
+
+    fn report(&self, facts: Facts<'_>, reason: &str, plan: &mut Plan) {
+        let (Container { id, name, .. }, network) = (self.container, &self.attachment.network_name);
+        let text = format!(
+            "container {name} at {} does not work in network {network}: {reason}",
+            self.address
+        );
+        let remedy = format!("run `{} restart {}`", facts.engine, argument(name, id));
+        plan.report(
+            format!("claim/{id}/{network}"),
+            Fault::new(self.subject(), text, remedy),
+            LATE,
+        );
+    }
+
+    fn subject(&self) -> Subject {
+        Subject::Container(self.container.name.clone())
+    }
+}
+
+fn key(endpoint: &Key) -> String {
+    format!("endpoint/{endpoint}")
+}

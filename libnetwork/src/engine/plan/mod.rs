@@ -1,0 +1,219 @@
+//! Decides what has to change, from what the engine, the cluster and this host have.
+//!
+//! A snapshot can be late. So a step that destroys something has a delay, and runs only if every plan during that time has it.
+
+mod containers;
+mod names;
+mod networks;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use networkdb::{Key, NetworkId};
+use overlay_sync::Mac;
+use serde::{Deserialize, Serialize};
+
+use super::{Settings, Snapshot};
+use crate::controller::{Endpoint, Identity};
+use crate::definitions::{Name, NetworkDefinition, Networks};
+use crate::dns::View;
+use crate::endpoint::Phase;
+use crate::fault::{Fault, Subject};
+
+/// Time in which an engine normally reports a change.
+const SHORTLY: Duration = Duration::from_secs(1);
+
+/// Time in which an engine normally lists a network that a user is creating.
+const CREATION: Duration = Duration::from_secs(3);
+
+/// Time in which a busy engine reports a change, and a host that has just started learns the networks of the cluster.
+const LATE: Duration = Duration::from_secs(10);
+
+/// Time in which an engine finishes the creation of a network or the start of a container.
+const UNFINISHED: Duration = Duration::from_secs(60);
+
+/// All that a plan depends on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Facts<'a> {
+    /// Name of the engine.
+    pub(super) engine: &'a str,
+    pub(super) snapshot: &'a Snapshot,
+    pub(super) definitions: &'a Networks,
+    /// All endpoints of this host.
+    pub(super) endpoints: &'a [(Endpoint, Phase)],
+    /// Networks that this host stays in for the engine.
+    pub(super) held: &'a BTreeSet<NetworkId>,
+    /// Networks that users have created in the engine and the cluster does not have yet, by their ids.
+    pub(super) requested: &'a BTreeMap<String, Requested>,
+    pub(super) memory: &'a Memory,
+}
+
+/// A network that a user has created in the engine. It is stored, because it looks like one that the cluster has removed.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) struct Requested {
+    /// The user has chosen the subnet.
+    pub(super) is_subnet_given: bool,
+}
+
+/// Recent events, with their times. Networks of the engine are given by their ids.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    /// The network of the cluster that each network of the engine stood for when it was last seen.
+    pub(super) bound: BTreeMap<String, (NetworkId, Duration)>,
+    /// Networks that users are creating in the engine.
+    pub(super) creations: BTreeMap<String, Creation>,
+    /// Networks that the reconciler has removed from the engine.
+    pub(super) dropped: BTreeMap<String, Duration>,
+    /// Networks that a user has removed from the engine while others used them.
+    pub(super) returned: BTreeMap<String, (NetworkId, Duration)>,
+    /// Endpoints for containers that the engine has not reported yet.
+    pub(super) starting: BTreeSet<Key>,
+    /// Addresses that the engine has released. A late snapshot still has them.
+    pub(super) released: BTreeMap<(NetworkId, IpAddr), Duration>,
+    /// The view that the name server has for each endpoint, and the instance of the engine at that time.
+    pub(super) views: BTreeMap<Key, (String, View)>,
+}
+
+/// A network that a user is creating in the engine.
+#[derive(Clone, Debug)]
+pub(super) struct Creation {
+    pub(super) subnets: Vec<IpNet>,
+    /// False while its request is being checked.
+    pub(super) is_accepted: bool,
+    pub(super) time: Duration,
+}
+
+/// The differences between what is and what should be.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// At most one step for each key.
+    pub(super) steps: BTreeMap<String, Step>,
+    /// The network of the cluster that each network of the engine stands for.
+    pub(super) bound: BTreeMap<String, NetworkId>,
+    /// The answer to requests for addresses, by the IPv4 subnet in the engine.
+    pub(super) pools: BTreeMap<IpNet, Pool>,
+    /// Endpoints whose container the engine reports.
+    pub(super) started: BTreeSet<Key>,
+}
+
+/// The answer to requests for addresses in a network of the engine.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Pool {
+    /// They come from this network of the cluster.
+    Of(NetworkId),
+    /// The step with this key has to finish first.
+    Pending(String),
+    /// There are none, for this reason.
+    Refused(String),
+}
+
+/// An action that is due when all plans have had it for some time.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Step {
+    pub(super) subject: Subject,
+    pub(super) action: Action,
+    pub(super) after: Duration,
+}
+
+/// A change. Networks and containers of the engine are given by their ids.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Action {
+    /// Create a network in the engine.
+    CreateNetwork(NetworkDefinition),
+    /// Remove a network from the engine.
+    RemoveNetwork(String),
+    /// Create a network of the engine in the cluster.
+    Define(String, Name, Settings),
+    /// Remove a network from the cluster that a user has removed from the engine.
+    Undefine(String, NetworkId),
+    /// Forget that a user has created a network.
+    ForgetRequest(String),
+    /// Keep this host in a network.
+    Hold(NetworkId),
+    /// Let this host leave a network.
+    Unhold(NetworkId),
+    /// Create the endpoint of a running container.
+    Reclaim(NetworkId, (IpAddr, Option<Mac>), PathBuf),
+    /// Give an endpoint the names and the namespace of its container.
+    Identify(Endpoint, Identity),
+    /// Tell the name server about the networks of a container, and about the instance of the engine.
+    SetView(Endpoint, String, View),
+    /// Remove an endpoint without a container.
+    RemoveEndpoint(Endpoint),
+    /// Start a container.
+    Start(String),
+    /// Connect a stopped container to the network with a name.
+    Reconnect(String, String),
+    /// Only the operator can repair this.
+    Report(Fault),
+}
+
+/// Returns the steps that bring the engine, the cluster and this host in line.
+pub(super) fn plan(facts: Facts<'_>) -> Plan {
+    let mut plan = Plan::default();
+    networks::plan(facts, &mut plan);
+    containers::plan(facts, &mut plan);
+    plan
+}
+
+impl Plan {
+    /// Adds a step, unless there is one with the key.
+    fn add(&mut self, key: String, subject: Subject, action: Action, after: Duration) {
+        self.steps.entry(key).or_insert(Step {
+            subject,
+            action,
+            after,
+        });
+    }
+
+    fn report(&mut self, key: String, fault: Fault, after: Duration) {
+        self.add(key, fault.subject.clone(), Action::Report(fault), after);
+    }
+}
+
+impl Memory {
+    /// Time for which a network counts as returned.
+    const RETURNED: Duration = Duration::from_secs(600);
+
+    /// Forgets the creations that have ended.
+    pub(super) fn observe(&mut self, snapshot: &Snapshot, now: Duration) {
+        self.creations.retain(|id, creation| {
+            let is_listed = snapshot.networks.iter().any(|it| it.id == *id);
+            !is_listed
+                && !snapshot.removed.contains(id)
+                && now.saturating_sub(creation.time) < CREATION
+        });
+    }
+
+    /// Takes in a plan, and forgets old events.
+    pub(super) fn update(&mut self, plan: &Plan, endpoints: &BTreeSet<Key>, now: Duration) {
+        for (id, network) in &plan.bound {
+            self.bound.insert(id.clone(), (network.clone(), now));
+        }
+        let is_within = |time: &Duration, limit| now.saturating_sub(*time) < limit;
+        self.bound
+            .retain(|_, (_, seen)| is_within(seen, UNFINISHED));
+        // It must outlast the entry in `bound`.
+        self.dropped
+            .retain(|id, time| self.bound.contains_key(id) || is_within(time, UNFINISHED));
+        self.returned
+            .retain(|_, (_, time)| is_within(time, Self::RETURNED));
+        self.released.retain(|_, time| is_within(time, LATE));
+        self.starting
+            .retain(|id| endpoints.contains(id) && !plan.started.contains(id));
+        self.views.retain(|id, _| endpoints.contains(id));
+    }
+}
+
+/// Returns a network or container as an argument of a command: its name, or its id if a shell would change the name.
+pub(super) fn argument<'a>(name: &'a str, id: &'a str) -> &'a str {
+    match Name::try_from(name.to_owned()) {
+        Ok(_) => name,
+        Err(_) => id,
+    }
+}

@@ -1,0 +1,99 @@
+//! Decides the names of an endpoint, and the order in which a container searches its networks.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use networkdb::NetworkId;
+
+use super::Facts;
+use crate::controller::{Endpoint, temporary_name};
+use crate::definitions::Name;
+use crate::dns::{Origin, Source, View};
+use crate::engine::{Attachment, Container, Network, Snapshot};
+
+/// Computes the views of the containers in one snapshot.
+#[derive(Debug)]
+pub(super) struct Views<'a> {
+    snapshot: &'a Snapshot,
+    bound: BTreeMap<String, NetworkId>,
+    /// The names in networks of other drivers, as far as they were needed.
+    foreign: BTreeMap<&'a str, BTreeSet<String>>,
+}
+
+/// Returns the name of a container's endpoint, and its further names.
+///
+/// The name of the container is one of the latter while another endpoint has it, as when two containers exchange their names.
+pub(super) fn names(
+    facts: Facts<'_>,
+    endpoint: &Endpoint,
+    container: &Container,
+    attachment: &Attachment,
+) -> (Name, BTreeSet<String>) {
+    let is_free = |name: &Name| {
+        let mut others = facts.endpoints.iter().map(|(it, _)| it);
+        *name == endpoint.name
+            || !others.any(|it| it.network == endpoint.network && it.name == *name)
+    };
+    let name = Name::try_from(container.name.clone()).ok().filter(is_free);
+    let name = name.unwrap_or_else(|| temporary_name(facts.engine, &endpoint.id));
+    let all = attachment.names.iter().chain([&container.name]);
+    let further = all.filter(|it| *it != name.as_str()).cloned().collect();
+    (name, further)
+}
+
+impl<'a> Views<'a> {
+    pub(super) fn new(snapshot: &'a Snapshot, bound: BTreeMap<String, NetworkId>) -> Self {
+        Self {
+            snapshot,
+            bound,
+            foreign: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the networks of a container, in the order that they would have as bridges of Docker.
+    pub(super) fn of(&mut self, container: &Container) -> View {
+        let snapshot = self.snapshot;
+        let with_network = |it| Some((it, snapshot.network_of(it)?));
+        let mut networks: Vec<(&Attachment, &Network)> = container
+            .attachments
+            .iter()
+            .filter_map(with_network)
+            .collect();
+        networks.sort_by_key(|(attachment, network)| {
+            let settings = &network.settings;
+            let has_ipv6 = settings.subnets.iter().any(|it| it.addr().is_ipv6());
+            let has_two_gateways = has_ipv6 && !settings.internal;
+            (
+                Reverse(attachment.priority),
+                settings.internal,
+                !has_two_gateways,
+                &network.name,
+            )
+        });
+        let sources = networks.into_iter().map(|(attachment, network)| Source {
+            links: attachment.links.clone(),
+            names: match self.bound.get(&network.id) {
+                Some(id) => Origin::Cluster(id.clone()),
+                None => Origin::Engine(self.names_in(network)),
+            },
+        });
+        View {
+            networks: sources.collect(),
+        }
+    }
+
+    fn names_in(&mut self, network: &'a Network) -> BTreeSet<String> {
+        let names = self.foreign.entry(&network.id).or_insert_with(|| {
+            let mut names = BTreeSet::new();
+            for container in self.snapshot.containers.iter().filter(|it| it.is_running) {
+                for attachment in container.attachments.iter().filter(|it| it.is_in(network)) {
+                    for name in attachment.names.iter().chain([&container.name]) {
+                        names.extend([name.clone(), format!("{name}.{}", network.name)]);
+                    }
+                }
+            }
+            names
+        });
+        names.clone()
+    }
+}

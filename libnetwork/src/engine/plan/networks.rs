@@ -1,0 +1,414 @@
+//! Compares the networks of the engine with those of the cluster.
+//!
+//! Each engine has its own ids. A copy names its network. Any other network of the engine stands for the one with its name.
+//! If two hosts create a network at the same time, as Compose does, the subnet of one of them counts. The other engine shows
+//! its own choice until no container uses the network.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use networkdb::NetworkId;
+
+use super::{Action, CREATION, Facts, LATE, Plan, Pool, Requested, SHORTLY, UNFINISHED, argument};
+use crate::definitions::{Name, NetworkDefinition};
+use crate::engine::{Container, Network, Settings};
+use crate::fault::{Fault, Subject};
+
+/// Remedy for a network whose settings differ from those that its user wants.
+const EVERYWHERE: &str =
+    "to change a network, remove its containers and the network on all hosts first";
+
+/// A network of our driver in the engine.
+#[derive(Clone, Copy, Debug)]
+struct Found<'a> {
+    network: &'a Network,
+    /// Containers are connected to it, running or not.
+    is_used: bool,
+    requested: Option<Requested>,
+}
+
+/// Adds the steps for networks.
+pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
+    let leaving = removals(facts, plan);
+    let ours = facts.snapshot.networks.iter().filter(|it| it.is_ours);
+    let mut ours: Vec<Found<'_>> = ours.map(|network| Found::new(facts, network)).collect();
+    // Of several networks with one name, the first one stays.
+    ours.sort_by_key(|it| (!it.is_used, it.network.copy_of.is_some()));
+    let mut wanted = BTreeSet::new();
+    for found in ours {
+        match found.definition(facts) {
+            Some((id, _)) if leaving.contains(&id) => found.wait(plan),
+            Some((id, definition)) => {
+                let is_bound = found.compare(facts, (&id, definition), plan);
+                let can_join = || facts.definitions.attach_conflict(definition, &[]).is_none();
+                if is_bound && found.is_used && can_join() {
+                    wanted.insert(id);
+                }
+            }
+            None => found.plan_undefined(facts, plan),
+        }
+    }
+    let present: BTreeSet<NetworkId> = plan.bound.values().cloned().collect();
+    let mut names = BTreeSet::new();
+    for definition in facts.definitions.iter() {
+        // After a partition, the name means the network with the lowest id.
+        if names.insert(&definition.name) && !present.contains(&definition.id()) {
+            plan_missing(facts, definition, plan);
+        }
+    }
+    gateway_overlaps(facts, plan);
+    for id in facts.requested.keys() {
+        if facts.snapshot.networks.iter().all(|it| it.id != *id) {
+            let (subject, action) = (
+                Subject::Network(id.clone()),
+                Action::ForgetRequest(id.clone()),
+            );
+            plan.add(format!("request/{id}"), subject, action, UNFINISHED);
+        }
+    }
+    holds(facts, &wanted, plan);
+}
+
+/// Removes the networks from the cluster that users have removed from the engine, and returns them.
+fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
+    let (memory, snapshot) = (facts.memory, facts.snapshot);
+    let is_present = |id: &String| snapshot.networks.iter().any(|it| it.id == *id);
+    let mut leaving = BTreeSet::new();
+    for (id, (network, _)) in &memory.bound {
+        let is_removed = snapshot.removed.contains(id) && !memory.dropped.contains_key(id);
+        let mut others = memory.bound.iter();
+        if is_removed
+            && !others.any(|(other, (of, _))| of == network && is_present(other))
+            && let Some(definition) = facts.definitions.find(network.as_str())
+        {
+            let (name, action) = (
+                definition.name.as_str(),
+                Action::Undefine(id.clone(), network.clone()),
+            );
+            plan.add(key(name), subject(name), action, Duration::ZERO);
+            leaving.insert(network.clone());
+        }
+    }
+    leaving
+}
+
+/// Creates the copy of a network, unless another network of the engine is in the way.
+fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Plan) {
+    let (engine, name) = (facts.engine, definition.name.as_str());
+    let mut missing = |reason: String, remedy: String| {
+        let text = format!("network {name} is missing in {engine}: {reason}");
+        plan.report(key(name), Fault::new(subject(name), text, remedy), SHORTLY);
+    };
+    let Some(pool) = Settings::from(definition).pool() else {
+        let remedy = format!(
+            "create it with an IPv4 subnet, too, or run `networkdb engine remove` if {engine} needs no networks"
+        );
+        return missing("it has no IPv4 subnet".to_owned(), remedy);
+    };
+    let mut networks = facts.snapshot.networks.iter();
+    let has_pool = |it: &Network| it.is_ours && it.settings.pool() == Some(pool);
+    if let Some(other) = networks.find(|it| it.name == name || has_pool(it)) {
+        let reason = match other.name == name {
+            true => format!("{engine} has another network with that name"),
+            false => format!("its network {:?} has the subnet {pool}", other.name),
+        };
+        let other = argument(&other.name, &other.id);
+        let remedy = format!(
+            "run `{engine} network rm {other}` on this host, or `networkdb network rm {name}`"
+        );
+        return missing(reason, remedy);
+    }
+    let (id, memory) = (definition.id(), facts.memory);
+    let mut earlier = memory
+        .bound
+        .iter()
+        .filter(|(_, (of, _))| *of == id)
+        .peekable();
+    let is_returning = earlier.peek().is_some();
+    let mut creations = memory.creations.values();
+    let after = if creations.any(|it| it.is_accepted || is_returning) {
+        // A user may be creating this very network.
+        CREATION
+    } else if earlier.any(|(of_engine, _)| !memory.dropped.contains_key(of_engine)) {
+        // The engine reports that a network was removed a moment after it has disappeared.
+        SHORTLY
+    } else {
+        Duration::ZERO
+    };
+    let action = Action::CreateNetwork(definition.clone());
+    plan.add(key(name), subject(name), action, after);
+}
+
+/// Reports the networks whose containers cannot have an interface in the engine's network to the outside as well.
+fn gateway_overlaps(facts: Facts<'_>, plan: &mut Plan) {
+    let (engine, networks) = (facts.engine, &facts.snapshot.networks);
+    for gateway in networks.iter().filter(|it| it.is_gateway) {
+        for network in networks
+            .iter()
+            .filter(|it| it.is_ours && !it.settings.internal)
+        {
+            if let Some((own, theirs)) = network.settings.overlap(&gateway.settings.subnets) {
+                let (name, other) = (&network.name, &gateway.name);
+                let text = format!(
+                    "containers cannot start in network {name}: its subnet {own} overlaps {theirs} of {other}"
+                );
+                let remedy = format!(
+                    "stop the containers in {other}, and run `{engine} network rm {other}`; it returns with another subnet"
+                );
+                plan.report(
+                    format!("gateway/{name}"),
+                    Fault::new(subject(name), text, remedy),
+                    Duration::ZERO,
+                );
+            }
+        }
+    }
+}
+
+/// Keeps this host in the networks that containers are connected to, so that no other host removes them.
+fn holds(facts: Facts<'_>, wanted: &BTreeSet<NetworkId>, plan: &mut Plan) {
+    for id in wanted.symmetric_difference(facts.held) {
+        let action = match wanted.contains(id) {
+            true => Action::Hold(id.clone()),
+            false => Action::Unhold(id.clone()),
+        };
+        let definition = facts.definitions.find(id.as_str());
+        let name = definition.map_or(id.as_str(), |it| it.name.as_str());
+        plan.add(format!("hold/{id}"), subject(name), action, Duration::ZERO);
+    }
+}
+
+impl<'a> Found<'a> {
+    fn new(facts: Facts<'a>, network: &'a Network) -> Self {
+        let mut containers = facts.snapshot.containers.iter();
+        Self {
+            is_used: containers.any(|container| uses(container, network)),
+            requested: facts.requested.get(&network.id).copied(),
+            network,
+        }
+    }
+
+    /// Returns the network of the cluster that it stands for.
+    fn definition(self, facts: Facts<'a>) -> Option<(NetworkId, &'a NetworkDefinition)> {
+        let network = self.network;
+        let earlier = facts.memory.bound.get(&network.id).map(|(id, _)| id);
+        let named = || {
+            facts
+                .definitions
+                .iter()
+                .filter(|it| it.name.as_str() == network.name)
+        };
+        let has_pool =
+            |it: &&NetworkDefinition| it.subnets.iter().next() == network.settings.pool();
+        let found = match network.copy_of.as_ref().or(earlier) {
+            Some(id) => facts
+                .definitions
+                .find(id.as_str())
+                .or_else(|| named().find(has_pool)),
+            None => named().find(has_pool).or_else(|| named().next()),
+        };
+        found.map(|definition| (definition.id(), definition))
+    }
+
+    /// Plans a network that the cluster has. Returns true if it stands for that one.
+    fn compare(
+        self,
+        facts: Facts<'_>,
+        (id, definition): (&NetworkId, &NetworkDefinition),
+        plan: &mut Plan,
+    ) -> bool {
+        let (network, wanted) = (self.network, Settings::from(definition));
+        let (engine, name, own) = (facts.engine, &network.name, &network.settings);
+        let differs =
+            |what: &str| format!("network {name} has {what} in {engine} than in the cluster");
+        if let Some(requested) = self.requested {
+            if let Some(what) = conflict(own, &wanted, requested) {
+                self.refuse(differs(what), EVERYWHERE.to_owned(), plan);
+                return false;
+            }
+            self.add(
+                Action::ForgetRequest(network.id.clone()),
+                Duration::ZERO,
+                plan,
+            );
+        }
+        let is_second = plan.bound.values().any(|other| other == id)
+            || facts
+                .definitions
+                .find(name)
+                .is_some_and(|first| first.name == definition.name && first != definition);
+        plan.bound.insert(network.id.clone(), id.clone());
+        let remove = Action::RemoveNetwork(network.id.clone());
+        if let Some(reason) = &network.unsupported {
+            self.report(
+                format!("network {name}: {reason}"),
+                EVERYWHERE.to_owned(),
+                plan,
+            );
+        } else if !self.is_used && (is_second || own.internal != wanted.internal) {
+            self.add(remove, Duration::ZERO, plan);
+        } else if wanted.internal && !own.internal {
+            let text = format!(
+                "network {name} is internal, but its containers in {engine} reach the outside"
+            );
+            self.refuse(
+                text,
+                "remove its containers on this host, and create them again".to_owned(),
+                plan,
+            );
+            return true;
+        } else if let Some(what) = ignored(own, &wanted) {
+            self.report(differs(what), EVERYWHERE.to_owned(), plan);
+        } else if !self.is_used && !is_copy(own, &wanted) {
+            self.add(remove, LATE, plan);
+        } else if self.keeps_old_settings(facts, id) {
+            let text = format!(
+                "network {name} was removed here while other hosts used it, so it has returned with its old settings"
+            );
+            self.report(text, format!("nothing if its settings are unchanged: this ends after 10 minutes; {EVERYWHERE}"), plan);
+        }
+        // Requests for a new network with the same subnet would look like those for this one.
+        let is_rival = |it: &Network| {
+            it.name != *name
+                && it.settings.pool() == own.pool()
+                && facts.requested.contains_key(&it.id)
+        };
+        if let Some(pool) = own
+            .pool()
+            .filter(|_| !facts.snapshot.networks.iter().any(is_rival))
+        {
+            plan.pools.insert(pool, Pool::Of(id.clone()));
+        }
+        true
+    }
+
+    /// Returns true if a tool has removed it, and now uses its copy without comparing the settings.
+    fn keeps_old_settings(self, facts: Facts<'_>, id: &NetworkId) -> bool {
+        let mut containers = facts.snapshot.containers.iter();
+        self.network.is_declared
+            && self.network.copy_of.is_some()
+            && facts.memory.returned.values().any(|(of, _)| of == id)
+            && containers.any(|it| it.is_running && uses(it, self.network))
+    }
+
+    /// Plans a network that the cluster does not have.
+    fn plan_undefined(self, facts: Facts<'_>, plan: &mut Plan) {
+        let (engine, network) = (facts.engine, self.network);
+        if self.requested.is_none() && !self.is_used {
+            let was_defined = facts.memory.bound.contains_key(&network.id);
+            let after = if was_defined { Duration::ZERO } else { LATE };
+            return self.add(Action::RemoveNetwork(network.id.clone()), after, plan);
+        }
+        let name = Name::try_from(network.name.clone()).map_err(|error| error.to_string());
+        match network.unsupported.clone().map_or(name, Err) {
+            Ok(name) => {
+                // Containers need it, but this host may not know all networks yet.
+                let after = if self.requested.is_some() {
+                    Duration::ZERO
+                } else {
+                    LATE
+                };
+                let action = Action::Define(network.id.clone(), name, network.settings.clone());
+                self.add(action, after, plan);
+                self.wait(plan);
+            }
+            Err(reason) => {
+                let text = format!(
+                    "the cluster cannot have network {:?} of {engine}: {reason}",
+                    network.name
+                );
+                let remedy = format!(
+                    "run `{engine} network rm {}`",
+                    argument(&network.name, &network.id)
+                );
+                self.refuse(text, remedy, plan);
+            }
+        }
+    }
+
+    fn add(self, action: Action, after: Duration, plan: &mut Plan) {
+        let name = &self.network.name;
+        plan.add(key(name), subject(name), action, after);
+    }
+
+    fn report(self, text: String, remedy: String, plan: &mut Plan) {
+        let name = &self.network.name;
+        plan.report(
+            key(name),
+            Fault::new(subject(name), text, remedy),
+            Duration::ZERO,
+        );
+    }
+
+    /// Reports it, and gives its containers no addresses.
+    fn refuse(self, text: String, remedy: String, plan: &mut Plan) {
+        self.answer(Pool::Refused(format!("{text}; {remedy}")), plan);
+        self.report(text, remedy, plan);
+    }
+
+    /// Lets requests for addresses wait for its step.
+    fn wait(self, plan: &mut Plan) {
+        self.answer(Pool::Pending(key(&self.network.name)), plan);
+    }
+
+    fn answer(self, answer: Pool, plan: &mut Plan) {
+        if let Some(pool) = self.network.settings.pool() {
+            plan.pools.entry(pool).or_insert(answer);
+        }
+    }
+}
+
+/// Returns the setting in which a network that a user has just created contradicts the one that the cluster has.
+fn conflict(own: &Settings, wanted: &Settings, requested: Requested) -> Option<&'static str> {
+    let subnets_differ = match requested.is_subnet_given {
+        true => own.subnets != wanted.subnets,
+        false => own.subnets.len() != wanted.subnets.len(),
+    };
+    if subnets_differ {
+        Some("other subnets")
+    } else if own.internal != wanted.internal {
+        Some("another value of `internal`")
+    } else if own.mtu != wanted.mtu {
+        Some("another MTU")
+    } else if requested.is_subnet_given {
+        ignored(own, wanted)
+    } else {
+        None
+    }
+}
+
+/// Returns a setting of the engine's network that the other hosts do not follow.
+fn ignored(own: &Settings, wanted: &Settings) -> Option<&'static str> {
+    let (mine, theirs) = (&own.options, &wanted.options);
+    if own.internal && !wanted.internal {
+        Some("another value of `internal`")
+    } else if !mine.ranges.is_empty() && mine.ranges != theirs.ranges {
+        Some("another address range")
+    } else if !mine.reserved.is_empty() && mine.reserved != theirs.reserved {
+        Some("other auxiliary addresses")
+    } else {
+        None
+    }
+}
+
+/// Returns true if a network has all that a new copy would have. An engine can add options of its own.
+fn is_copy(own: &Settings, wanted: &Settings) -> bool {
+    let mut own = own.clone();
+    own.options
+        .driver
+        .retain(|name, _| wanted.options.driver.contains_key(name));
+    own == *wanted
+}
+
+fn uses(container: &Container, network: &Network) -> bool {
+    container.attachments.iter().any(|it| it.is_in(network))
+}
+
+/// Returns the key of all steps for networks with a name, so that they run one after the other.
+fn key(name: &str) -> String {
+    format!("network/{name}")
+}
+
+fn subject(name: &str) -> Subject {
+    Subject::Network(name.to_owned())
+}

@@ -1,0 +1,200 @@
+//! Rules that the simulation of engines does not reach.
+
+use serde_json::json;
+
+use super::*;
+use crate::dns::Origin;
+use crate::engine::{Attachment, Container, Network};
+
+/// The facts of a host whose cluster has the network `app`.
+struct Host {
+    snapshot: Snapshot,
+    app: NetworkDefinition,
+    endpoints: Vec<(Endpoint, Phase)>,
+    requested: BTreeMap<String, Requested>,
+    memory: Memory,
+}
+
+impl Host {
+    /// Returns a host whose engine has a copy of the network.
+    fn new() -> Self {
+        let app = json!({"name": "app", "vni": 7, "subnets": ["10.1.0.0/24"]});
+        let app: NetworkDefinition = serde_json::from_value(app).unwrap();
+        let copy = Network {
+            is_ours: true,
+            copy_of: Some(app.id()),
+            settings: Settings::from(&app),
+            ..bridge("app")
+        };
+        Self {
+            snapshot: Snapshot {
+                networks: vec![copy],
+                ..Snapshot::default()
+            },
+            endpoints: Vec::new(),
+            requested: BTreeMap::new(),
+            memory: Memory::default(),
+            app,
+        }
+    }
+
+    /// Adds a running container with its endpoint in `app`.
+    fn run(&mut self, name: &str, networks: &[&str]) {
+        let number = self.snapshot.containers.len() + 2;
+        let attach = |network: &&str| Attachment {
+            network_name: (*network).to_owned(),
+            address: format!("10.1.0.{number}").parse().ok(),
+            ..Attachment::default()
+        };
+        self.snapshot.containers.push(Container {
+            id: name.to_owned(),
+            name: name.to_owned(),
+            is_running: true,
+            namespace: Some(name.into()),
+            attachments: networks.iter().map(attach).collect(),
+            ..Container::default()
+        });
+        let endpoint = json!({
+            "id": format!("{number:032}"), "network": self.app.id(), "name": name, "aliases": [], "addresses": [format!("10.1.0.{number}/24")],
+            "interface": "eth0", "namespace": name, "namespace_id": {"device": 1, "inode": number}, "is_of_engine": true,
+        });
+        if networks.contains(&"app") {
+            self.endpoints
+                .push((serde_json::from_value(endpoint).unwrap(), Phase::Running));
+        }
+    }
+
+    /// Replaces the copy by a network that a user has just created.
+    fn create(&mut self, subnet: &str, is_subnet_given: bool) -> &mut Network {
+        self.requested
+            .insert("app".to_owned(), Requested { is_subnet_given });
+        let network = &mut self.snapshot.networks[0];
+        (network.copy_of, network.settings.subnets) = (None, vec![subnet.parse().unwrap()]);
+        network
+    }
+
+    fn plan_of(&self, engine: &str) -> Plan {
+        plan(Facts {
+            engine,
+            snapshot: &self.snapshot,
+            definitions: &[self.app.clone()].into_iter().collect(),
+            endpoints: &self.endpoints,
+            held: &BTreeSet::new(),
+            requested: &self.requested,
+            memory: &self.memory,
+        })
+    }
+
+    fn step(&self, key: &str) -> Option<Action> {
+        self.plan_of("docker")
+            .steps
+            .remove(key)
+            .map(|step| step.action)
+    }
+
+    /// Returns the fault of `app`, with its remedy.
+    fn fault(&self) -> String {
+        let Some(Action::Report(fault)) = self.step("network/app") else {
+            panic!("no fault in {:?}", self.plan_of("docker"));
+        };
+        format!("{}; {}", fault.text, fault.remedy)
+    }
+
+    fn gives_addresses(&self) -> bool {
+        let pool = self.snapshot.networks[0].settings.pool().unwrap();
+        self.plan_of("docker").pools[&pool] == Pool::Of(self.app.id())
+    }
+}
+
+fn bridge(name: &str) -> Network {
+    Network {
+        id: name.to_owned(),
+        name: name.to_owned(),
+        ..Network::default()
+    }
+}
+
+#[test]
+fn new_network_must_agree_in_all_that_its_user_has_chosen() {
+    let mut host = Host::new();
+    host.create("10.2.0.0/24", false);
+    assert!(host.gives_addresses());
+    host.create("10.2.0.0/24", true);
+    assert!(host.fault().contains("other subnets") && !host.gives_addresses());
+    host.create("10.1.0.0/24", true).settings.internal = true;
+    assert!(host.fault().contains("on all hosts") && !host.gives_addresses());
+}
+
+#[test]
+fn network_that_has_become_internal_is_replaced_or_closed() {
+    let mut host = Host::new();
+    host.app.internal = true;
+    assert_eq!(
+        host.step("network/app"),
+        Some(Action::RemoveNetwork("app".to_owned()))
+    );
+    host.run("web", &["app"]);
+    assert!(host.fault().contains("reach the outside") && !host.gives_addresses());
+}
+
+#[test]
+fn ignored_settings_of_an_old_network_are_reported_and_it_keeps_working() {
+    let mut host = Host::new();
+    host.snapshot.networks[0].settings.options.ranges = vec!["10.1.0.128/25".parse().unwrap()];
+    assert!(host.fault().contains("address range") && host.gives_addresses());
+    host.snapshot.networks[0].unsupported = Some("enable_icc=false".to_owned());
+    assert!(host.fault().contains("enable_icc=false") && host.gives_addresses());
+}
+
+#[test]
+fn only_a_removal_by_a_user_reaches_the_cluster() {
+    let mut host = Host::new();
+    let plan = host.plan_of("docker");
+    host.memory.update(&plan, &BTreeSet::new(), Duration::ZERO);
+    // The engine has lost its data.
+    host.snapshot.networks.clear();
+    let create = Some(Action::CreateNetwork(host.app.clone()));
+    assert_eq!(host.step("network/app"), create);
+    host.snapshot.removed.insert("app".to_owned());
+    assert_eq!(
+        host.step("network/app"),
+        Some(Action::Undefine("app".to_owned(), host.app.id()))
+    );
+    host.memory.dropped.insert("app".to_owned(), Duration::ZERO);
+    assert_eq!(host.step("network/app"), create);
+}
+
+#[test]
+fn networks_are_searched_in_the_order_of_docker() {
+    let mut host = Host::new();
+    host.snapshot
+        .networks
+        .extend(["aaa", "ab", "zzz"].map(bridge));
+    host.snapshot.networks[1].settings.internal = true;
+    host.run("web", &["aaa", "ab", "app", "zzz"]);
+    host.run("db", &["ab"]);
+    host.snapshot.containers[0].attachments[3].priority = 1;
+    let Some(Action::SetView(_, _, view)) = host.step(&format!("view/{:032}", 2)) else {
+        panic!("no view");
+    };
+    let found: Vec<Origin> = view.networks.into_iter().map(|it| it.names).collect();
+    let of_engine =
+        |names: &[&str]| Origin::Engine(names.iter().map(ToString::to_string).collect());
+    let expected = [
+        of_engine(&["web", "web.zzz"]),
+        of_engine(&["db", "db.ab", "web", "web.ab"]),
+        Origin::Cluster(host.app.id()),
+        of_engine(&["web", "web.aaa"]),
+    ];
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn endpoints_of_another_engine_are_left_alone() {
+    let mut host = Host::new();
+    host.run("web", &["app"]);
+    host.snapshot.containers.clear();
+    let key = format!("endpoint/{:032}", 2);
+    assert!(matches!(host.step(&key), Some(Action::RemoveEndpoint(_))));
+    assert!(!host.plan_of("podman").steps.contains_key(&key));
+}

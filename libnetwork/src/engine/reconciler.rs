@@ -1,0 +1,329 @@
+//! The loop: observe the engine, plan, and start the steps that are due.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use networkdb::{BoxError, Closed, NetworkId, Table};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::apply::fault;
+use super::plan::{Facts, Memory, Pool, Requested, plan};
+use super::schedule::Schedule;
+use super::{Engine, Network, Snapshot};
+use crate::cluster::Definitions;
+use crate::controller::{Controller, Endpoint};
+use crate::fault::{Fault, Subject};
+
+/// Interval between two full readings of the engine. They repair what its events have missed.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Pause after the engine has not answered.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// An engine that has not answered for this time is a fault. Docker does not answer while it starts its containers.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// Longest wait of [`Reconciler::settle`].
+const SETTLE_MAX: Duration = Duration::from_secs(3);
+
+/// Keeps an engine in line with the cluster. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Reconciler(pub(super) Arc<Shared>);
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) controller: Controller,
+    pub(super) definitions: Definitions,
+    /// Keys: ids in the engine.
+    pub(super) requested: Table<Requested>,
+    /// Ends the wait for the next round.
+    pub(super) wake: Notify,
+    /// Changes at the end of each round.
+    pub(super) progress: watch::Sender<Progress>,
+    state: Mutex<State>,
+    start: Instant,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) memory: Memory,
+    /// The networks of the last snapshot.
+    pub(super) networks: Vec<Network>,
+    pub(super) pools: BTreeMap<IpNet, Pool>,
+    schedule: Schedule,
+    /// Number of full readings that callers have asked for.
+    asked: u64,
+    /// Start of the first reading that has not succeeded, and the last error.
+    silence: Option<(Duration, String)>,
+}
+
+/// Result of the last round.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Progress {
+    /// The running containers have their endpoints, or an attempt to create them has failed.
+    pub(super) has_settled: bool,
+    /// Number of full readings that were asked for before the round began.
+    answered: u64,
+    is_busy: bool,
+}
+
+/// Steps that run, each with its key.
+type Running = JoinSet<(String, Result<(), String>)>;
+
+impl Reconciler {
+    /// Creates the reconciler of an engine. The controller needs the driver for networks of the cluster.
+    #[must_use]
+    pub fn new(
+        engine: Arc<dyn Engine>,
+        controller: &Controller,
+        definitions: &Definitions,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            requested: controller.table(&format!("{}-requests", engine.name())),
+            controller: controller.clone(),
+            definitions: definitions.clone(),
+            wake: Notify::new(),
+            progress: watch::Sender::default(),
+            state: Mutex::default(),
+            start: now(),
+            engine,
+        }))
+    }
+
+    /// Reconciles until the node stops. To pause, drop the future; it can be called again.
+    pub async fn run(&self) -> Closed {
+        let Ok(mut definitions) = self.0.definitions.watch_networks().await else {
+            return Closed;
+        };
+        // Waits for the networks of the other hosts. After an error, they follow as changes.
+        drop(self.0.definitions.networks().await);
+        self.state().schedule = Schedule::default();
+        let (mut running, mut next_refresh) = (Running::new(), Duration::ZERO);
+        loop {
+            while let Some(ended) = running.try_join_next() {
+                self.finish(ended);
+            }
+            let (began, asked) = (self.now(), self.state().asked);
+            let refresh = began >= next_refresh || asked > self.0.progress.borrow().answered;
+            if refresh {
+                next_refresh = began + PERIOD;
+            }
+            let next = match self.round(refresh, &mut running).await {
+                true => self
+                    .state()
+                    .schedule
+                    .next_due()
+                    .map_or(next_refresh, |due| due.min(next_refresh)),
+                false => self.now() + RETRY_PAUSE,
+            };
+            let is_busy = self.state().schedule.is_busy();
+            self.0.progress.send_modify(|progress| {
+                progress.has_settled |= !is_busy;
+                (progress.answered, progress.is_busy) = (asked, is_busy);
+            });
+            tokio::select! {
+                biased;
+                changed = definitions.changed() => if changed.is_err() {
+                    return Closed;
+                },
+                Some(ended) = running.join_next() => self.finish(ended),
+                () = self.0.wake.notified() => {}
+                () = self.0.engine.changed() => {}
+                () = sleep(next.saturating_sub(self.now())) => {}
+            }
+        }
+    }
+
+    /// Observes the engine, and starts the steps that are due. Returns false if the engine does not answer.
+    async fn round(&self, refresh: bool, running: &mut Running) -> bool {
+        self.state()
+            .silence
+            .get_or_insert((self.now(), "no answer".to_owned()));
+        let observed = self.0.engine.observe(refresh).await;
+        let mut state = self.state();
+        match observed {
+            Ok(Some(snapshot)) => self.start_steps(&mut state, snapshot, running),
+            Ok(None) => state.schedule.clear(),
+            Err(error) => {
+                state.silence = state
+                    .silence
+                    .take()
+                    .map(|(since, _)| (since, error.to_string()));
+                return false;
+            }
+        }
+        state.silence = None;
+        true
+    }
+
+    fn start_steps(&self, state: &mut State, snapshot: Snapshot, running: &mut Running) {
+        let (shared, now) = (&*self.0, self.now());
+        let (engine, controller) = (shared.engine.name(), &shared.controller);
+        let with_phase = |endpoint: Endpoint| {
+            let phase = controller.phase(&endpoint);
+            (endpoint, phase)
+        };
+        let endpoints: Vec<_> = controller.endpoints().into_iter().map(with_phase).collect();
+        state.memory.observe(&snapshot, now);
+        let requested = shared.requested.iter();
+        let mut plan = plan(Facts {
+            engine,
+            snapshot: &snapshot,
+            definitions: &shared.definitions.known_networks(),
+            endpoints: &endpoints,
+            held: &controller.held(engine),
+            requested: &requested.map(|it| (it.key.to_string(), it.value)).collect(),
+            memory: &state.memory,
+        });
+        let ids: BTreeSet<_> = endpoints.into_iter().map(|(it, _)| it.id).collect();
+        state.memory.update(&plan, &ids, now);
+        for (key, action) in state.schedule.update(plan.steps, now) {
+            let reconciler = self.clone();
+            running.spawn(async move {
+                let applied = reconciler.apply(action).await;
+                (key, applied.map_err(|error| describe(&*error)))
+            });
+        }
+        for pool in plan.pools.values_mut() {
+            if let Pool::Pending(key) = pool
+                && let Some(error) = state.schedule.error(key)
+            {
+                *pool = Pool::Refused(format!("the network is missing in the cluster: {error}"));
+            }
+        }
+        state.pools = plan.pools;
+        state.networks = snapshot.networks;
+    }
+
+    fn finish(&self, ended: Result<(String, Result<(), String>), tokio::task::JoinError>) {
+        let (key, result) = ended.expect("steps do not panic");
+        if let Err(error) = &result {
+            debug!(step = key, error, "step failed; trying again");
+        }
+        self.state().schedule.finish(&key, result, self.now());
+    }
+
+    /// Reads the engine again, and waits for the steps that follow at once, for a few seconds at most.
+    pub async fn settle(&self) {
+        let asked = {
+            let mut state = self.state();
+            state.asked += 1;
+            state.asked
+        };
+        self.0.wake.notify_one();
+        let mut progress = self.0.progress.subscribe();
+        let settled = progress.wait_for(|it| it.answered >= asked && !it.is_busy);
+        // The caller goes on with what is known.
+        drop(timeout(SETTLE_MAX, settled).await);
+    }
+
+    /// Removes the networks of the cluster from the engine. The cluster keeps them. Call it while [`Reconciler::run`] does not run.
+    pub async fn clear(&self) -> Result<(), BoxError> {
+        let (engine, controller) = (&self.0.engine, &self.0.controller);
+        let snapshot = engine.observe(true).await?.unwrap_or_default();
+        let mut errors = Vec::new();
+        for network in snapshot.networks.iter().filter(|it| it.is_ours) {
+            let removed = self.remove_network(&network.id).await;
+            errors.extend(
+                removed
+                    .err()
+                    .map(|error| format!("network {}: {error}", network.name)),
+            );
+        }
+        if !errors.is_empty() {
+            return Err(errors.join("; ").into());
+        }
+        for network in controller.held(engine.name()) {
+            controller.unhold(engine.name(), &network).await?;
+        }
+        let mut state = self.state();
+        (state.schedule, state.silence) = (Schedule::default(), None);
+        state.networks.clear();
+        state.pools.clear();
+        Ok(())
+    }
+
+    /// Returns the differences that last.
+    #[must_use]
+    pub fn faults(&self) -> Vec<Fault> {
+        let (state, now, engine) = (self.state(), self.now(), self.0.engine.name());
+        let overdue = state.schedule.overdue(now);
+        let mut faults: Vec<Fault> = overdue
+            .map(|(step, error)| fault(engine, step, error))
+            .collect();
+        if let Some((since, error)) = &state.silence
+            && now.saturating_sub(*since) >= SILENCE_MAX
+        {
+            let text = format!("{engine} does not list its networks and containers: {error}");
+            faults.push(Fault::new(
+                Subject::Program(engine.to_owned()),
+                text,
+                format!("check `{engine} ps`"),
+            ));
+        }
+        faults
+    }
+
+    /// Returns the networks of the engine when it was last read, each with the network of the cluster that it stands for.
+    #[must_use]
+    pub fn networks(&self) -> Vec<(Network, Option<NetworkId>)> {
+        let state = self.state();
+        let bound = |network: &Network| {
+            state
+                .memory
+                .bound
+                .get(&network.id)
+                .map(|(id, _)| id.clone())
+        };
+        state
+            .networks
+            .iter()
+            .map(|it| (it.clone(), bound(it)))
+            .collect()
+    }
+
+    /// Returns the endpoints of the engine's containers.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let mut endpoints = self.0.controller.endpoints();
+        endpoints.retain(|endpoint| endpoint.is_of(self.0.engine.name()));
+        endpoints
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock()
+    }
+
+    /// Returns the time since the start.
+    pub(super) fn now(&self) -> Duration {
+        now() - self.0.start
+    }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one place at which the reconciler reads the clock"
+)]
+fn now() -> Instant {
+    Instant::now()
+}
+
+/// Returns the text of an error with its causes.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |it| (*it).source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}

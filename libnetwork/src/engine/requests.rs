@@ -1,0 +1,273 @@
+//! Requests that an engine sends while it creates a network, or starts or stops a container. It waits for the answer.
+//!
+//! They name a network only by its IPv4 subnet, so an engine has one network for each subnet. They do not name the container.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use networkdb::{NetworkId, WriteError};
+use overlay_sync::network::NetworkConfigError;
+use overlay_sync::{Mac, Vni};
+use tokio::time::timeout;
+
+use super::plan::{Creation, Pool, Requested};
+use super::reconciler::State;
+use super::{Reconciler, Settings};
+use crate::addresses::{Subnets, SubnetsError};
+use crate::controller::{AttachError, DetachError, Endpoint, Identity};
+use crate::definitions::{Conflict, Name, NetworkDefinition, OptionsError};
+use crate::endpoint::Phase;
+
+/// Longest wait after the start until running containers have their addresses back. Docker does not answer while it starts.
+const START_MAX: Duration = Duration::from_secs(2);
+
+/// Longest wait for a network that is being created in the cluster.
+const DEFINITION_MAX: Duration = Duration::from_secs(20);
+
+/// A network that a user is creating in the engine. Its name is not known yet.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct NetworkRequest {
+    /// Its id in the engine.
+    pub id: String,
+    /// Its settings, as far as the request shows them.
+    pub settings: Settings,
+    /// The user has chosen the IPv4 subnet.
+    pub is_subnet_given: bool,
+}
+
+/// Why a request of an engine is refused. Nothing changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RequestError {
+    /// The network cannot work, or gives out no addresses. The text has the reason.
+    #[error("{0}")]
+    Network(String),
+    /// The network cannot have the subnets.
+    #[error(transparent)]
+    Subnets(#[from] SubnetsError),
+    /// The network cannot have the options.
+    #[error(transparent)]
+    Options(#[from] OptionsError),
+    /// The data path cannot use the network.
+    #[error(transparent)]
+    Config(#[from] NetworkConfigError),
+    /// Another network of the cluster has some of the addresses.
+    #[error(transparent)]
+    Conflict(#[from] Conflict),
+    /// The container gets no endpoint.
+    #[error(transparent)]
+    Attach(#[from] AttachError),
+    /// The endpoint of an earlier container cannot be removed.
+    #[error(transparent)]
+    Detach(#[from] DetachError),
+    /// The disk does not accept the change.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+impl Reconciler {
+    /// Checks a network that a user is creating. The cluster gets it as soon as the engine reports its name.
+    pub async fn accept_network(&self, request: NetworkRequest) -> Result<(), RequestError> {
+        let settings = &request.settings;
+        let subnets = Subnets::new(settings.subnets.iter().copied())?;
+        if settings.pool().is_none() {
+            return Err(RequestError::Network(
+                "the network needs an IPv4 subnet".to_owned(),
+            ));
+        }
+        settings.options.check(subnets)?;
+        let unnamed = NetworkDefinition {
+            name: Name::try_from("new".to_owned()).expect("a valid name"),
+            vni: Vni::new(Vni::MAX).expect("the highest one"),
+            mtu: settings.mtu,
+            internal: settings.internal,
+            labels: BTreeMap::new(),
+            unknown: BTreeMap::new(),
+            subnets,
+        };
+        unnamed.config()?;
+        let known = self.0.definitions.known_networks();
+        let is_defined = known.iter().any(|it| it.subnets == subnets);
+        if is_defined || self.check_overlaps(&request, subnets).is_err() {
+            // The other network may have been created or removed a moment ago.
+            self.begin_creation(&mut self.state(), &request, false);
+            self.settle().await;
+            if let Err(error) = self.check_overlaps(&request, subnets) {
+                self.state().memory.creations.remove(&request.id);
+                self.0.wake.notify_one();
+                return Err(error);
+            }
+        }
+        let is_subnet_given = request.is_subnet_given;
+        self.0
+            .requested
+            .put(&request.id, &Requested { is_subnet_given })
+            .await?;
+        Ok(())
+    }
+
+    fn begin_creation(&self, state: &mut State, request: &NetworkRequest, is_accepted: bool) {
+        let creation = Creation {
+            subnets: request.settings.subnets.clone(),
+            time: self.now(),
+            is_accepted,
+        };
+        state.memory.creations.insert(request.id.clone(), creation);
+    }
+
+    /// Refuses subnets that another network has, and keeps them for a new one otherwise.
+    fn check_overlaps(
+        &self,
+        request: &NetworkRequest,
+        subnets: Subnets,
+    ) -> Result<(), RequestError> {
+        let mut state = self.state();
+        let of_engine = state
+            .networks
+            .iter()
+            .filter(|it| it.is_ours || it.is_gateway && !request.settings.internal);
+        let of_engine = of_engine.map(|it| (format!("network {}", it.name), &it.settings.subnets));
+        let accepted = state.memory.creations.values().filter(|it| it.is_accepted);
+        let accepted =
+            accepted.map(|it| ("a network that is being created".to_owned(), &it.subnets));
+        for (other, theirs) in of_engine.chain(accepted) {
+            if let Some((subnet, theirs)) = request.settings.overlap(theirs) {
+                return Err(RequestError::Network(format!(
+                    "{other} has the subnet {theirs}, which overlaps {subnet}"
+                )));
+            }
+        }
+        // With equal subnets it can be the same network, which two hosts create at the same time.
+        let known = self.0.definitions.known_networks();
+        for other in known.iter().filter(|other| other.subnets != subnets) {
+            if let Some((subnet, theirs)) = subnets.overlap(other.subnets) {
+                let name = other.name.clone();
+                return Err(Conflict::Subnet {
+                    subnet,
+                    theirs,
+                    name,
+                }
+                .into());
+            }
+        }
+        self.begin_creation(&mut state, request, true);
+        Ok(())
+    }
+
+    /// Creates the endpoint for a container that is about to start, with a free address or with `ip`. Its interface is in the
+    /// namespace of the host.
+    pub async fn reserve(&self, pool: IpNet, ip: Option<IpAddr>) -> Result<Endpoint, RequestError> {
+        let (controller, mut progress) = (&self.0.controller, self.0.progress.subscribe());
+        let wait = START_MAX.saturating_sub(self.now());
+        // If the address of a running container is given out after all, that container is reported.
+        drop(timeout(wait, progress.wait_for(|it| it.has_settled)).await);
+        let network = self.network_with(pool).await?;
+        for earlier in self.endpoints().iter().filter(|it| it.network == network) {
+            // The engine may have released it while this process did not run.
+            let is_wanted = ip.is_some_and(|ip| earlier.has_address(ip));
+            let is_starting = self.state().memory.starting.contains(&earlier.id);
+            if is_wanted && !is_starting && !self.is_in_use(earlier) {
+                controller.delete_endpoint(earlier).await?;
+            }
+        }
+        let endpoint = controller
+            .reserve(self.0.engine.name(), &network, ip)
+            .await?;
+        self.state().memory.starting.insert(endpoint.id.clone());
+        Ok(endpoint)
+    }
+
+    /// Returns the network of the cluster for a subnet in the engine. Waits while it is being created.
+    async fn network_with(&self, pool: IpNet) -> Result<NetworkId, RequestError> {
+        let mut progress = self.0.progress.subscribe();
+        let found = timeout(DEFINITION_MAX, async {
+            loop {
+                let found = {
+                    let state = self.state();
+                    let mut creations = state.memory.creations.values();
+                    let is_new = creations.any(|it| it.is_accepted && it.subnets.contains(&pool));
+                    (is_new, state.pools.get(&pool).cloned())
+                };
+                match found {
+                    (true, _) | (_, Some(Pool::Pending(_))) => drop(progress.changed().await),
+                    (false, Some(Pool::Of(network))) => return Ok(network),
+                    (false, Some(Pool::Refused(reason))) => return Err(reason),
+                    // The engine starts containers before it answers.
+                    (false, None) => {
+                        let known = self.0.definitions.known_networks();
+                        let found = known
+                            .iter()
+                            .find(|it| it.subnets.iter().any(|it| it == pool));
+                        let found = found.map(NetworkDefinition::id);
+                        return found
+                            .ok_or(format!("the cluster has no network with the subnet {pool}"));
+                    }
+                }
+            }
+        });
+        let late = |_| Err("the network is not created in the cluster yet".to_owned());
+        found
+            .await
+            .unwrap_or_else(late)
+            .map_err(RequestError::Network)
+    }
+
+    /// Returns the endpoint with an address in a subnet of the engine.
+    #[must_use]
+    pub fn endpoint_with(&self, pool: IpNet, address: IpAddr) -> Option<Endpoint> {
+        let network = match self.state().pools.get(&pool) {
+            Some(Pool::Of(network)) => Some(network.clone()),
+            Some(Pool::Pending(_) | Pool::Refused(_)) | None => None,
+        };
+        let mut endpoints = self.endpoints().into_iter();
+        endpoints.find(|it| {
+            it.has_address(address) && network.as_ref().is_none_or(|of| *of == it.network)
+        })
+    }
+
+    /// Gives a reserved endpoint the MAC address that the user has chosen.
+    pub async fn set_mac(&self, endpoint: &Endpoint, mac: Mac) -> Result<(), RequestError> {
+        let identity = Identity {
+            mac: Some(mac),
+            ..Identity::default()
+        };
+        Ok(self.0.controller.identify(&endpoint.id, identity).await?)
+    }
+
+    /// Gives a reserved endpoint to the namespace of its container, so that the first process there resolves names. Without
+    /// this call, that happens when the engine reports the container.
+    pub async fn enter(&self, endpoint: &Endpoint, namespace: PathBuf) -> Result<(), RequestError> {
+        let identity = Identity {
+            namespace: Some(namespace),
+            ..Identity::default()
+        };
+        self.0.controller.identify(&endpoint.id, identity).await?;
+        self.0.wake.notify_one();
+        Ok(())
+    }
+
+    /// Frees an address after its container has stopped or left the network. Does nothing if another container has it by now.
+    pub async fn release(&self, pool: IpNet, address: IpAddr) -> Result<(), RequestError> {
+        if let Some(endpoint) = self
+            .endpoint_with(pool, address)
+            .filter(|it| !self.is_in_use(it))
+        {
+            let released = (endpoint.network.clone(), address);
+            self.state().memory.released.insert(released, self.now());
+            self.0.controller.delete_endpoint(&endpoint).await?;
+            self.0.wake.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Returns true if a container has the interface of an endpoint.
+    fn is_in_use(&self, endpoint: &Endpoint) -> bool {
+        let controller = &self.0.controller;
+        controller.phase(endpoint) == Phase::Running
+            && controller.has_interface(&endpoint.namespace, endpoint.mac())
+    }
+}

@@ -1,0 +1,154 @@
+//! The networks and containers of an engine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use ipnet::IpNet;
+use networkdb::NetworkId;
+use overlay_sync::Mac;
+
+use crate::NetworkDefinition;
+use crate::addresses::overlap;
+use crate::definitions::NetworkOptions;
+
+/// State of an engine.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Snapshot {
+    /// Identifies the process of the engine. It changes with each restart.
+    pub instance: String,
+    /// The networks of all drivers.
+    pub networks: Vec<Network>,
+    /// Ids of the networks that were removed lately by a command. A network can also be lost with the engine's data.
+    pub removed: BTreeSet<String>,
+    /// The containers, stopped ones included.
+    pub containers: Vec<Container>,
+}
+
+/// A network of an engine.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Network {
+    /// Its id in the engine.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// It has the driver for networks of the cluster.
+    pub is_ours: bool,
+    /// The network for which [`Engine::create_network`](super::Engine::create_network) has created it.
+    pub copy_of: Option<NetworkId>,
+    /// The engine gives it to other hosts itself, as Docker does in a swarm.
+    pub is_global: bool,
+    /// Containers on networks of the cluster reach the outside through it, so it must not overlap those.
+    pub is_gateway: bool,
+    /// A tool creates it from a file, and does not compare an existing network with that file.
+    pub is_declared: bool,
+    /// Its settings.
+    pub settings: Settings,
+    /// Why no network of the cluster can have its settings.
+    pub unsupported: Option<String>,
+}
+
+/// Settings of a network.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Settings {
+    /// Its subnets, IPv4 first.
+    pub subnets: Vec<IpNet>,
+    /// Containers reach nothing outside of it.
+    pub internal: bool,
+    /// MTU of the containers, if one was given.
+    pub mtu: Option<u32>,
+    /// Labels of the operator.
+    pub labels: BTreeMap<String, String>,
+    /// Address ranges and options of the driver.
+    pub options: NetworkOptions,
+}
+
+/// A container of an engine.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Container {
+    /// Its id in the engine.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// It runs, is paused, or is being started with its interfaces.
+    pub is_running: bool,
+    /// Its network namespace while it runs, if that is known yet.
+    pub namespace: Option<PathBuf>,
+    /// Its networks.
+    pub attachments: Vec<Attachment>,
+    /// It has a restart policy, but is down because a request for its network failed. The engine does not try again.
+    pub is_refused: bool,
+    /// Why the engine does not describe it.
+    pub error: Option<String>,
+}
+
+/// Connection of a container to a network.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Attachment {
+    /// Id of the network in the engine. Without it, the name counts.
+    pub network: Option<String>,
+    /// Name of the network.
+    pub network_name: String,
+    /// IPv4 address of a running container.
+    pub address: Option<IpAddr>,
+    /// Its MAC address.
+    pub mac: Option<Mac>,
+    /// Names of the container in this network, besides its own.
+    pub names: Vec<String>,
+    /// Names that only this container resolves, with the names that they stand for.
+    pub links: BTreeMap<String, String>,
+    /// Networks with a higher priority are searched for names first.
+    pub priority: i64,
+}
+
+impl Snapshot {
+    /// Returns the network of an attachment, `None` if it was removed.
+    pub(super) fn network_of(&self, attachment: &Attachment) -> Option<&Network> {
+        self.networks
+            .iter()
+            .find(|network| attachment.is_in(network))
+    }
+}
+
+impl Attachment {
+    pub(super) fn is_in(&self, network: &Network) -> bool {
+        match &self.network {
+            Some(id) => *id == network.id,
+            None => self.network_name == network.name,
+        }
+    }
+}
+
+impl Settings {
+    /// Returns the IPv4 subnet, by which an engine names a network when it requests an address.
+    #[must_use]
+    pub fn pool(&self) -> Option<IpNet> {
+        self.subnets.iter().copied().find(|it| it.addr().is_ipv4())
+    }
+
+    /// Returns one of its subnets and one of `others` that overlap, if there are such.
+    pub(super) fn overlap(&self, others: &[IpNet]) -> Option<(IpNet, IpNet)> {
+        let mut pairs = self
+            .subnets
+            .iter()
+            .flat_map(|own| others.iter().map(move |other| (*own, *other)));
+        pairs.find(|(own, other)| overlap(own, other))
+    }
+}
+
+impl From<&NetworkDefinition> for Settings {
+    fn from(network: &NetworkDefinition) -> Self {
+        Self {
+            subnets: network.subnets.into(),
+            internal: network.internal,
+            mtu: network.mtu,
+            labels: network.labels.clone(),
+            options: network.options(),
+        }
+    }
+}
