@@ -1,40 +1,21 @@
 //! `/v1/addresses`: the addresses of this host's endpoints, in agreement with all other hosts.
 
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-
 use agent::api::addresses::{AddressRequest, Addresses, Assigned};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
-use libnetwork::cluster::leases::{self, AssignError, StartError};
-use libnetwork::cluster::{ChangeError, Definitions};
+use libnetwork::cluster::ChangeError;
+use libnetwork::cluster::leases::AssignError;
 use libnetwork::pool::FixedAddressError;
-use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::ConsentError;
 use networkdb::{Key, NetworkId};
 use serde::Deserialize;
-use tokio::time::sleep;
-use tracing::warn;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
+use crate::containers::HostEndpoints;
 use crate::definitions::change_problem;
-
-/// Pause after a failed start.
-const RETRY_PERIOD: Duration = Duration::from_secs(1);
-
-/// The addresses of this host. Cheap to clone.
-#[derive(Clone, Debug)]
-pub(crate) struct HostAddresses {
-    db: NetworkDb,
-    definitions: Definitions,
-    /// This node has a state directory.
-    keeps_state: bool,
-    /// Empty until this node has tried to join its cluster.
-    started: Arc<OnceLock<leases::Addresses>>,
-}
 
 /// Path parameters of an endpoint.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -48,65 +29,21 @@ pub(crate) struct EndpointPath {
     endpoint: Key,
 }
 
-impl HostAddresses {
-    pub(crate) fn new(db: &NetworkDb, definitions: &Definitions, keeps_state: bool) -> Self {
-        Self {
-            db: db.clone(),
-            definitions: definitions.clone(),
-            keeps_state,
-            started: Arc::default(),
-        }
-    }
-
-    /// Attaches this host to the networks that have the leases, and gives out addresses from now on.
-    pub(crate) async fn start(&self) {
-        loop {
-            match leases::Addresses::start(&self.db).await {
-                Ok(addresses) => {
-                    // This is the only task that sets it.
-                    drop(self.started.set(addresses));
-                    return;
-                }
-                Err(StartError::Closed(_)) => return,
-                Err(error) => {
-                    warn!(%error, "this host cannot give out addresses yet; trying again");
-                    sleep(RETRY_PERIOD).await;
-                }
-            }
-        }
-    }
-
-    /// Returns an error if this node would forget the addresses.
-    pub(crate) fn require_state_dir(&self) -> Result<(), Problem> {
-        match self.keeps_state {
-            true => Ok(()),
-            false => Err(Problem::no_state_dir(
-                "this agent would forget the address when it restarts; start it with --state-dir",
-            )),
-        }
-    }
-
-    pub(crate) fn started(&self) -> Result<&leases::Addresses, Problem> {
-        let addresses = self.started.get();
-        addresses.ok_or_else(|| Problem::starting("this host has just started"))
-    }
-
-    /// Returns all endpoints with their part of the document.
-    pub(crate) fn endpoints(&self) -> OpenApiRouter {
-        OpenApiRouter::new()
-            .routes(routes!(list))
-            .routes(routes!(assign, release))
-            .route_layer(from_fn(no_query))
-            .with_state(self.clone())
-    }
+/// Returns all endpoints with their part of the document.
+pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(assign, release))
+        .route_layer(from_fn(no_query))
+        .with_state(host.clone())
 }
 
 /// Lists the endpoints of this host that have addresses.
 #[utoipa::path(get, path = "/v1/addresses", tag = "addresses", operation_id = "listAddresses", responses(
     (status = 200, description = "The endpoints.", body = Addresses)
 ))]
-async fn list(State(host): State<HostAddresses>) -> Result<Json<Addresses>, Problem> {
-    let endpoints = host.started()?.endpoints().into_iter();
+async fn list(State(host): State<HostEndpoints>) -> Result<Json<Addresses>, Problem> {
+    let endpoints = host.addresses()?.endpoints().into_iter();
     let endpoints = endpoints.map(Into::into).collect();
     Ok(Json(Addresses { endpoints }))
 }
@@ -126,12 +63,12 @@ async fn list(State(host): State<HostAddresses>) -> Result<Json<Addresses>, Prob
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn assign(
-    State(host): State<HostAddresses>,
+    State(host): State<HostEndpoints>,
     PathParams(EndpointPath { network, endpoint }): PathParams<EndpointPath>,
     JsonBody(request): JsonBody<AddressRequest>,
 ) -> Result<Json<Assigned>, Problem> {
     host.require_state_dir()?;
-    let addresses = host.started()?;
+    let addresses = host.addresses()?;
     let network = host.definitions.network(&network).await;
     let network = network.map_err(change_problem)?;
     let id = network.id();
@@ -165,10 +102,10 @@ async fn assign(
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn release(
-    State(host): State<HostAddresses>,
+    State(host): State<HostEndpoints>,
     PathParams(EndpointPath { network, endpoint }): PathParams<EndpointPath>,
 ) -> Result<StatusCode, Problem> {
-    let addresses = host.started()?;
+    let addresses = host.addresses()?;
     let id = match host.definitions.network(&network).await {
         Ok(network) => network.id(),
         Err(error @ ChangeError::Undefined(_)) => {

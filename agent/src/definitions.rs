@@ -106,6 +106,17 @@ async fn create_network(
             other.name
         )));
     }
+    if all
+        .host
+        .docker()
+        .is_ok_and(|it| it.has_swarm_network(new.name.as_str()))
+    {
+        // Its workers would get ours first, and then refuse the tasks of swarm.
+        return Err(Problem::defined(format!(
+            "swarm has a network {}",
+            new.name
+        )));
+    }
     let settings = cluster::NetworkSettings {
         mtu: new.mtu,
         internal: new.internal,
@@ -181,6 +192,10 @@ async fn remove_network(
     match all.host.network(&path.network) {
         Some(network) => all.host.remove_network(&network).await?,
         None => {
+            if let Ok(docker) = all.host.docker() {
+                // Its last container may have been removed a moment ago.
+                docker.settle().await;
+            }
             let removed = all.definitions.remove_network(&path.network).await;
             removed.map_err(change_problem)?;
         }

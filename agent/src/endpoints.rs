@@ -1,58 +1,26 @@
 //! `/v1/endpoints`: the containers of this host that are attached to networks.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::sync::Arc;
 
 use agent::api::definitions::{NetworkDefinition, NewNetwork};
 use agent::api::endpoints::{AttachedEndpoint, AttachedEndpoints, NewAttachedEndpoint};
-use anyhow::Result;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
-use libnetwork::cluster::leases::Addresses;
-use libnetwork::cluster::{self, Definitions};
-use libnetwork::controller::{
-    self, AttachError, CreateError, DetachError, HeldByShim, NewEndpoint,
-};
-use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
-use libnetwork::{Controller, Name};
-use networkdb::internal::NetworkDb;
-use networkdb::{Key, NetworkId};
-use overlay_sync::DataPath;
+use libnetwork::Name;
+use libnetwork::controller::{self, AttachError, CreateError, DetachError, NewEndpoint};
+use libnetwork::drivers::Remote;
 use overlay_sync::driver::RegisterError;
 use serde::Deserialize;
-use tokio::time::sleep;
-use tracing::{error, warn};
+use tracing::warn;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use crate::addresses::{HostAddresses, assign_problem};
+use crate::addresses::assign_problem;
+pub(crate) use crate::containers::HostEndpoints;
 use crate::datapath;
 use crate::definitions::change_problem;
-use crate::docker::Docker;
-
-/// Pause between two attempts to reach a network plugin.
-const PLUGIN_PAUSE: Duration = Duration::from_secs(10);
-
-/// Interval between two checks whether containers can be attached.
-const READY_PERIOD: Duration = Duration::from_millis(10);
-
-/// The endpoints of this host. Cheap to clone.
-#[derive(Clone, Debug)]
-pub(crate) struct HostEndpoints {
-    db: NetworkDb,
-    definitions: Definitions,
-    addresses: HostAddresses,
-    path: Option<DataPath>,
-    /// The shim, until this host gives out addresses.
-    shim: Arc<Mutex<Option<HeldByShim>>>,
-    /// Empty until this host gives out addresses.
-    started: Arc<OnceLock<Controller>>,
-    /// Empty until then, and without a shim.
-    docker: Arc<OnceLock<Docker>>,
-}
 
 /// Path parameters of an endpoint.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -67,102 +35,6 @@ pub(crate) struct EndpointPath {
 }
 
 impl HostEndpoints {
-    pub(crate) fn new(
-        db: &NetworkDb,
-        definitions: &Definitions,
-        addresses: &HostAddresses,
-        path: Option<(DataPath, Option<HeldByShim>)>,
-    ) -> Self {
-        let (path, shim) = path.unzip();
-        Self {
-            shim: Arc::new(Mutex::new(shim.flatten())),
-            db: db.clone(),
-            definitions: definitions.clone(),
-            addresses: addresses.clone(),
-            path,
-            started: Arc::default(),
-            docker: Arc::default(),
-        }
-    }
-
-    /// Attaches and detaches containers from now on.
-    pub(crate) async fn start(self) {
-        self.addresses.start().await;
-        if let (Some(path), Ok(addresses)) = (&self.path, self.addresses.started()) {
-            let shim = self.shim.lock().expect("no call panics").take();
-            let (shim, of_docker) = match shim {
-                Some((shim, held)) => {
-                    let (of_docker, held) = held.into_iter().partition(Docker::owns);
-                    (Some((shim.clone(), held)), Some((shim, of_docker)))
-                }
-                None => (None, None),
-            };
-            match start(&self.db, &self.definitions, addresses, (path, shim)).await {
-                // This is the only task that sets it.
-                Ok(controller) => {
-                    if let Some(held) = of_docker {
-                        let docker = Docker::start(&controller, &self.definitions, held);
-                        drop(self.docker.set(docker));
-                    }
-                    drop(self.started.set(controller));
-                }
-                Err(error) => error!(%error, "this host cannot attach containers"),
-            }
-        }
-    }
-
-    /// Waits until containers can be attached. Returns at once if this agent attaches none.
-    pub(crate) async fn ready(&self) {
-        while self.started().is_err_and(|problem| problem.is_starting()) {
-            sleep(READY_PERIOD).await;
-        }
-    }
-
-    fn started(&self) -> Result<&Controller, Problem> {
-        if self.path.is_none() {
-            return Err(Problem::no_data_path(
-                "this agent does not connect containers; start it with --data-path on",
-            ));
-        }
-        self.addresses.require_state_dir()?;
-        let controller = self.started.get();
-        controller.ok_or_else(|| Problem::starting("this host has just started"))
-    }
-
-    /// Returns the Docker engine of this host.
-    pub(crate) fn docker(&self) -> Result<&Docker, Problem> {
-        self.started()?;
-        let docker = self.docker.get();
-        docker.ok_or_else(|| Problem::no_data_path("no shim runs, so no engine is connected"))
-    }
-
-    /// Returns the id of a network of the cluster for its name, or for its id in Docker.
-    pub(crate) fn network_id(&self, name: &str) -> Option<NetworkId> {
-        let is_attached = |id: &NetworkId| self.db.is_attached(id);
-        // Other programs can use networks that are not defined, with any id.
-        if NetworkId::new(name).is_ok_and(|id| is_attached(&id)) {
-            return None;
-        }
-        let defined = self.definitions.known_networks();
-        let defined = defined.find(name).map(|network| network.id());
-        defined.or_else(|| self.docker.get()?.network(name))
-    }
-
-    /// Returns the networks of this host.
-    pub(crate) fn networks(&self) -> Vec<NetworkDefinition> {
-        let networks = self.started.get().map(Controller::networks);
-        let networks = networks.unwrap_or_default().into_iter();
-        networks.filter_map(NetworkDefinition::of_host).collect()
-    }
-
-    /// Returns a network of this host, given by id or name.
-    pub(crate) fn network(&self, id_or_name: &str) -> Option<NetworkDefinition> {
-        let networks = self.networks().into_iter();
-        let is_wanted =
-            |it: &NetworkDefinition| it.id.as_str() == id_or_name || it.name.as_str() == id_or_name;
-        networks.into_iter().find(is_wanted)
-    }
-
     /// Creates a network of this host.
     pub(crate) async fn create_network(
         &self,
@@ -173,7 +45,7 @@ impl HostEndpoints {
                 "a network of one host has no VNI, MTU and labels",
             ));
         }
-        let controller = self.started()?;
+        let controller = self.controller()?;
         if let Some(existing) = self.network(new.name.as_str())
             && existing.driver == new.driver
             && (existing.internal, existing.icc) == (new.internal, new.icc)
@@ -201,96 +73,40 @@ impl HostEndpoints {
 
     /// Removes a network of this host.
     pub(crate) async fn remove_network(&self, network: &NetworkDefinition) -> Result<(), Problem> {
-        let removed = self.started()?.remove_network(network.id.as_str()).await;
+        let removed = self.controller()?.remove_network(network.id.as_str()).await;
         removed.map_err(detach_problem)
-    }
-
-    /// Returns the containers that are attached, by the key of their records.
-    pub(crate) fn containers(&self) -> BTreeMap<Key, String> {
-        let controller = self.started.get();
-        let endpoints = controller.map(Controller::endpoints).unwrap_or_default();
-        let described = endpoints.into_iter().map(|endpoint| {
-            let network = self.definition_name(&endpoint.network);
-            (
-                endpoint.id,
-                format!("{} in network {network}", endpoint.name),
-            )
-        });
-        described.collect()
-    }
-
-    /// Returns the name of a network, or its id if it has none.
-    fn definition_name(&self, id: &NetworkId) -> String {
-        let of_host = self.network(id.as_str()).map(|network| network.name);
-        let name = of_host.or_else(|| {
-            let defined = cluster::networks(&self.db);
-            defined
-                .find(id.as_str())
-                .map(|network| network.name.clone())
-        });
-        name.map_or_else(|| id.to_string(), |name| name.to_string())
     }
 
     /// Disconnects all containers, and removes the networks of this host.
     pub(crate) async fn clear(&self) -> Result<(), Problem> {
-        let Some(controller) = self.started.get() else {
+        let (Ok(controller), docker) = (self.controller(), self.docker().ok()) else {
             return Ok(());
         };
-        controller.clear().await.map_err(detach_problem)?;
-        if let Some(docker) = self.docker.get()
-            && let Err(error) = docker.remove().await
-        {
-            warn!(
-                error = format!("{error:#}"),
-                "cannot remove the networks from Docker"
-            );
+        if let Some(docker) = &docker {
+            // It would connect the containers again.
+            docker.pause().await;
         }
-        Ok(())
-    }
-
-    /// Returns all endpoints with their part of the document.
-    pub(crate) fn endpoints(&self) -> OpenApiRouter {
-        OpenApiRouter::new()
-            .routes(routes!(list))
-            .routes(routes!(attach, detach))
-            .route_layer(from_fn(no_query))
-            .with_state(self.clone())
-    }
-}
-
-async fn start(
-    db: &NetworkDb,
-    definitions: &Definitions,
-    addresses: &Addresses,
-    (path, shim): (&DataPath, Option<HeldByShim>),
-) -> Result<Controller> {
-    let drivers: Vec<Arc<dyn Driver>> = vec![
-        Arc::new(HostNetwork),
-        Arc::new(Null),
-        Arc::new(Overlay::new(db, definitions, addresses, path).await?),
-        Arc::new(Bridge::default()),
-    ];
-    let controller = Controller::start(db, drivers, shim).await?;
-    tokio::spawn(find_plugins(db.clone(), controller.clone()));
-    Ok(controller)
-}
-
-/// Connects to the network plugins of existing networks. They may start later than this agent.
-async fn find_plugins(db: NetworkDb, controller: Controller) {
-    loop {
-        let networks = controller.networks().into_iter();
-        let mut missing = networks.filter(|network| !controller.has_driver(&network.driver));
-        let Some(network) = missing.next() else {
-            return;
-        };
-        match Remote::find(&db, &network.driver).await {
-            Ok(plugin) => controller.add_driver(Arc::new(plugin)),
-            Err(error) => {
-                warn!(network = %network.name, %error, "a network has no driver; trying again");
-                sleep(PLUGIN_PAUSE).await;
+        let cleared = controller.clear().await.map_err(detach_problem);
+        match docker {
+            Some(docker) if cleared.is_err() => docker.connect().await?,
+            Some(docker) => {
+                if let Err(error) = docker.remove().await {
+                    warn!(%error, "cannot remove the networks from Docker");
+                }
             }
+            None => {}
         }
+        cleared
     }
+}
+
+/// Returns all endpoints with their part of the document.
+pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(attach, detach))
+        .route_layer(from_fn(no_query))
+        .with_state(host.clone())
 }
 
 /// Lists the containers of this host that are attached to networks.
@@ -299,9 +115,9 @@ async fn find_plugins(db: NetworkDb, controller: Controller) {
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn list(State(host): State<HostEndpoints>) -> Result<Json<AttachedEndpoints>, Problem> {
-    let controller = host.started()?;
+    let controller = host.controller()?;
     let endpoints = controller.endpoints().into_iter();
-    let endpoints = endpoints.map(|endpoint| AttachedEndpoint::new(endpoint, controller));
+    let endpoints = endpoints.map(|endpoint| AttachedEndpoint::new(endpoint, &controller));
     let endpoints = endpoints.collect();
     Ok(Json(AttachedEndpoints { endpoints }))
 }
@@ -336,10 +152,10 @@ async fn attach(
         ports: new.ports,
         ..NewEndpoint::new(name, new.netns)
     };
-    let controller = host.started()?;
+    let controller = host.controller()?;
     let attached = controller.attach(&of.network, new).await;
     let attached = attached.map_err(attach_problem)?;
-    Ok(Json(AttachedEndpoint::new(attached, controller)))
+    Ok(Json(AttachedEndpoint::new(attached, &controller)))
 }
 
 /// Detaches a container of this host from a network.
@@ -354,7 +170,7 @@ async fn detach(
     State(host): State<HostEndpoints>,
     PathParams(of): PathParams<EndpointPath>,
 ) -> Result<StatusCode, Problem> {
-    let detached = host.started()?.detach(&of.network, &of.endpoint).await;
+    let detached = host.controller()?.detach(&of.network, &of.endpoint).await;
     detached.map_err(detach_problem)?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -71,7 +71,7 @@ teardown() {
 }
 
 @test "two IPv4 subnets are refused" {
-    fails_with IPv4 net 1 --subnet 172.28.2.0/24 --subnet 172.28.3.0/24 app
+    fails_with 172.28.3.0/24 net 1 --subnet 172.28.2.0/24 --subnet 172.28.3.0/24 app
     # Both are still free.
     net 1 --subnet 172.28.2.0/23 app
     everywhere app

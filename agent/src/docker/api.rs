@@ -48,7 +48,10 @@ async fn connect(State(host): State<HostEndpoints>) -> Result<StatusCode, Proble
     (status = 409, description = "Containers use the networks, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove(State(host): State<HostEndpoints>) -> Result<StatusCode, Problem> {
-    let removed = host.docker()?.remove().await;
-    removed.map_err(|error| Problem::in_use(format!("{error:#}")))?;
+    let docker = host.docker()?;
+    if let Err(error) = docker.remove().await {
+        docker.connect().await?;
+        return Err(Problem::in_use(format!("{error:#}")));
+    }
     Ok(StatusCode::NO_CONTENT)
 }

@@ -20,8 +20,8 @@ use tokio::task::AbortHandle;
 use tokio::time::{interval, sleep};
 use tracing::{debug, warn};
 
-use super::Docker;
 use super::plugin::{AGENT, BODY_MAX, refusal};
+use super::{Docker, REFUSED};
 
 /// Interval between two signs of life while a call is performed. The shim gives up after some seconds without one.
 const SIGN_PERIOD: Duration = Duration::from_millis(300);
@@ -84,7 +84,7 @@ async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
                 error = format!("{error:#}"),
                 "refused a request of Docker"
             );
-            refusal(&error)
+            refusal(&error.context(REFUSED))
         }
     };
     debug!(call, content, "answered Docker");
@@ -92,24 +92,14 @@ async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
 }
 
 async fn perform(docker: &Docker, call: &str, body: &str) -> Result<Value> {
-    let (networks, endpoints) = (&docker.networks, &docker.endpoints);
     Ok(match call {
-        "IpamDriver.RequestPool" => to_value(networks.request_pool(parse(body)?).await?)?,
-        "IpamDriver.ReleasePool" => {
-            networks.release_pool(&parse(body)?).await?;
-            json!({})
-        }
-        "IpamDriver.RequestAddress" => to_value(endpoints.request_address(parse(body)?).await?)?,
-        "IpamDriver.ReleaseAddress" => {
-            endpoints.release_address(&parse(body)?).await?;
-            json!({})
-        }
-        "NetworkDriver.CreateNetwork" => {
-            networks.create(parse(body)?)?;
-            json!({})
-        }
-        "NetworkDriver.CreateEndpoint" => to_value(endpoints.create(&parse(body)?).await?)?,
-        "NetworkDriver.Join" => to_value(endpoints.join(parse(body)?)?)?,
+        "IpamDriver.RequestPool" => to_value(docker.request_pool(&parse(body)?).await?)?,
+        "IpamDriver.ReleasePool" => to_value(docker.release_pool(&parse(body)?)?)?,
+        "IpamDriver.RequestAddress" => to_value(docker.request_address(&parse(body)?).await?)?,
+        "IpamDriver.ReleaseAddress" => to_value(docker.release_address(&parse(body)?).await?)?,
+        "NetworkDriver.CreateNetwork" => to_value(docker.create_network(parse(body)?).await?)?,
+        "NetworkDriver.CreateEndpoint" => to_value(docker.create_endpoint(&parse(body)?).await?)?,
+        "NetworkDriver.Join" => to_value(docker.join(parse(body)?)?)?,
         _ => bail!("unknown call"),
     })
 }
@@ -119,5 +109,6 @@ fn parse<T: DeserializeOwned>(body: &str) -> Result<T> {
 }
 
 fn to_value(content: impl Serialize) -> Result<Value> {
-    Ok(serde_json::to_value(content)?)
+    let value = serde_json::to_value(content)?;
+    Ok(if value.is_null() { json!({}) } else { value })
 }

@@ -34,7 +34,9 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
 
 fn print(found: Engines) {
     if found.engines.is_empty() {
-        print_line("No container engine runs on this host.");
+        print_line(
+            "No container engine runs on this host. The agent looks for Docker at /run/docker.sock; rootless Docker is not supported.",
+        );
     }
     for engine in found.engines {
         print_line(&describe(&engine));

@@ -1,27 +1,33 @@
 //! Makes the networks of the cluster networks of this host's Docker engine.
 //!
+//! The [reconciler](libnetwork::engine) decides. These modules translate between it and Docker.
+//!
 //! | module | |
 //! |---|---|
 //! | `plugin` | answers Docker in the shim, also while the agent does not run |
-//! | `calls` | performs the calls that need the agent |
-//! | `networks` | creates and removes Docker's networks so that they match those of the cluster |
-//! | `addresses` | gives out their addresses |
-//! | `endpoints` | attaches the containers |
-//! | `engine` | sends requests to Docker |
-//! | `api`, `command` | `/v1/engines` and `networkdb engine` |
+//! | `calls` | receives the calls that need the agent |
+//! | `ipam`, `driver` | perform them |
+//! | `client` | sends requests to Docker |
+//! | `observer` | follows Docker's networks and containers |
+//! | `describe`, `options` | convert Docker's descriptions and options |
+//! | `process` | finds the daemon |
 //!
-//! Docker requests an address before it names the container. The address therefore belongs to an endpoint in a namespace of its own. Docker
-//! moves its interface into the container, and the endpoint follows.
+//! Docker requests an address before it names the container. So the endpoint begins in the namespace of the host. Docker moves its
+//! interface into the container, and the endpoint follows.
 
-mod addresses;
 pub(crate) mod api;
 mod calls;
+mod client;
 pub(crate) mod command;
-mod endpoints;
-mod engine;
-mod networks;
+mod describe;
+mod driver;
+mod ipam;
+mod observer;
+mod options;
 mod plugin;
+mod process;
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -31,21 +37,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent::api::engines::{Engine as Status, EngineState};
-use anyhow::Result;
-use libnetwork::Controller;
+use anyhow::{Result, anyhow};
 use libnetwork::cluster::Definitions;
-use libnetwork::controller::HeldByShim;
+use libnetwork::controller::Endpoint;
+use libnetwork::engine::Reconciler;
+use libnetwork::{Controller, Fault, Subject};
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::shim::{Entry, Shim};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tracing::info;
 
-use self::endpoints::Endpoints;
-use self::engine::Engine;
-use self::networks::Networks;
+use self::client::Client;
+use self::ipam::Ipam;
 pub(crate) use self::plugin::Plugin;
+
+/// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
+const REFUSED: &str = "networkdb agent";
+
+/// Length of the ids in the output of Docker.
+const ID_MIN: usize = 12;
 
 /// Name of our driver, and of its socket.
 const DRIVER: &str = "networkdb";
@@ -68,12 +81,21 @@ const LIFE_PERIOD: Duration = Duration::from_secs(10);
 /// The Docker engine of this host. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Docker {
-    engine: Engine,
-    networks: Networks,
-    endpoints: Endpoints,
+    client: Arc<Client>,
+    reconciler: Reconciler,
+    definitions: Definitions,
+    ipam: Ipam,
+    /// Endpoints that Docker has created and not joined yet, by its ids.
+    created: Arc<Mutex<BTreeMap<String, Endpoint>>>,
+    /// Held while Docker's gateway network is created.
+    gateway: Arc<tokio::sync::Mutex<()>>,
     /// False on disk if Docker does not get the networks of the cluster.
     setting: Table<bool>,
     is_connected: Arc<watch::Sender<bool>>,
+    /// Held while the reconciler runs.
+    running: Arc<tokio::sync::Mutex<()>>,
+    /// Why Docker cannot reach this process.
+    unreachable: Arc<Mutex<Option<String>>>,
     shim: Shim,
 }
 
@@ -95,52 +117,49 @@ impl Docker {
         [plugin::SOCKET, plugin::AGENT].contains(&entry.key.as_str())
     }
 
-    /// Connects the containers of Docker while this process runs.
-    pub(crate) fn start(
-        controller: &Controller,
-        definitions: &Definitions,
-        (shim, held): HeldByShim,
-    ) -> Self {
+    /// Creates the engine. [`Docker::run`] connects it.
+    pub(crate) fn new(controller: &Controller, definitions: &Definitions, shim: Shim) -> Self {
         let setting = controller.table("engines");
         let stored = setting.get(DRIVER).ok().flatten();
         let is_connected = stored.is_none_or(|stored| stored.value);
-        let is_connected = Arc::new(watch::Sender::new(is_connected));
-        let engine = Engine::default();
-        let networks = Networks::new(engine.clone(), definitions.clone());
-        let docker = Self {
-            endpoints: Endpoints::new(controller.clone(), engine.clone(), networks.clone()),
-            engine,
-            networks,
+        let client = Arc::new(Client::new(controller.table("docker-subnets")));
+        Self {
+            reconciler: Reconciler::new(client.clone(), controller, definitions),
+            definitions: definitions.clone(),
+            ipam: Ipam::default(),
+            created: Arc::default(),
+            is_connected: Arc::new(watch::Sender::new(is_connected)),
+            running: Arc::default(),
+            gateway: Arc::default(),
+            unreachable: Arc::default(),
+            client,
             setting,
-            is_connected,
             shim,
-        };
-        let socket = held.into_iter().find(|entry| entry.key == plugin::SOCKET);
-        tokio::spawn(docker.clone().run(socket));
-        docker
+        }
     }
 
-    async fn run(self, given: Option<Entry>) {
+    /// Connects the containers of Docker until the node stops. `held` are the entries of the shim that Docker [owns](Self::owns).
+    pub(crate) async fn run(self, held: Vec<Entry>) {
+        let socket = held.into_iter().find(|entry| entry.key == plugin::SOCKET);
         // Another program may have removed the file.
-        if let Some(socket) = given.filter(|_| UnixStream::connect(SOCKET).is_ok()) {
+        if let Some(socket) = socket.filter(|_| UnixStream::connect(SOCKET).is_ok()) {
             self.shim.put(socket);
         }
-        self.endpoints.resume();
         let mut is_connected = self.is_connected.subscribe();
         while is_connected.wait_for(|it| *it).await.is_ok() {
-            let calls = match self.open().await {
-                Ok(calls) => calls,
-                Err(error) => {
-                    warn!(%error, "containers of Docker cannot use the networks of the cluster");
-                    return;
-                }
+            let opened = self.open().await;
+            *self.unreachable.lock() = opened.as_ref().err().map(ToString::to_string);
+            let Ok(calls) = opened else {
+                sleep(PERIOD).await;
+                continue;
             };
             info!("containers of Docker can use the networks of the cluster");
+            let _running = self.running.lock().await;
             tokio::select! {
                 biased;
                 // It may be true again already.
                 _ = is_connected.changed() => {}
-                () = self.networks.follow(&self.endpoints) => return,
+                _ = self.reconciler.run() => return,
                 () = self.report_life() => {}
             }
             calls.abort();
@@ -152,7 +171,7 @@ impl Docker {
     /// until Docker runs.
     async fn open(&self) -> io::Result<AbortHandle> {
         if self.shim.text(plugin::SOCKET).is_none() {
-            while !engine::runs_here() {
+            while !process::runs_here() {
                 sleep(PERIOD).await;
             }
             self.shim.put(listen()?);
@@ -179,15 +198,19 @@ impl Docker {
         Ok(())
     }
 
-    /// Removes the networks of the cluster from Docker.
-    pub(crate) async fn remove(&self) -> Result<()> {
+    /// Stops reconciling, until [`Docker::connect`] is called.
+    pub(crate) async fn pause(&self) {
         self.is_connected.send_replace(false);
-        if engine::runs_here()
-            && let Err(error) = self.networks.clear().await
-        {
-            self.is_connected.send_replace(true);
-            return Err(error);
-        }
+        drop(self.running.lock().await);
+    }
+
+    /// Removes the networks of the cluster from Docker. After an error, Docker is paused.
+    pub(crate) async fn remove(&self) -> Result<()> {
+        self.pause().await;
+        self.reconciler
+            .clear()
+            .await
+            .map_err(|error| anyhow!(error))?;
         self.setting.put(DRIVER, &false).await?;
         let socket = self.shim.text(plugin::SOCKET);
         if socket.is_some_and(|text| text != OF_SYSTEMD) {
@@ -199,11 +222,11 @@ impl Docker {
 
     /// Returns the state of Docker, `None` if it does not run on this host.
     pub(crate) async fn status(&self) -> Option<Status> {
-        if !engine::runs_here() {
+        if !process::runs_here() {
             return None;
         }
         // Docker does not answer while it starts its containers.
-        let version = timeout(VERSION_MAX, self.engine.version()).await;
+        let version = timeout(VERSION_MAX, self.client.version()).await;
         let version = version.ok().and_then(Result::ok);
         let is_connected = *self.is_connected.borrow();
         Some(Status {
@@ -213,14 +236,54 @@ impl Docker {
                 true => EngineState::Connected,
                 false => EngineState::Removed,
             },
-            networks: self.networks.count(),
-            endpoints: self.endpoints.count(),
+            networks: self
+                .reconciler
+                .networks()
+                .iter()
+                .filter(|(it, _)| it.is_ours)
+                .count(),
+            endpoints: self.reconciler.endpoints().len(),
         })
     }
 
-    /// Returns the network that has an id in Docker.
+    /// Returns the network that has an id in Docker, which can be shortened as in `docker network ls`.
     pub(crate) fn network(&self, id: &str) -> Option<NetworkId> {
-        self.networks.by_id(id)
+        let mut networks = self.reconciler.networks().into_iter();
+        networks
+            .find(|(it, _)| id.len() >= ID_MIN && it.id.starts_with(id))?
+            .1
+    }
+
+    /// Returns true if a network of swarm has a name.
+    pub(crate) fn has_swarm_network(&self, name: &str) -> bool {
+        let mut networks = self.reconciler.networks().into_iter();
+        networks.any(|(it, _)| it.is_global && it.name == name)
+    }
+
+    /// Waits until the latest changes in Docker have their effect.
+    pub(crate) async fn settle(&self) {
+        if self.running.try_lock().is_err() {
+            self.reconciler.settle().await;
+        }
+    }
+
+    /// Returns what does not work.
+    pub(crate) fn faults(&self) -> Vec<Fault> {
+        if !*self.is_connected.borrow() {
+            return Vec::new();
+        }
+        let unreachable = self.unreachable.lock().clone().map(|error| {
+            let text = format!("Docker cannot use the networks of the cluster: {SOCKET}: {error}");
+            Fault::new(
+                Subject::Program("docker".to_owned()),
+                text,
+                "remove the cause; the agent tries again",
+            )
+        });
+        unreachable
+            .into_iter()
+            .chain(self.reconciler.faults())
+            .collect()
     }
 }
 

@@ -240,9 +240,17 @@ impl Agent {
         );
         let address = address_in(body);
         let mut released = self.released.subscribe();
-        // A container that is restarted can get the address that it had.
-        let is_free = released.wait_for(|it| address.is_empty() || !it.contains(&address));
-        let is_free = timeout(SILENCE_MAX, is_free).await.is_ok();
+        // A container that is restarted gets the address that it had, so earlier releases come first.
+        let mut earlier = released.borrow().clone();
+        earlier.retain(|it| {
+            call == "IpamDriver.RequestAddress" && (address.is_empty() || *it == address)
+        });
+        let is_free = released.wait_for(|it| it.is_disjoint(&earlier));
+        let patience = match address.is_empty() {
+            true => self.patience(),
+            false => SILENCE_MAX,
+        };
+        let is_free = timeout(patience, is_free).await.is_ok() || address.is_empty();
         let answer = match is_free {
             true => self.ask(call, body).await,
             false => Err(anyhow!("the address is not released yet")),
@@ -250,13 +258,17 @@ impl Agent {
         answer.map_err(|_| anyhow!("the networkdb agent does not answer; containers with a restart policy start when it is back"))
     }
 
-    /// Returns the answer of the agent to a call. Sends the call again until the agent begins to answer, for some time.
-    async fn ask(&self, call: &str, body: &[u8]) -> Result<String> {
-        let patience = match self.is_silent.load(Ordering::Relaxed) {
+    /// Returns the longest wait for a sign of life.
+    fn patience(&self) -> Duration {
+        match self.is_silent.load(Ordering::Relaxed) {
             true => SILENCE_MIN,
             false => SILENCE_MAX,
-        };
-        let reached = timeout(patience, async {
+        }
+    }
+
+    /// Returns the answer of the agent to a call. Sends the call again until the agent begins to answer, for some time.
+    async fn ask(&self, call: &str, body: &[u8]) -> Result<String> {
+        let reached = timeout(self.patience(), async {
             loop {
                 match self.reach(call, body).await {
                     Ok(reached) => return reached,

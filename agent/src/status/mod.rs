@@ -8,6 +8,7 @@
 mod api;
 mod cluster;
 pub(crate) mod command;
+mod containers;
 mod datapath;
 mod definitions;
 mod facts;
@@ -25,7 +26,7 @@ use std::time::{Duration, Instant};
 use agent::api::{Finding, Kind, Status};
 use clap::ValueEnum as _;
 use diagnostic::{Extras, Families};
-use networkdb::internal::node::{Closed, NetworkDb};
+use networkdb::internal::node::Closed;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval};
@@ -34,6 +35,7 @@ use tracing::{info, warn};
 pub(crate) use self::facts::DataPathSource;
 use self::facts::{Facts, Reader, is_silent};
 use self::tracker::{Cause, Change, Tracker};
+use crate::containers::HostEndpoints;
 
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -77,18 +79,28 @@ fn now() -> Instant {
 struct Watcher {
     reader: Reader,
     tracker: Tracker,
+    /// `None` in tests without containers.
+    host: Option<HostEndpoints>,
 }
 
 impl Watcher {
     fn new(reader: Reader) -> Self {
         let tracker = Tracker::default();
-        Self { reader, tracker }
+        Self {
+            reader,
+            tracker,
+            host: None,
+        }
     }
 
     /// Reads the facts and returns the findings. Logs those that have appeared or ended.
     async fn evaluate(&mut self, is_full: bool) -> Result<Status, Closed> {
         let facts = self.reader.read(is_full).await?;
-        for change in self.tracker.update(causes(&facts), now()) {
+        let mut causes = causes(&facts);
+        causes.extend(containers::causes(
+            self.host.iter().flat_map(HostEndpoints::faults),
+        ));
+        for change in self.tracker.update(causes, now()) {
             match change {
                 Change::Found(finding) => {
                     let (kind, remedy) = (finding.kind, finding.remedy);
@@ -136,13 +148,16 @@ impl Watcher {
 impl Monitor {
     /// Starts the task. `join` are the members through which the node joins its cluster.
     pub(crate) fn start(
-        db: &NetworkDb,
+        host: &HostEndpoints,
         join: Vec<String>,
         data_path: Option<DataPathSource>,
     ) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (sender, latest) = watch::channel(Vec::new());
-        let watcher = Watcher::new(Reader::new(db.clone(), join, data_path));
+        let watcher = Watcher {
+            host: Some(host.clone()),
+            ..Watcher::new(Reader::new(host.db.clone(), join, data_path))
+        };
         let task = tokio::spawn(watcher.run(received, sender)).abort_handle();
         Self {
             requests,

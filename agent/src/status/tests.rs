@@ -14,6 +14,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 use tokio::time::sleep;
 
+use networkdb::internal::NetworkDb;
+
 use super::facts::DataPathFacts;
 use super::tables::TableFacts;
 use super::tcp::TcpAnswer;

@@ -65,6 +65,8 @@ class Replay:
     def __init__(self):
         self.addresses = {}
         self.endpoints = set()
+        listed = subprocess.check_output(["networkdb", "network", "ls"], text=True).replace(",", " ").split()
+        self.subnets = [ipaddress.ip_network(word) for word in listed if "/" in word]
 
     def address(self, recorded, wanted=""):
         """Requests an address in place of a recorded one, unless the plugin has given it out."""
@@ -86,6 +88,9 @@ class Replay:
                 return
             for pool in pools:
                 pool["AddressSpace"] = "networkdb"
+            if any(ipaddress.ip_network(pools[0]["Pool"]).overlaps(subnet) for subnet in self.subnets):
+                assert "network recorded" in send(call, request)["Err"]
+                return
         if name in ("RequestAddress", "ReleaseAddress", "ReleasePool"):
             request["PoolID"] = request["PoolID"].split("-local/")[-1]
         if name == "ReleaseAddress":

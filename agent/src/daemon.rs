@@ -1,27 +1,43 @@
-//! Lifecycle of an agent: start, join the cluster, serve until a signal, stop.
+//! `networkdb agent`: starts the parts of an agent, supervises them, and stops them.
+//!
+//! The order is node, data path, definitions, addresses, controller, engines. Routes and findings start beside the last three.
+//! If a part panics, the agent ends with an error, so that its service manager starts it again.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use diagnostic::Extras;
 use libnetwork::cluster::Definitions;
+use libnetwork::cluster::leases::{self, Addresses};
+use libnetwork::controller::HeldByShim;
+use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
+use libnetwork::{Controller, Fault, Subject};
 use networkdb::internal::node::{NetworkDb, StartError};
 use networkdb::{Keyring, NetworkError, NetworkId};
+use overlay_sync::DataPath;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
-use crate::addresses::HostAddresses;
 use crate::args::AgentArgs;
 use crate::config::Settings;
+use crate::containers::{HostEndpoints, Started};
 use crate::datapath::RunningDataPath;
 use crate::diagnostics::DiagnosticServer;
-use crate::endpoints::HostEndpoints;
+use crate::docker::Docker;
 use crate::info::AgentInfo;
 use crate::log::Log;
 use crate::signals::{SignalAction, Signals};
 use crate::status::Monitor;
-use crate::{definitions, docker, leave, print_line, systemd};
+use crate::{addresses, definitions, docker, endpoints, leave, print_line, systemd};
+
+/// Pause after a part has failed to start.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Pause between two attempts to reach a network plugin.
+const PLUGIN_PAUSE: Duration = Duration::from_secs(10);
 
 /// Longest delay of the last listener line, which is printed after joining, so that its reader can write immediately.
 const STARTUP_WAIT: Duration = Duration::from_secs(2);
@@ -39,6 +55,8 @@ struct Agent {
     keyring: Option<Keyring>,
     data_path: Option<RunningDataPath>,
     monitor: Monitor,
+    /// The parts that run as tasks. They end with the node.
+    parts: JoinSet<()>,
 }
 
 /// Runs a node until SIGTERM or Ctrl-C.
@@ -72,30 +90,25 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
     if let Some(path) = &data_path {
         path.follow(&known);
     }
-    let addresses = HostAddresses::new(&db, &known, keeps_state);
+    let (started, receiver) = watch::channel(Started::default());
+    let host = HostEndpoints {
+        db: db.clone(),
+        definitions: known,
+        has_state_dir: keeps_state,
+        has_data_path: data_path.is_some(),
+        started: receiver,
+    };
     let path = data_path
         .as_mut()
         .map(|running| (running.source().path, running.take_shim()));
-    let endpoints = HostEndpoints::new(&db, &known, &addresses, path);
-    let joining = join_and_attach(
-        db.clone(),
-        join.clone(),
-        settings.networks,
-        known.clone(),
-        endpoints.clone(),
-    );
-    let mut attached = tokio::spawn(joining);
+    let (mut parts, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
+    let joining = (join.clone(), settings.networks, attached);
+    parts.spawn(join_and_serve(host.clone(), joining, path, started));
     // After the timeout, the task continues in the background and logs its result.
-    drop(timeout(STARTUP_WAIT, &mut attached).await);
+    drop(timeout(STARTUP_WAIT, is_attached).await);
     let source = data_path.as_ref().map(RunningDataPath::source);
-    let monitor = Monitor::start(&db, join, source);
-    let extras = monitor.add_to(info.extras());
-    let extras = extras.with_endpoints(definitions::endpoints(&known, &endpoints));
-    let extras = extras.with_endpoints(addresses.endpoints().merge(endpoints.endpoints()));
-    let extras = extras.with_endpoints(docker::api::endpoints(&endpoints));
-    let of_names = endpoints.clone();
-    let extras = extras.with_network_names(move |name| of_names.network_id(name));
-    let extras = add_data_path(extras, (&db, &endpoints), data_path.as_ref());
+    let monitor = Monitor::start(&host, join, source);
+    let extras = add_routes(monitor.add_to(info.extras()), &host, data_path.as_ref());
     let mut agent = Agent {
         diagnostics: DiagnosticServer::start(
             db.clone(),
@@ -106,23 +119,25 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
         ),
         data_path,
         monitor,
+        parts,
         db,
         log,
         info,
         keyring,
     };
-    systemd::report(async move { endpoints.ready().await });
+    systemd::report(host.ready());
     agent.serve(flags, &mut signals).await
 }
 
-/// Adds the endpoints that depend on the data path.
-fn add_data_path(
-    extras: Extras,
-    (db, endpoints): (&NetworkDb, &HostEndpoints),
-    running: Option<&RunningDataPath>,
-) -> Extras {
-    let path = running.map(|running| running.source().path);
-    let extras = extras.with_endpoints(leave::endpoints(db, path, endpoints));
+/// Adds the routes of networks and containers.
+fn add_routes(extras: Extras, host: &HostEndpoints, running: Option<&RunningDataPath>) -> Extras {
+    let (path, of_names) = (running.map(|running| running.source().path), host.clone());
+    let extras = extras
+        .with_endpoints(definitions::endpoints(&host.definitions, host))
+        .with_endpoints(addresses::endpoints(host).merge(endpoints::endpoints(host)))
+        .with_endpoints(docker::api::endpoints(host))
+        .with_network_names(move |name| of_names.network_id(name))
+        .with_endpoints(leave::endpoints(&host.db, path, host));
     match running {
         Some(running) => running.add_to(extras),
         None => extras,
@@ -138,6 +153,10 @@ impl Agent {
                     SignalAction::Reload => self.reload(flags).await,
                     SignalAction::Stop => break,
                 },
+                Some(Err(error)) = self.parts.join_next() => {
+                    self.stop().await;
+                    return Err(error).context("a part of the agent has failed");
+                }
                 reason = self.db.stopped() => {
                     self.stop_data_path().await;
                     self.diagnostics.stop().await;
@@ -202,6 +221,7 @@ impl Agent {
 
     async fn stop_data_path(&mut self) {
         self.monitor.stop();
+        self.parts.abort_all();
         if let Some(path) = self.data_path.take() {
             path.stop().await;
         }
@@ -235,20 +255,104 @@ fn name_flags(error: StartError) -> anyhow::Error {
     anyhow!("{flag}: {error}")
 }
 
-/// Joins the cluster, then attaches to the configured networks and to those of definitions and leases.
-async fn join_and_attach(
-    db: NetworkDb,
-    members: Vec<String>,
-    networks: Vec<NetworkId>,
-    definitions: Definitions,
-    endpoints: HostEndpoints,
+/// Joins the cluster through `members`, attaches to `networks`, and runs the parts that need the other hosts.
+async fn join_and_serve(
+    host: HostEndpoints,
+    (members, networks, attached): (Vec<String>, Vec<NetworkId>, oneshot::Sender<()>),
+    path: Option<(DataPath, Option<HeldByShim>)>,
+    started: watch::Sender<Started>,
 ) {
-    let mut joined = tokio::spawn(report_join(db.clone(), members));
+    let mut joined = tokio::spawn(report_join(host.db.clone(), members));
     // Attach even if no member has responded yet; joining continues in the background.
     drop(timeout(JOIN_WAIT, &mut joined).await);
-    tokio::spawn(definitions.maintain());
-    tokio::spawn(endpoints.start());
-    attach(db, networks).await;
+    let attach = async {
+        attach(host.db.clone(), networks).await;
+        drop(attached);
+    };
+    let serve = async {
+        if let Err(error) = serve_containers(&host, path, &started).await {
+            started.send_modify(|it| it.fault = Some(not_started(&error, "restart the agent")));
+        }
+    };
+    tokio::join!(host.definitions.clone().maintain(), serve, attach);
+}
+
+/// Starts addresses, controller and engines, and runs the engines.
+async fn serve_containers(
+    host: &HostEndpoints,
+    path: Option<(DataPath, Option<HeldByShim>)>,
+    started: &watch::Sender<Started>,
+) -> Result<()> {
+    let (db, definitions) = (&host.db, &host.definitions);
+    let addresses = loop {
+        match Addresses::start(db).await {
+            Ok(addresses) => break addresses,
+            Err(leases::StartError::Closed(_)) => return Ok(()),
+            Err(error) => {
+                let fault = not_started(&error.into(), "remove the cause; the agent tries again");
+                started.send_modify(|it| it.fault = Some(fault));
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    };
+    started.send_modify(|it| (it.addresses, it.fault) = (Some(addresses.clone()), None));
+    let Some((path, mut shim)) = path else {
+        return Ok(());
+    };
+    let of_docker = shim.as_mut().map(|(shim, held)| {
+        let held: Vec<_> = held.extract_if(.., |entry| Docker::owns(entry)).collect();
+        (shim.clone(), held)
+    });
+    let drivers: Vec<Arc<dyn Driver>> = vec![
+        Arc::new(HostNetwork),
+        Arc::new(Null),
+        Arc::new(Overlay::new(db, definitions, &addresses, &path).await?),
+        Arc::new(Bridge::default()),
+    ];
+    let controller = Controller::start(db, drivers, shim).await?;
+    let docker = of_docker.map(|(shim, held)| (Docker::new(&controller, definitions, shim), held));
+    started.send_modify(|it| {
+        it.controller = Some(controller.clone());
+        it.docker = docker.as_ref().map(|(docker, _)| docker.clone());
+    });
+    let engines = async {
+        if let Some((docker, held)) = docker {
+            docker.run(held).await;
+        }
+    };
+    tokio::join!(engines, find_plugins(db, &controller, started));
+    Ok(())
+}
+
+fn not_started(error: &anyhow::Error, remedy: &str) -> Fault {
+    let text = format!("this host cannot attach containers: {error:#}");
+    Fault::new(Subject::Program("agent".to_owned()), text, remedy)
+}
+
+/// Connects to the network plugins of existing networks. They may start later than this agent.
+async fn find_plugins(db: &NetworkDb, controller: &Controller, started: &watch::Sender<Started>) {
+    loop {
+        let mut fault = None;
+        for network in controller.networks() {
+            if controller.has_driver(&network.driver) {
+                continue;
+            }
+            match Remote::find(db, &network.driver).await {
+                Ok(plugin) => controller.add_driver(Arc::new(plugin)),
+                Err(error) => {
+                    let text = format!("network {} has no driver: {error}", network.name);
+                    let subject = Subject::Network(network.name.into());
+                    fault = Some(Fault::new(subject, text, "start its plugin"));
+                }
+            }
+        }
+        let is_done = fault.is_none();
+        started.send_modify(|it| it.fault = fault);
+        if is_done {
+            return;
+        }
+        sleep(PLUGIN_PAUSE).await;
+    }
 }
 
 /// Attaches to the configured networks, to all at once.

@@ -1,0 +1,159 @@
+//! Access to the parts that connect containers, for routes and findings. The [daemon](crate::daemon) starts them one by one.
+
+use std::collections::BTreeMap;
+
+use agent::api::definitions::NetworkDefinition;
+use diagnostic::api::Problem;
+use libnetwork::cluster::leases::Addresses;
+use libnetwork::cluster::{self, Definitions};
+use libnetwork::{Controller, Fault};
+use networkdb::internal::NetworkDb;
+use networkdb::{Key, NetworkId};
+use tokio::sync::watch;
+
+use crate::docker::Docker;
+
+/// The parts that have started.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Started {
+    pub(crate) addresses: Option<Addresses>,
+    /// Needs a data path.
+    pub(crate) controller: Option<Controller>,
+    /// Needs a shim.
+    pub(crate) docker: Option<Docker>,
+    /// Why a part has not started.
+    pub(crate) fault: Option<Fault>,
+}
+
+/// The containers of this host and their networks. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct HostEndpoints {
+    pub(crate) db: NetworkDb,
+    pub(crate) definitions: Definitions,
+    pub(crate) has_state_dir: bool,
+    pub(crate) has_data_path: bool,
+    pub(crate) started: watch::Receiver<Started>,
+}
+
+impl HostEndpoints {
+    /// Waits until containers can be attached. Returns at once if this agent attaches none.
+    pub(crate) async fn ready(mut self) {
+        while self
+            .controller()
+            .is_err_and(|problem| problem.is_starting())
+        {
+            if self.started.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns an error if this node would forget the addresses.
+    pub(crate) fn require_state_dir(&self) -> Result<(), Problem> {
+        match self.has_state_dir {
+            true => Ok(()),
+            false => Err(Problem::no_state_dir(
+                "this agent would forget the address when it restarts; start it with --state-dir",
+            )),
+        }
+    }
+
+    pub(crate) fn addresses(&self) -> Result<Addresses, Problem> {
+        let addresses = self.started.borrow().addresses.clone();
+        addresses.ok_or_else(|| Problem::starting("this host has just started"))
+    }
+
+    pub(crate) fn controller(&self) -> Result<Controller, Problem> {
+        if !self.has_data_path {
+            return Err(Problem::no_data_path(
+                "this agent does not connect containers; start it with --data-path on",
+            ));
+        }
+        self.require_state_dir()?;
+        let controller = self.started.borrow().controller.clone();
+        controller.ok_or_else(|| Problem::starting("this host has just started"))
+    }
+
+    /// Returns the Docker engine of this host.
+    pub(crate) fn docker(&self) -> Result<Docker, Problem> {
+        self.controller()?;
+        let docker = self.started.borrow().docker.clone();
+        docker.ok_or_else(|| Problem::no_data_path("no shim runs, so no engine is connected"))
+    }
+
+    /// Returns what does not work for the containers of this host.
+    pub(crate) fn faults(&self) -> Vec<Fault> {
+        let started = self.started.borrow().clone();
+        let of_controller = started.controller.iter().flat_map(Controller::faults);
+        let of_docker = started.docker.iter().flat_map(Docker::faults);
+        started
+            .fault
+            .into_iter()
+            .chain(of_controller)
+            .chain(of_docker)
+            .collect()
+    }
+
+    /// Returns the id of a network of the cluster for its name, or for its id in Docker.
+    pub(crate) fn network_id(&self, name: &str) -> Option<NetworkId> {
+        let is_attached = |id: &NetworkId| self.db.is_attached(id);
+        // Other programs can use networks that are not defined, with any id.
+        if NetworkId::new(name).is_ok_and(|id| is_attached(&id)) {
+            return None;
+        }
+        let defined = self.definitions.known_networks();
+        let defined = defined.find(name).map(|network| network.id());
+        defined.or_else(|| self.started.borrow().docker.as_ref()?.network(name))
+    }
+
+    /// Returns the networks of this host.
+    pub(crate) fn networks(&self) -> Vec<NetworkDefinition> {
+        let networks = self
+            .started
+            .borrow()
+            .controller
+            .as_ref()
+            .map(Controller::networks);
+        let networks = networks.unwrap_or_default().into_iter();
+        networks.filter_map(NetworkDefinition::of_host).collect()
+    }
+
+    /// Returns a network of this host, given by id or name.
+    pub(crate) fn network(&self, id_or_name: &str) -> Option<NetworkDefinition> {
+        let networks = self.networks().into_iter();
+        let is_wanted =
+            |it: &NetworkDefinition| it.id.as_str() == id_or_name || it.name.as_str() == id_or_name;
+        networks.into_iter().find(is_wanted)
+    }
+
+    /// Returns the containers that are attached, by the key of their records.
+    pub(crate) fn containers(&self) -> BTreeMap<Key, String> {
+        let endpoints = self
+            .started
+            .borrow()
+            .controller
+            .as_ref()
+            .map(Controller::endpoints)
+            .unwrap_or_default();
+        let described = endpoints.into_iter().map(|endpoint| {
+            let network = self.definition_name(&endpoint.network);
+            (
+                endpoint.id,
+                format!("{} in network {network}", endpoint.name),
+            )
+        });
+        described.collect()
+    }
+
+    /// Returns the name of a network, or its id if it has none.
+    fn definition_name(&self, id: &NetworkId) -> String {
+        let of_host = self.network(id.as_str()).map(|network| network.name);
+        let name = of_host.or_else(|| {
+            let defined = cluster::networks(&self.db);
+            defined
+                .find(id.as_str())
+                .map(|network| network.name.clone())
+        });
+        name.map_or_else(|| id.to_string(), |name| name.to_string())
+    }
+}

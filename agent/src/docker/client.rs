@@ -1,0 +1,184 @@
+//! Docker as an engine of the reconciler: requests to its API.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bollard::errors::Error;
+use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkCreateRequest};
+use bollard::{API_DEFAULT_VERSION, body_full};
+use bytes::Bytes;
+use ipnet::IpNet;
+use libnetwork::NetworkDefinition;
+use libnetwork::engine::{Engine, EngineError, Snapshot};
+use networkdb::Table;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::observer::Observer;
+use super::process::{SOCKET, process};
+use super::{PERIOD, describe};
+
+/// Longest wait for an answer, in seconds.
+const ANSWER_SECONDS: u64 = 30;
+
+/// The API of this host's Docker.
+#[derive(Debug)]
+pub(super) struct Client {
+    observer: Mutex<Option<Arc<Observer>>>,
+    changed: Arc<Notify>,
+    /// The subnets of networks for which the user gave only a size, by id. Docker before version 29 shows them as `0.0.0.0/24`.
+    subnets: Table<Vec<IpNet>>,
+}
+
+impl Client {
+    pub(super) fn new(subnets: Table<Vec<IpNet>>) -> Self {
+        Self {
+            observer: Mutex::default(),
+            changed: Arc::default(),
+            subnets,
+        }
+    }
+
+    /// Stores the subnets of a new network that Docker may not show, and forgets those of removed ones.
+    pub(super) async fn keep_subnets(&self, id: &str, subnets: &[IpNet]) -> anyhow::Result<()> {
+        let snapshot = self.daemon()?.snapshot(true).await?;
+        let stored: Vec<_> = self.subnets.iter().map(|entry| entry.key).collect();
+        for id in stored {
+            if snapshot.networks.iter().all(|it| it.id != id.as_str()) {
+                self.subnets.delete(id.as_str()).await?;
+            }
+        }
+        self.subnets.put(id, &subnets.to_vec()).await?;
+        Ok(())
+    }
+
+    /// Returns the daemon that runs, `None` if none does. A request to the socket of systemd would start one.
+    fn running(&self) -> Result<Option<Arc<Observer>>, EngineError> {
+        let mut observer = self.observer.lock();
+        let Some(process) = process() else {
+            *observer = None;
+            return Ok(None);
+        };
+        if observer
+            .as_ref()
+            .is_none_or(|it| it.process != process || it.has_ended())
+        {
+            // The paths of bollard have no version, so each daemon answers in its own.
+            let api =
+                bollard::Docker::connect_with_unix(SOCKET, ANSWER_SECONDS, API_DEFAULT_VERSION);
+            *observer = Some(Observer::start(
+                api.map_err(failure)?,
+                process,
+                Arc::clone(&self.changed),
+            ));
+        }
+        Ok(observer.clone())
+    }
+
+    /// Returns the daemon that runs.
+    pub(super) fn daemon(&self) -> Result<Arc<Observer>, EngineError> {
+        self.running()?
+            .ok_or_else(|| EngineError::Refused("Docker does not run".to_owned()))
+    }
+
+    /// Creates a network, and returns its id.
+    pub(super) async fn create(&self, request: &Value) -> Result<String, EngineError> {
+        let (daemon, body) = (self.daemon()?, Bytes::from(request.to_string()));
+        // The request of bollard lacks `CheckDuplicate`.
+        let api = daemon.api.clone();
+        let api =
+            api.with_request_modifier(move |request| request.map(|_| body_full(body.clone())));
+        let created = api.create_network(NetworkCreateRequest::default()).await;
+        daemon.networks_changed();
+        Ok(created.map_err(failure)?.id)
+    }
+
+    pub(super) async fn version(&self) -> Result<String, EngineError> {
+        let version = self.daemon()?.api.version().await.map_err(failure)?;
+        Ok(version.version.unwrap_or_default())
+    }
+}
+
+#[async_trait]
+impl Engine for Client {
+    fn name(&self) -> &str {
+        "docker"
+    }
+
+    async fn observe(&self, refresh: bool) -> Result<Option<Snapshot>, EngineError> {
+        let Some(daemon) = self.running()? else {
+            return Ok(None);
+        };
+        let mut snapshot = daemon.snapshot(refresh).await.map_err(failure)?;
+        for network in &mut snapshot.networks {
+            if let Ok(Some(stored)) = self.subnets.get(&network.id) {
+                network.settings.subnets = stored.value;
+            }
+        }
+        Ok(Some(snapshot))
+    }
+
+    async fn changed(&self) {
+        // A daemon that ends closes its stream of events.
+        if self.observer.lock().is_some() {
+            return self.changed.notified().await;
+        }
+        while process().is_none() {
+            sleep(PERIOD).await;
+        }
+    }
+
+    async fn create_network(&self, network: &NetworkDefinition) -> Result<String, EngineError> {
+        self.create(&describe::copy(network)).await
+    }
+
+    async fn remove_network(&self, network: &str) -> Result<(), EngineError> {
+        let daemon = self.daemon()?;
+        let removed = daemon.api.remove_network(network).await;
+        daemon.networks_changed();
+        removed.map_err(failure)
+    }
+
+    async fn start_container(&self, container: &str) -> Result<(), EngineError> {
+        let daemon = self.daemon()?;
+        let started = daemon.api.start_container(container, None).await;
+        daemon.container_changed(container);
+        started.map_err(failure)
+    }
+
+    async fn reconnect(&self, container: &str, network_name: &str) -> Result<(), EngineError> {
+        let daemon = self.daemon()?;
+        let found = daemon
+            .api
+            .inspect_container(container, None)
+            .await
+            .map_err(failure)?;
+        let is_running = found.state.is_some_and(|it| it.running == Some(true));
+        let earlier = found
+            .network_settings
+            .and_then(|it| it.networks?.remove(network_name));
+        let mut connected = Ok(());
+        if let Some(earlier) = earlier.filter(|_| !is_running) {
+            // For a stopped container, Docker replaces the settings of a network with that name.
+            let request = NetworkConnectRequest {
+                container: container.to_owned(),
+                endpoint_config: Some(EndpointSettings {
+                    network_id: None,
+                    ..earlier
+                }),
+            };
+            connected = daemon.api.connect_network(network_name, request).await;
+        }
+        daemon.container_changed(container);
+        connected.map_err(failure)
+    }
+}
+
+fn failure(error: Error) -> EngineError {
+    if let Error::DockerResponseServerError { message, .. } = error {
+        return EngineError::Refused(message);
+    }
+    EngineError::NoAnswer(format!("{:#}", anyhow::Error::from(error)))
+}

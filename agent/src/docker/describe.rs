@@ -1,0 +1,297 @@
+//! Converts between the descriptions in Docker's API and those of the reconciler.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+
+use bollard::models::{
+    self, ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum, EndpointSettings,
+    RestartPolicyNameEnum,
+};
+use ipnet::IpNet;
+use libnetwork::NetworkDefinition;
+use libnetwork::engine::{Attachment, Container, Network, Settings};
+use serde_json::{Value, json};
+
+use super::{DRIVER, REFUSED, options, process};
+
+/// Texts in Docker's errors that mean that a container could not start because of a driver: in refusals of this agent and of
+/// its earlier versions, and if Docker did not reach the socket.
+const REFUSALS: [&str; 4] = [
+    REFUSED,
+    "remote: ",
+    "plugins/networkdb.sock",
+    "plugin \"networkdb\"",
+];
+
+/// The bridge that Docker adds to each container whose networks have no gateway.
+const GATEWAY: &str = "docker_gwbridge";
+
+/// Describes a network.
+pub(super) fn network(found: models::Network) -> Network {
+    let mut network = Network::default();
+    network.id = found.id.unwrap_or_default();
+    network.name = found.name.unwrap_or_default();
+    network.is_global = found.scope.as_deref() == Some("swarm");
+    network.is_ours = found.driver.as_deref() == Some(DRIVER) && !network.is_global;
+    network.is_gateway = network.name == GATEWAY;
+    let settings = &mut network.settings;
+    settings.internal = found.internal == Some(true);
+    settings.labels = found.labels.into_iter().flatten().collect();
+    for config in found.ipam.and_then(|ipam| ipam.config).unwrap_or_default() {
+        let Some(subnet) = config.subnet.and_then(|it| it.parse::<IpNet>().ok()) else {
+            continue;
+        };
+        let range = config.ip_range.and_then(|it| it.parse().ok());
+        let gateway = config.gateway.as_deref().and_then(address);
+        add_subnet(settings, subnet, range, gateway);
+        let reserved = config.auxiliary_addresses.into_iter().flatten();
+        let reserved = reserved.filter_map(|(name, ip)| Some((name, address(&ip)?)));
+        settings.options.reserved.extend(reserved);
+    }
+    let options: BTreeMap<String, String> = found.options.into_iter().flatten().collect();
+    network.copy_of = options::copy_of(&options);
+    network.unsupported = options::read(options, &mut network.settings).err();
+    network.is_declared = is_never_compared(&network.settings.labels);
+    network
+}
+
+/// Adds a subnet to the settings of a network. A gateway at the first address is the default, and is left out.
+pub(super) fn add_subnet(
+    settings: &mut Settings,
+    subnet: IpNet,
+    range: Option<IpNet>,
+    gateway: Option<IpAddr>,
+) {
+    let options = &mut settings.options;
+    settings.subnets.push(subnet.trunc());
+    options.ranges.extend(range.as_ref().map(IpNet::trunc));
+    options
+        .gateways
+        .extend(gateway.filter(|ip| Some(*ip) != first_address(subnet)));
+    settings.subnets.sort();
+    options.ranges.sort();
+    options.gateways.sort();
+}
+
+/// Returns the address after that of the subnet itself.
+pub(super) fn first_address(subnet: IpNet) -> Option<IpAddr> {
+    subnet.hosts().find(|ip| *ip != subnet.network())
+}
+
+/// Reads an address, with or without a prefix length.
+pub(super) fn address(text: &str) -> Option<IpAddr> {
+    text.split('/').next()?.parse().ok()
+}
+
+/// Returns true for a network of Compose 2 before 2.31, which uses an existing network whatever its settings are.
+fn is_never_compared(labels: &BTreeMap<String, String>) -> bool {
+    let version = labels.get("com.docker.compose.version");
+    version.is_some_and(|it| !it.starts_with("1."))
+        && !labels.contains_key("com.docker.compose.config-hash")
+}
+
+/// Returns the body of the request that creates the copy of a network.
+pub(super) fn copy(network: &NetworkDefinition) -> Value {
+    let settings = Settings::from(network);
+    let options = &settings.options;
+    let pools = settings.subnets.iter().map(|subnet| {
+        let mut gateways = options.gateways.iter().copied();
+        let gateway = gateways.find(|ip| subnet.contains(ip));
+        let mut pool =
+            json!({"Subnet": subnet, "Gateway": gateway.or_else(|| first_address(*subnet))});
+        if let Some(range) = options.ranges.iter().find(|range| subnet.contains(*range)) {
+            pool["IPRange"] = json!(range);
+        }
+        for (name, ip) in options
+            .reserved
+            .iter()
+            .filter(|(_, ip)| subnet.contains(*ip))
+        {
+            pool["AuxiliaryAddresses"][name] = json!(ip);
+        }
+        pool
+    });
+    json!({
+        "Name": network.name,
+        "Driver": DRIVER,
+        // Without it, Docker before version 25 creates a second network with the name.
+        "CheckDuplicate": true,
+        "Internal": settings.internal,
+        "EnableIPv6": settings.subnets.iter().any(|subnet| subnet.addr().is_ipv6()),
+        "IPAM": {"Driver": DRIVER, "Config": pools.collect::<Vec<_>>()},
+        "Options": options::of_copy(&network.id(), &settings),
+        "Labels": settings.labels,
+    })
+}
+
+/// Returns the body of the request that creates Docker's gateway network, as Docker would, but with a certain subnet.
+pub(super) fn gateway(subnet: IpNet) -> Value {
+    json!({
+        "Name": GATEWAY,
+        "CheckDuplicate": true,
+        "IPAM": {"Config": [{"Subnet": subnet}]},
+        "Options": {
+            "com.docker.network.bridge.name": GATEWAY,
+            "com.docker.network.bridge.enable_icc": "false",
+            "com.docker.network.bridge.enable_ip_masquerade": "true",
+        },
+    })
+}
+
+/// Describes a container as far as Docker's list does: without its namespace, aliases and links.
+pub(super) fn listed(found: ContainerSummary) -> Container {
+    let mut container = Container::default();
+    container.id = found.id.unwrap_or_default();
+    // The others contain the name of a container that has a link to it.
+    let mut names = found
+        .names
+        .iter()
+        .flatten()
+        .filter_map(|name| name.strip_prefix('/'));
+    container.name = names
+        .find(|name| !name.contains('/'))
+        .unwrap_or_default()
+        .to_owned();
+    container.is_running = matches!(
+        found.state,
+        Some(ContainerSummaryStateEnum::RUNNING | ContainerSummaryStateEnum::PAUSED)
+    );
+    container.attachments = attachments(
+        found
+            .network_settings
+            .and_then(|it| it.networks)
+            .into_iter()
+            .flatten(),
+    );
+    container
+}
+
+/// Describes a container of the daemon `process`, and tells whether it has a restart policy.
+pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Container, bool) {
+    let (state, settings) = (
+        found.state.unwrap_or_default(),
+        found.network_settings.unwrap_or_default(),
+    );
+    let policy = found.host_config.and_then(|it| it.restart_policy?.name);
+    let has_policy = !matches!(
+        policy,
+        None | Some(RestartPolicyNameEnum::EMPTY | RestartPolicyNameEnum::NO)
+    );
+    let error = state.error.unwrap_or_default();
+    let mut container = Container::default();
+    container.id = found.id.unwrap_or_default();
+    container.name = found
+        .name
+        .unwrap_or_default()
+        .trim_start_matches('/')
+        .to_owned();
+    container.is_running = state.running == Some(true) && state.restarting != Some(true);
+    container.is_refused =
+        has_policy && state.running != Some(true) && REFUSALS.iter().any(|it| error.contains(it));
+    container.attachments = attachments(settings.networks.into_iter().flatten());
+    if container.is_running {
+        let key = settings.sandbox_key.unwrap_or_default();
+        container.namespace = process::namespace(process, &key);
+        let error = || format!("its network namespace {key:?} is not visible to the agent");
+        container.error = container.namespace.is_none().then(error);
+    }
+    (container, has_policy)
+}
+
+/// Describes the networks of a container, sorted by name.
+fn attachments(networks: impl Iterator<Item = (String, EndpointSettings)>) -> Vec<Attachment> {
+    let networks: BTreeMap<String, EndpointSettings> = networks.collect();
+    let describe = |(name, found): (String, EndpointSettings)| {
+        let mut attachment = Attachment::default();
+        attachment.network = found.network_id.filter(|id| !id.is_empty() && *id != name);
+        attachment.network_name = name;
+        attachment.address = found.ip_address.as_deref().and_then(address);
+        attachment.mac = found.mac_address.and_then(|mac| mac.parse().ok());
+        // Since version 25, the aliases lack the names that Docker adds.
+        attachment.names = found
+            .dns_names
+            .into_iter()
+            .chain(found.aliases)
+            .flatten()
+            .collect();
+        attachment.links = found.links.iter().flatten().map(|it| link(it)).collect();
+        attachment.priority = found.gw_priority.unwrap_or_default();
+        attachment
+    };
+    networks.into_iter().map(describe).collect()
+}
+
+/// Returns the alias and the name of a link: `NAME`, `NAME:ALIAS` or `/NAME:/CONTAINER/ALIAS`.
+fn link(text: &str) -> (String, String) {
+    let (name, alias) = text.split_once(':').unwrap_or((text, text));
+    let last = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
+    (last(alias), last(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn container(description: Value) -> Container {
+        inspected(
+            serde_json::from_value(description).unwrap(),
+            "/proc/self".as_ref(),
+        )
+        .0
+    }
+
+    #[test]
+    fn names_and_links_are_read_in_all_versions_of_docker() {
+        let of_20 =
+            json!({"Aliases": ["0c12108ebcda", "first"], "Links": ["/db:/web/sql", "cache"]});
+        let of_26 = json!({"Aliases": null, "DNSNames": ["0c12108ebcda", "first"], "Links": ["db:sql", "cache"]});
+        for network in [of_20, of_26] {
+            let container = container(json!({"NetworkSettings": {"Networks": {"app": network}}}));
+            let attachment = &container.attachments[0];
+            assert_eq!(attachment.names, ["0c12108ebcda", "first"]);
+            assert_eq!(
+                json!(attachment.links),
+                json!({"sql": "db", "cache": "cache"})
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_container_with_a_policy_that_a_driver_has_refused_is_started() {
+        for (policy, error, expected) in [
+            (
+                "always",
+                "remote: networkdb agent: no address could be requested",
+                true,
+            ),
+            ("on-failure", "plugin \"networkdb\" not found", true),
+            (
+                "no",
+                "remote: networkdb agent: no address could be requested",
+                false,
+            ),
+            (
+                "always",
+                "exec: \"networkdb-test\": executable file not found",
+                false,
+            ),
+            ("unless-stopped", "", false),
+        ] {
+            let found = json!({"State": {"Error": error}, "HostConfig": {"RestartPolicy": {"Name": policy}}});
+            assert_eq!(container(found).is_refused, expected, "{policy}: {error}");
+        }
+    }
+
+    #[test]
+    fn copy_is_read_as_its_network() {
+        let mut definition =
+            json!({"name": "app", "vni": 7, "subnets": ["172.28.0.0/24", "fd00:28::/64"]});
+        (definition["mtu"], definition["internal"]) = (json!(1400), json!(true));
+        definition["labels"] = json!({"team": "red"});
+        let definition: NetworkDefinition = serde_json::from_value(definition).unwrap();
+        let found = network(serde_json::from_value(copy(&definition)).unwrap());
+        assert_eq!(found.settings, Settings::from(&definition));
+        assert_eq!(found.copy_of, Some(definition.id()));
+    }
+}

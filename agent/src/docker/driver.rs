@@ -1,0 +1,182 @@
+//! Docker's calls for networks and endpoints.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use ipnet::IpNet;
+use libnetwork::controller::Endpoint;
+use libnetwork::dns;
+use libnetwork::engine::{Engine as _, NetworkRequest};
+use libnetwork::plugin::{
+    CreateEndpoint, CreateNetwork, CreatedEndpoint, EndpointInterface, InterfaceName, Join, Joined,
+};
+use overlay_sync::kernel::container::Namespace;
+use tokio::join;
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::observer::Observer;
+use super::{DRIVER, Docker, describe, options, process};
+
+/// Member of a request's options with those of `-o`.
+const GENERIC: &str = "com.docker.network.generic";
+
+/// Interval between two looks at the namespace of a container that Docker creates, and their number.
+const ENTRY_PERIOD: Duration = Duration::from_millis(3);
+const ENTRIES_MAX: u32 = 3_000;
+
+impl Docker {
+    /// Refuses a new network that cannot work.
+    pub(super) async fn create_network(&self, request: CreateNetwork) -> Result<()> {
+        let (mut new, mut is_any) = (NetworkRequest::default(), false);
+        for pool in request.ipv4_data.iter().chain(&request.ipv6_data) {
+            ensure!(
+                pool.address_space == DRIVER,
+                "only {DRIVER} knows which addresses are free on all hosts: type `docker network create -d {DRIVER} --ipam-driver {DRIVER} NAME`"
+            );
+            let subnet: IpNet = pool.pool.parse().context("the subnet")?;
+            let (asked, gateway) = (self.ipam.take_new(subnet), describe::address(&pool.gateway));
+            new.is_subnet_given |= subnet.addr().is_ipv4() && !asked.is_chosen;
+            is_any |= asked.is_any;
+            describe::add_subnet(&mut new.settings, subnet, asked.range, gateway);
+        }
+        let given = request.options.get(GENERIC).cloned().unwrap_or_default();
+        let given: Option<BTreeMap<String, String>> =
+            serde_json::from_value(given).context("the options")?;
+        let given = given.unwrap_or_default();
+        if options::copy_of(&given).is_some() {
+            return Ok(());
+        }
+        options::read(given, &mut new.settings).map_err(|error| anyhow!(error))?;
+        new.id = request.network_id;
+        if is_any {
+            self.client
+                .keep_subnets(&new.id, &new.settings.subnets)
+                .await?;
+        }
+        Ok(self.reconciler.accept_network(new).await?)
+    }
+
+    /// Returns what Docker does not know of an endpoint.
+    pub(super) async fn create_endpoint(
+        &self,
+        request: &CreateEndpoint,
+    ) -> Result<CreatedEndpoint> {
+        let interface = &request.interface;
+        let address: IpNet = interface.address.parse().context("the address")?;
+        let endpoint = self
+            .reconciler
+            .endpoint_with(address.trunc(), address.addr());
+        let endpoint = endpoint
+            .filter(|it| it.is_starting)
+            .context("no endpoint has the address; try again")?;
+        self.ipam.end_pair(&endpoint);
+        self.prepare_gateway().await?;
+        let mut answer = EndpointInterface::default();
+        match interface.mac_address.as_str() {
+            "" => answer.mac_address = endpoint.mac().to_string(),
+            given => {
+                let mac = given.parse().context("the MAC address")?;
+                self.reconciler.set_mac(&endpoint, mac).await?;
+            }
+        }
+        let v6 = endpoint.addresses.iter().find(|net| net.addr().is_ipv6());
+        let v6 = v6.filter(|_| interface.address_ipv6.is_empty());
+        answer.address_ipv6 = v6.map(ToString::to_string).unwrap_or_default();
+        self.created
+            .lock()
+            .insert(request.endpoint_id.clone(), endpoint);
+        Ok(CreatedEndpoint {
+            interface: Some(answer),
+        })
+    }
+
+    /// Creates Docker's gateway network if Docker is about to, and could choose a subnet that a network of the cluster has.
+    async fn prepare_gateway(&self) -> Result<()> {
+        let networks = self.reconciler.networks();
+        let is_in_pools = |subnet: &IpNet| matches!(subnet.addr(), IpAddr::V4(ip) if ip.is_private() && ip.octets()[0] != 10);
+        let mut exposed = networks
+            .iter()
+            .filter(|(it, _)| it.is_ours && !it.settings.internal);
+        if networks.iter().any(|(it, _)| it.is_gateway)
+            || !exposed.any(|(it, _)| it.settings.subnets.iter().any(is_in_pools))
+        {
+            return Ok(());
+        }
+        let _alone = self.gateway.lock().await;
+        let snapshot = self.client.observe(false).await?.unwrap_or_default();
+        if !snapshot.networks.iter().any(|it| it.is_gateway) {
+            let request = describe::gateway(self.free_subnet(false, None).await?);
+            self.client
+                .create(&request)
+                .await
+                .context("cannot create docker_gwbridge")?;
+        }
+        Ok(())
+    }
+
+    /// Passes the interface of an endpoint to Docker.
+    pub(super) fn join(&self, request: Join) -> Result<Joined> {
+        let endpoint = self.created.lock().remove(&request.endpoint_id);
+        let endpoint =
+            endpoint.context("it has restarted and does not know the endpoint; try again")?;
+        let interface_name = Some(InterfaceName {
+            src_name: endpoint.interface.clone(),
+            dst_prefix: "eth".to_owned(),
+        });
+        let docker = self.clone();
+        tokio::spawn(async move {
+            if let Err(error) = docker.enter(&endpoint, &request).await {
+                debug!(%error, "a container gets its names after its start");
+            }
+        });
+        Ok(Joined {
+            interface_name,
+            ..Joined::default()
+        })
+    }
+
+    /// Gives an endpoint to its container before the first process there runs. Docker needs longer for the rules of its own
+    /// name server. The reconciler does the same, but only after the start.
+    async fn enter(&self, endpoint: &Endpoint, request: &Join) -> Result<()> {
+        let daemon = self.client.daemon()?;
+        let entered = async {
+            let namespace = await_name_server(&daemon, &request.sandbox_key).await?;
+            self.reconciler.enter(endpoint, namespace.clone()).await?;
+            anyhow::Ok(namespace)
+        };
+        // Docker describes the network also while it starts the container.
+        let (network, namespace) = join!(
+            daemon.api.inspect_network(&request.network_id, None),
+            entered
+        );
+        let mut containers = network?.containers.into_iter().flatten();
+        let container =
+            containers.find(|(_, it)| it.endpoint_id.as_ref() == Some(&request.endpoint_id));
+        let name = container
+            .and_then(|(_, it)| it.name)
+            .context("the network lacks the endpoint")?;
+        let address = endpoint
+            .addresses
+            .first()
+            .context("the endpoint has no address")?;
+        daemon.enter(&name, (&request.network_id, address.addr()), namespace?);
+        Ok(())
+    }
+}
+
+/// Waits until Docker has opened its name server in a namespace, and returns the path of that.
+async fn await_name_server(daemon: &Observer, key: &str) -> Result<PathBuf> {
+    let has_name_server =
+        |path: &PathBuf| Namespace::open(path).is_ok_and(|it| it.has_name_server(dns::SERVER));
+    for _ in 0..ENTRIES_MAX {
+        if let Some(path) = process::namespace(&daemon.process, key).filter(has_name_server) {
+            return Ok(path);
+        }
+        sleep(ENTRY_PERIOD).await;
+    }
+    Err(anyhow!("the container has not started"))
+}

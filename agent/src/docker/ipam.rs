@@ -1,0 +1,272 @@
+//! Docker's calls for subnets and addresses. They name a network only by its subnet, and never name the container.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use ipnet::IpNet;
+use libnetwork::Name;
+use libnetwork::controller::Endpoint;
+use libnetwork::engine::Engine as _;
+use parking_lot::Mutex;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{sleep, timeout};
+
+use super::Docker;
+use super::describe::first_address;
+
+/// Option of a request for the address of a gateway.
+const ADDRESS_TYPE: &str = "RequestAddressType";
+
+/// Longest time between the requests for the IPv4 and the IPv6 address of a container.
+const PAIR_MAX: Duration = Duration::from_secs(1);
+
+/// Longest time between the request for a subnet and the creation of its network.
+const CREATION_MAX: Duration = Duration::from_secs(10);
+
+/// Body of `RequestPool`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct PoolRequest {
+    pool: String,
+    #[serde(default)]
+    sub_pool: String,
+    #[serde(default)]
+    v6: bool,
+}
+
+/// Answer to `RequestPool`, and body of `ReleasePool`.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Pool {
+    #[serde(rename = "PoolID")]
+    id: String,
+    #[serde(default)]
+    pool: String,
+}
+
+/// Body of `RequestAddress` and `ReleaseAddress`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct AddressRequest {
+    #[serde(rename = "PoolID")]
+    pool_id: String,
+    #[serde(default)]
+    address: String,
+    #[serde(default)]
+    options: Option<BTreeMap<String, Value>>,
+}
+
+/// Answer to `RequestAddress`.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Address {
+    address: IpNet,
+}
+
+/// What connects one call with the next. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ipam {
+    /// Subnets of networks that Docker is creating. Addresses that it requests there are auxiliary ones.
+    new: Arc<Mutex<BTreeMap<IpNet, NewPool>>>,
+    /// The requests for the IPv4 and the IPv6 address of a container do not say that they belong together. Docker sends one
+    /// directly after the other, so the next container waits for this lock.
+    pair: Arc<tokio::sync::Mutex<()>>,
+    /// The endpoint whose IPv6 address Docker requests next.
+    last: Arc<Mutex<Option<Last>>>,
+}
+
+/// A subnet of a network that Docker is creating.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NewPool {
+    /// Distinguishes it from a later one with the same subnet.
+    number: u64,
+    /// This agent has chosen the subnet.
+    pub(super) is_chosen: bool,
+    /// The user has given only its size.
+    pub(super) is_any: bool,
+    pub(super) range: Option<IpNet>,
+}
+
+#[derive(Debug)]
+struct Last {
+    endpoint: Endpoint,
+    _pair: Option<OwnedMutexGuard<()>>,
+}
+
+impl Docker {
+    /// Returns the subnet of a new network.
+    pub(super) async fn request_pool(&self, request: &PoolRequest) -> Result<Pool> {
+        let parse = |text: &str| {
+            (!text.is_empty())
+                .then(|| text.parse::<IpNet>())
+                .transpose()
+        };
+        let given = parse(&request.pool).context("the subnet")?;
+        let range = parse(&request.sub_pool).context("--ip-range")?;
+        // `0.0.0.0/24` means any subnet of that size.
+        let any = given.filter(|subnet| subnet.addr().is_unspecified());
+        let (subnet, is_chosen) = match given.filter(|_| any.is_none()) {
+            Some(subnet) => (subnet, false),
+            None => (
+                self.free_subnet(request.v6, any.map(|it| it.prefix_len()))
+                    .await?,
+                true,
+            ),
+        };
+        let number = SysRng.try_next_u64()?;
+        self.ipam.new.lock().insert(
+            subnet,
+            NewPool {
+                number,
+                is_chosen,
+                is_any: any.is_some(),
+                range,
+            },
+        );
+        let new = Arc::clone(&self.ipam.new);
+        tokio::spawn(async move {
+            // Docker may end in between.
+            sleep(CREATION_MAX).await;
+            new.lock().retain(|_, pool| pool.number != number);
+        });
+        let id = subnet.to_string();
+        Ok(Pool {
+            pool: id.clone(),
+            id,
+        })
+    }
+
+    /// Returns a subnet that no network of the cluster or of Docker has.
+    pub(super) async fn free_subnet(&self, is_ipv6: bool, length: Option<u8>) -> Result<IpNet> {
+        let free = match is_ipv6 {
+            // A random unique local prefix (RFC 4193).
+            true => IpNet::new(
+                Ipv6Addr::from(0xfd << 120 | u128::from(SysRng.try_next_u64()? >> 8) << 64).into(),
+                64,
+            )?,
+            false => {
+                let name = Name::try_from(format!("{:016x}", SysRng.try_next_u64()?))?;
+                self.definitions
+                    .free_subnet(&name)
+                    .await?
+                    .context("no subnet is left")?
+            }
+        };
+        let length = length.unwrap_or(free.prefix_len());
+        ensure!(
+            length >= free.prefix_len(),
+            "give the address of a subnet that is larger than /{}",
+            free.prefix_len()
+        );
+        Ok(IpNet::new(free.addr(), length)?)
+    }
+
+    /// Ends the creation of a network that has failed. The reconciler learns of a removed network from Docker's events.
+    pub(super) fn release_pool(&self, pool: &Pool) -> Result<()> {
+        self.ipam.take_new(pool.id.parse().context("the pool")?);
+        Ok(())
+    }
+
+    /// Gives out an address.
+    pub(super) async fn request_address(&self, request: &AddressRequest) -> Result<Address> {
+        let pool: IpNet = request.pool_id.parse().context("the pool")?;
+        let ip: Option<IpAddr> = match request.address.as_str() {
+            "" => None,
+            address => Some(address.parse()?),
+        };
+        let is_gateway = request
+            .options
+            .iter()
+            .any(|it| it.contains_key(ADDRESS_TYPE));
+        if is_gateway || ip.is_some() && self.is_new(pool).await? {
+            // The definition of the network keeps containers from it.
+            let ip = ip
+                .or_else(|| first_address(pool))
+                .context("the subnet is too small")?;
+            return Ok(Address {
+                address: IpNet::new(ip, pool.prefix_len())?,
+            });
+        }
+        if pool.addr().is_ipv6() {
+            return self.ipam.second_address(ip);
+        }
+        let endpoint = self.reconciler.reserve(pool, ip).await?;
+        let address = endpoint.addresses.iter().find(|net| net.addr().is_ipv4());
+        let address = *address.context("the network has no IPv4 addresses")?;
+        if endpoint.addresses.len() > 1 {
+            self.ipam.begin_pair(endpoint).await;
+        }
+        Ok(Address { address })
+    }
+
+    /// Returns true while Docker creates its first network with a subnet. A second one is refused.
+    async fn is_new(&self, pool: IpNet) -> Result<bool> {
+        if !self.ipam.new.lock().contains_key(&pool) {
+            return Ok(false);
+        }
+        let snapshot = self.client.observe(false).await?.unwrap_or_default();
+        let mut networks = snapshot.networks.iter();
+        Ok(!networks.any(|it| it.is_ours && it.settings.subnets.contains(&pool)))
+    }
+
+    /// Frees the addresses of a container.
+    pub(super) async fn release_address(&self, request: &AddressRequest) -> Result<()> {
+        let (pool, address): (IpNet, IpAddr) = (request.pool_id.parse()?, request.address.parse()?);
+        // Docker releases the IPv6 address, too.
+        if address.is_ipv4() {
+            // Docker has not joined it if the container could not start.
+            self.created.lock().retain(|_, it| !it.has_address(address));
+            self.reconciler.release(pool, address).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Ipam {
+    /// Returns what the requests have shown of a new network's subnet. Further addresses there are those of containers.
+    pub(super) fn take_new(&self, subnet: IpNet) -> NewPool {
+        self.new.lock().remove(&subnet).unwrap_or_default()
+    }
+
+    /// Waits for the container before this one, and expects the request for the IPv6 address of an endpoint.
+    async fn begin_pair(&self, endpoint: Endpoint) {
+        let pair = timeout(2 * PAIR_MAX, Arc::clone(&self.pair).lock_owned()).await;
+        let (ipam, expected) = (self.clone(), endpoint.clone());
+        *self.last.lock() = Some(Last {
+            endpoint,
+            _pair: pair.ok(),
+        });
+        tokio::spawn(async move {
+            sleep(PAIR_MAX).await;
+            ipam.end_pair(&expected);
+        });
+    }
+
+    /// Stops expecting the request for the IPv6 address of an endpoint. Docker sends none if its network has no such subnet.
+    pub(super) fn end_pair(&self, endpoint: &Endpoint) {
+        self.last
+            .lock()
+            .take_if(|last| last.endpoint.id == endpoint.id);
+    }
+
+    /// Returns the IPv6 address of the container whose IPv4 address was requested last.
+    fn second_address(&self, wanted: Option<IpAddr>) -> Result<Address> {
+        let last = self.last.lock().take();
+        let last = last.context("the network has no IPv6 subnet in the cluster, or no IPv4 address was requested before")?;
+        let mut addresses = last.endpoint.addresses.iter();
+        let address = addresses.find(|net| net.addr().is_ipv6());
+        let address = *address.context("the network has no IPv6 addresses")?;
+        ensure!(
+            wanted.is_none_or(|wanted| wanted == address.addr()),
+            "both addresses of a container end with the same number: leave out --ip6, or add the --ip that belongs to it"
+        );
+        Ok(Address { address })
+    }
+}

@@ -1,0 +1,334 @@
+//! Follows the networks and containers of one run of the Docker daemon.
+//!
+//! An event only says what to read again. Docker does not describe a container while it starts or stops it, so each one is
+//! inspected in its own task. Until then the last description counts, or the short one of Docker's list.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bollard::errors::Error;
+use bollard::models::{EventMessage, EventMessageTypeEnum};
+use bollard::query_parameters::{EventsOptions, ListContainersOptions};
+use futures_util::StreamExt as _;
+use libnetwork::engine::{Container, Network, Snapshot};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{sleep, timeout};
+
+use super::describe;
+
+/// The events that change networks and containers.
+const EVENTS: [&str; 8] = [
+    "create",
+    "start",
+    "die",
+    "destroy",
+    "rename",
+    "update",
+    "connect",
+    "disconnect",
+];
+
+/// Limit on the containers that are inspected at the same time. Further ones wait.
+const INSPECTIONS_MAX: u32 = 64;
+
+/// Longest wait for the first description of all containers.
+const FIRST_INSPECTIONS: Duration = Duration::from_secs(1);
+
+/// Number of removed networks that are remembered.
+const REMOVED_MAX: usize = 1_024;
+
+/// Pause after the events have ended, before the daemon is read again.
+const END_PAUSE: Duration = Duration::from_millis(200);
+
+/// A run of the daemon.
+#[derive(Debug)]
+pub(super) struct Observer {
+    pub(super) api: bollard::Docker,
+    /// Directory of the daemon in `/proc`.
+    pub(super) process: PathBuf,
+    changed: Arc<Notify>,
+    inspections: Semaphore,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Counts the changes, so that an answer does not undo one that came after its request.
+    clock: u64,
+    has_ended: bool,
+    is_listed: bool,
+    networks: Vec<Network>,
+    /// Time of the last change of the networks, and of the request that has listed them.
+    networks_changed: u64,
+    networks_listed: u64,
+    removed: VecDeque<String>,
+    containers: BTreeMap<String, Known>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    container: Option<Container>,
+    has_policy: bool,
+    /// Time of the last reason to inspect it, and of the last change of the description.
+    changed: u64,
+    described: u64,
+    is_inspecting: bool,
+}
+
+impl State {
+    fn tick(&mut self) -> u64 {
+        self.clock += 1;
+        self.clock
+    }
+}
+
+impl Observer {
+    /// Starts to follow the events of a daemon. `changed` is notified after each change.
+    pub(super) fn start(api: bollard::Docker, process: PathBuf, changed: Arc<Notify>) -> Arc<Self> {
+        let observer = Arc::new(Self {
+            inspections: Semaphore::new(INSPECTIONS_MAX as usize),
+            state: Mutex::default(),
+            api,
+            process,
+            changed,
+        });
+        tokio::spawn(Arc::clone(&observer).follow(unix_time()));
+        observer
+    }
+
+    /// Returns true if it no longer gets events.
+    pub(super) fn has_ended(&self) -> bool {
+        self.state.lock().has_ended
+    }
+
+    async fn follow(self: Arc<Self>, since: String) {
+        let filters = [("type", &["container", "network"][..]), ("event", &EVENTS)];
+        let filters = filters.map(|(name, values)| {
+            (
+                name.to_owned(),
+                values.iter().map(ToString::to_string).collect(),
+            )
+        });
+        let mut events = self.api.events(Some(EventsOptions {
+            // The first lists may be answered before this request.
+            since: Some(since),
+            until: None,
+            filters: Some(filters.into()),
+        }));
+        while let Some(Ok(event)) = events.next().await {
+            self.take(event);
+        }
+        sleep(END_PAUSE).await;
+        self.state.lock().has_ended = true;
+        self.changed.notify_one();
+    }
+
+    fn take(self: &Arc<Self>, event: EventMessage) {
+        let actor = event.actor.unwrap_or_default();
+        let id = actor.id.unwrap_or_default();
+        if event.typ != Some(EventMessageTypeEnum::NETWORK) {
+            return self.inspect(&mut self.state.lock(), id);
+        }
+        if let Some(container) = actor.attributes.and_then(|mut it| it.remove("container")) {
+            return self.inspect(&mut self.state.lock(), container);
+        }
+        if event.action.as_deref() == Some("destroy") {
+            let removed = &mut self.state.lock().removed;
+            removed.truncate(REMOVED_MAX - 1);
+            removed.push_front(id);
+        }
+        self.networks_changed();
+    }
+
+    /// Lists the networks again for the next snapshot.
+    pub(super) fn networks_changed(&self) {
+        let mut state = self.state.lock();
+        state.networks_changed = state.tick();
+        self.changed.notify_one();
+    }
+
+    /// Inspects a container again.
+    pub(super) fn container_changed(self: &Arc<Self>, id: &str) {
+        self.inspect(&mut self.state.lock(), id.to_owned());
+    }
+
+    fn inspect(self: &Arc<Self>, state: &mut State, id: String) {
+        let now = state.tick();
+        let known = state.containers.entry(id.clone()).or_default();
+        known.changed = now;
+        if !std::mem::replace(&mut known.is_inspecting, true) {
+            tokio::spawn(Arc::clone(self).run_inspection(id));
+        }
+    }
+
+    /// Inspects a container until it has not changed during the request.
+    async fn run_inspection(self: Arc<Self>, id: String) {
+        let _permit = self.inspections.acquire().await;
+        loop {
+            let asked = self.state.lock().tick();
+            let found = self.api.inspect_container(&id, None).await;
+            let found = found.map(|found| describe::inspected(found, &self.process));
+            let mut state = self.state.lock();
+            let now = state.tick();
+            let known = state.containers.entry(id.clone()).or_default();
+            let before = known.container.clone();
+            match found {
+                Ok((container, has_policy)) => {
+                    (known.container, known.has_policy) = (Some(container), has_policy)
+                }
+                Err(Error::DockerResponseServerError {
+                    status_code: 404, ..
+                }) => known.container = None,
+                Err(error) => known
+                    .container
+                    .iter_mut()
+                    .for_each(|it| it.error = Some(error.to_string())),
+            }
+            known.described = now;
+            if known.container != before {
+                self.changed.notify_one();
+            }
+            if known.changed < asked {
+                known.is_inspecting = false;
+                return;
+            }
+        }
+    }
+
+    /// Reports a container that Docker is starting as running, so that it has its names and links from its first instruction.
+    pub(super) fn enter(
+        self: &Arc<Self>,
+        name: &str,
+        (network, address): (&str, IpAddr),
+        namespace: PathBuf,
+    ) {
+        let mut state = self.state.lock();
+        let network = state
+            .networks
+            .iter()
+            .find(|it| it.id == network)
+            .map(|it| it.name.clone());
+        let mut containers = state
+            .containers
+            .values_mut()
+            .filter_map(|it| it.container.as_mut());
+        let Some(container) = containers.find(|it| it.name == name) else {
+            return;
+        };
+        let mut attachments = container.attachments.iter_mut();
+        if let Some(attachment) = attachments.find(|it| Some(&it.network_name) == network.as_ref())
+        {
+            (attachment.address, attachment.mac) = (Some(address), None);
+            (container.is_running, container.namespace) = (true, Some(namespace));
+            self.changed.notify_one();
+        }
+        // The start can still fail.
+        let id = container.id.clone();
+        self.inspect(&mut state, id);
+    }
+
+    /// Returns the networks and containers. With `refresh`, compares them with Docker's lists first.
+    pub(super) async fn snapshot(self: &Arc<Self>, refresh: bool) -> Result<Snapshot, Error> {
+        let is_first = !self.state.lock().is_listed;
+        if refresh || is_first {
+            self.list_containers().await?;
+            self.state.lock().networks_listed = 0;
+        }
+        let (asked, is_current) = {
+            let mut state = self.state.lock();
+            (state.tick(), state.networks_listed > state.networks_changed)
+        };
+        if !is_current {
+            let found = self.api.list_networks(None).await?;
+            let mut state = self.state.lock();
+            state.networks = found.into_iter().map(describe::network).collect();
+            state.networks_listed = asked;
+        }
+        if is_first {
+            // Those that take longer follow as changes.
+            drop(
+                timeout(
+                    FIRST_INSPECTIONS,
+                    self.inspections.acquire_many(INSPECTIONS_MAX),
+                )
+                .await,
+            );
+        }
+        let (mut state, mut snapshot) = (self.state.lock(), Snapshot::default());
+        state.is_listed = true;
+        state
+            .containers
+            .retain(|_, it| it.is_inspecting || it.container.is_some());
+        snapshot.instance = self.process.display().to_string();
+        snapshot.networks = state.networks.clone();
+        snapshot.removed = state.removed.iter().cloned().collect();
+        snapshot.containers = state
+            .containers
+            .values()
+            .filter_map(|it| it.container.clone())
+            .collect();
+        Ok(snapshot)
+    }
+
+    /// Inspects the containers that differ from Docker's list, and forgets those that it lacks.
+    async fn list_containers(self: &Arc<Self>) -> Result<(), Error> {
+        let asked = self.state.lock().tick();
+        let options = ListContainersOptions {
+            all: true,
+            ..ListContainersOptions::default()
+        };
+        let listed = self.api.list_containers(Some(options)).await?;
+        let listed = listed.into_iter().map(describe::listed);
+        let listed: BTreeMap<String, Container> = listed.map(|it| (it.id.clone(), it)).collect();
+        let mut state = self.state.lock();
+        for (id, known) in &mut state.containers {
+            if !listed.contains_key(id) && known.described < asked {
+                known.container = None;
+            }
+        }
+        for (id, listed) in listed {
+            let known = state.containers.entry(id.clone()).or_default();
+            // A failed start has no event, and does not show in the list.
+            let may_be_refused = known.has_policy && !listed.is_running;
+            let is_current = known
+                .container
+                .as_ref()
+                .is_some_and(|it| agrees(it, &listed));
+            if known.container.is_none() && known.described < asked {
+                known.container = Some(listed);
+            }
+            if may_be_refused || !is_current {
+                self.inspect(&mut state, id);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if the full description of a container agrees with Docker's list.
+fn agrees(known: &Container, listed: &Container) -> bool {
+    let networks = |container: &Container| -> Vec<_> {
+        let attachments = container.attachments.iter();
+        attachments
+            .map(|it| (it.network_name.clone(), it.network.clone(), it.address))
+            .collect()
+    };
+    (&known.name, known.is_running) == (&listed.name, listed.is_running)
+        && known.error.is_none()
+        && known.namespace.is_some() == known.is_running
+        && networks(known) == networks(listed)
+}
+
+/// Returns the present time as Docker's API takes it.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "Docker selects events by the clock of this host"
+)]
+fn unix_time() -> String {
+    let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    time.unwrap_or_default().as_secs().to_string()
+}

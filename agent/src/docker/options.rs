@@ -1,0 +1,145 @@
+//! Driver options of Docker's networks (`-o`). One that restricts access is obeyed or refused, never ignored.
+
+use std::collections::BTreeMap;
+
+use libnetwork::engine::Settings;
+use networkdb::NetworkId;
+
+/// The MTU of the containers.
+const MTU: &str = "com.docker.network.driver.mtu";
+
+/// Marks a copy that the agent has created, with the id of the network in the cluster. Compose 1 refuses a network with an
+/// option that its file lacks, except for three. Of these, this one means the id of a network outside of Docker.
+const COPY_OF: &str = "com.docker.network.windowsshim.hnsid";
+
+/// Options that Docker sets itself.
+const IMPLIED: [&str; 2] = [
+    "com.docker.network.enable_ipv4",
+    "com.docker.network.enable_ipv6",
+];
+
+/// Start of the options of Docker's bridge.
+const BRIDGE: &str = "com.docker.network.bridge.";
+
+/// Spellings of true, as Go reads them.
+const TRUE: &[&str] = &["1", "t", "T", "true", "True", "TRUE"];
+
+/// Returns the network that a copy stands for.
+pub(super) fn copy_of(options: &BTreeMap<String, String>) -> Option<NetworkId> {
+    NetworkId::new(options.get(COPY_OF)?.as_str()).ok()
+}
+
+/// Puts options into the settings of a network. Returns an error if no network of the cluster can follow one.
+pub(super) fn read(
+    mut options: BTreeMap<String, String>,
+    settings: &mut Settings,
+) -> Result<(), String> {
+    options.retain(|name, _| name != COPY_OF && !IMPLIED.contains(&name.as_str()));
+    let mtu = options.remove(MTU);
+    let refused = options.iter().find_map(|(name, value)| {
+        let advice = refusal(name, value)?;
+        Some(format!(
+            "the option {name}={value} is not supported: {advice}"
+        ))
+    });
+    settings.options.driver = options;
+    let mtu = mtu.map(|text| {
+        text.trim()
+            .parse()
+            .map_err(|_| format!("{MTU}={text} is not a number"))
+    });
+    // Docker reads 0 as the default.
+    settings.mtu = mtu.transpose()?.filter(|mtu| *mtu > 0);
+    refused.map_or(Ok(()), Err)
+}
+
+/// Returns the options of a network's copy.
+pub(super) fn of_copy(network: &NetworkId, settings: &Settings) -> BTreeMap<String, String> {
+    let mut options = settings.options.driver.clone();
+    options.extend(settings.mtu.map(|mtu| (MTU.to_owned(), mtu.to_string())));
+    options.insert(COPY_OF.to_owned(), network.to_string());
+    options
+}
+
+/// Returns what to do instead of an option that restricts access, `None` if it does not.
+fn refusal(name: &str, value: &str) -> Option<&'static str> {
+    let (harmless, advice): (&[&str], _) = match name.strip_prefix(BRIDGE).unwrap_or(name) {
+        "host_binding_ipv4" => (
+            &["", "0.0.0.0"],
+            "give the address with each port, as in `-p 127.0.0.1:8080:80`",
+        ),
+        "enable_icc" => (
+            TRUE,
+            "containers of one network reach each other; use separate networks",
+        ),
+        "enable_ip_masquerade" => (TRUE, "use --internal for a network without a way out"),
+        "gateway_mode_ipv4" | "gateway_mode_ipv6" => (
+            &["", "nat", "nat-unprotected"],
+            "use --internal for a network without a way out",
+        ),
+        "com.docker.network.host_ipv4" | "com.docker.network.host_ipv6" => (
+            &[""],
+            "traffic leaves through docker_gwbridge; set the option there",
+        ),
+        // Docker's overlay encrypts with any value.
+        "encrypted" | "com.docker.network.driver.encrypted" => (
+            &[],
+            "traffic between hosts is not encrypted; connect the hosts by a VPN",
+        ),
+        _ => return None,
+    };
+    (!harmless.contains(&value)).then_some(advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings_with(option: &str) -> Result<Settings, String> {
+        let (name, value) = option.split_once('=').unwrap();
+        let mut settings = Settings::default();
+        read([(name.to_owned(), value.to_owned())].into(), &mut settings)?;
+        Ok(settings)
+    }
+
+    #[test]
+    fn options_that_restrict_access_are_refused_by_name() {
+        for option in [
+            "com.docker.network.bridge.host_binding_ipv4=127.0.0.1",
+            "com.docker.network.bridge.enable_icc=false",
+            "com.docker.network.bridge.enable_icc=0",
+            "com.docker.network.bridge.enable_ip_masquerade=False",
+            "com.docker.network.bridge.gateway_mode_ipv6=routed",
+            "com.docker.network.host_ipv4=192.0.2.1",
+            "encrypted=",
+            "com.docker.network.driver.mtu=large",
+        ] {
+            assert!(
+                settings_with(option).unwrap_err().contains(option),
+                "{option}"
+            );
+        }
+    }
+
+    #[test]
+    fn copy_has_the_other_options() {
+        let id = NetworkId::new("0123").unwrap();
+        for option in [
+            "com.docker.network.bridge.name=br-mailcow",
+            "com.docker.network.bridge.host_binding_ipv4=0.0.0.0",
+            "com.docker.network.bridge.enable_icc=True",
+            "com.docker.network.driver.mtu=1400",
+        ] {
+            let settings = settings_with(option).unwrap();
+            let (options, mut again) = (of_copy(&id, &settings), Settings::default());
+            assert!(
+                options
+                    .iter()
+                    .any(|(name, value)| format!("{name}={value}") == option)
+            );
+            assert_eq!(copy_of(&options), Some(id.clone()));
+            read(options, &mut again).unwrap();
+            assert_eq!(again, settings);
+        }
+    }
+}

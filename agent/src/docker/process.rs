@@ -1,0 +1,58 @@
+//! Finds the Docker daemon of this host, and the network namespaces of its containers.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use overlay_sync::kernel::netns::NamespaceId;
+
+/// Socket of the API.
+pub(super) const SOCKET: &str = "/run/docker.sock";
+
+/// File in which Docker writes the number of its process, unless it has another setting.
+const PROCESS_FILE: &str = "/run/docker.pid";
+
+/// Name of the process.
+const PROCESS: &str = "dockerd";
+
+/// Returns true if Docker runs on this host.
+pub(super) fn runs_here() -> bool {
+    process().is_some()
+}
+
+/// Returns the directory in `/proc` of the Docker that runs on this host. The socket of another one is visible in a container, for
+/// example.
+pub(super) fn process() -> Option<PathBuf> {
+    let namespace = |process: &Path| NamespaceId::of(&process.join("ns/net")).ok();
+    let own = namespace("/proc/self".as_ref());
+    let is_here = |process: &PathBuf| own.is_some() && namespace(process) == own;
+    if !Path::new(SOCKET).exists() {
+        return None;
+    }
+    if let Ok(number) = fs::read_to_string(PROCESS_FILE) {
+        return Some(Path::new("/proc").join(number.trim())).filter(is_here);
+    }
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let is_docker = |process: &PathBuf| {
+        let name = fs::read_to_string(process.join("comm"));
+        name.is_ok_and(|name| name.trim() == PROCESS)
+    };
+    let mut engines = processes.map(|process| process.path()).filter(is_docker);
+    engines.find(is_here)
+}
+
+/// Returns the path at which this process finds a namespace that Docker calls `key`, `None` if there is none. Docker can have
+/// mounts of its own, as in Ubuntu's snap.
+pub(super) fn namespace(process: &Path, key: &str) -> Option<PathBuf> {
+    let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+    let of_namespaces = device("/proc/self/ns/net".as_ref())?;
+    // `/var/run` is a link, which would lead back to the mounts of this process.
+    let inside = key
+        .strip_prefix("/var")
+        .filter(|rest| rest.starts_with("/run/"));
+    let inside = process
+        .join("root")
+        .join(inside.unwrap_or(key).trim_start_matches('/'));
+    let mut paths = [key.into(), inside].into_iter();
+    paths.find(|path: &PathBuf| device(path) == Some(of_namespaces))
+}
