@@ -21,6 +21,7 @@
 mod agent;
 mod check;
 mod definitions;
+mod engines;
 mod swarm;
 mod world;
 
@@ -30,6 +31,7 @@ use tokio::runtime::Builder;
 use self::swarm::Swarm;
 use self::world::World;
 
+pub use self::engines::run_engines;
 pub use self::swarm::Fault;
 pub use self::world::Failure;
 

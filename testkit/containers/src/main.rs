@@ -3,12 +3,12 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
-use clap::{Parser, ValueEnum as _};
+use clap::{Parser, ValueEnum};
 use simulate::seeds::{Seeds, run_and_print};
-use simulate_containers::{Failure, Fault, run};
+use simulate_containers::{Failure, Fault, run, run_engines};
 
-/// Simulates hosts with networks, services and containers, and checks that no definition is lost and no address given out
-/// twice.
+/// Simulates hosts with networks, services and containers, and checks that no definition is lost, no address is given out
+/// twice, and the containers of an engine work.
 #[derive(Debug, Parser)]
 struct Args {
     #[command(flatten)]
@@ -19,15 +19,35 @@ struct Args {
     /// Faults to leave out, such as `partition,olddisk`.
     #[arg(long, value_delimiter = ',')]
     without: Vec<Fault>,
+    /// Runs only one of the two simulations of each seed.
+    #[arg(long)]
+    only: Option<Part>,
+}
+
+/// A simulation.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+enum Part {
+    /// Definitions and addresses of a cluster. `--without` applies to this one.
+    Cluster,
+    /// The reconciler with engines in memory.
+    Engines,
 }
 
 /// Runs one seed and describes the result.
 fn report(args: &Args, seed: u64) -> Result<String, String> {
     let all = Fault::value_variants().iter().copied();
     let allowed: Vec<Fault> = all.filter(|fault| !args.without.contains(fault)).collect();
-    let done = catch_unwind(AssertUnwindSafe(|| run(seed, args.steps, &allowed, &[])));
+    let parts = Part::value_variants().iter();
+    let parts = parts.filter(|part| args.only.is_none_or(|only| only == **part));
+    let summaries = parts.map(|part| match part {
+        Part::Cluster => run(seed, args.steps, &allowed, &[]),
+        Part::Engines => run_engines(seed, args.steps),
+    });
+    let done = catch_unwind(AssertUnwindSafe(|| {
+        summaries.collect::<Result<Vec<_>, _>>()
+    }));
     let Failure { why, history } = match done {
-        Ok(Ok(summary)) => return Ok(format!("seed {seed}: ok, {summary}")),
+        Ok(Ok(summaries)) => return Ok(format!("seed {seed}: ok, {}", summaries.join("; "))),
         Ok(Err(failure)) => failure,
         Err(_) => Failure {
             why: "a panic, see standard error".to_owned(),

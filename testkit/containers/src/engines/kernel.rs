@@ -1,0 +1,270 @@
+//! The namespaces and interfaces of a simulated host, and the driver that uses them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use async_trait::async_trait;
+use ipnet::IpNet;
+use libnetwork::controller::{AttachError, DetachError, Endpoint, Namespaces};
+use libnetwork::drivers::{Driver, Gateway, Network, RefusedPorts, port_name};
+use networkdb::{Key, NetworkId, Raw, Table, TableName, WriteError};
+use overlay_sync::Mac;
+use overlay_sync::kernel::container::Namespace;
+use overlay_sync::kernel::host_bridge::ForwardedPort;
+use overlay_sync::kernel::netns::NamespaceId;
+use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::Notify;
+
+use crate::agent::Agent;
+
+/// Namespace of the host.
+pub(super) const HOST: &str = "/proc/self/ns/net";
+
+/// Table with the address and the names of each endpoint, separated by spaces.
+pub(super) const NAMES: &str = "names";
+
+/// State that outlives an agent.
+#[derive(Debug, Default)]
+pub(super) struct Kernel {
+    /// The number of each container's namespace. As in Linux, a free number is used again.
+    namespaces: Mutex<BTreeMap<PathBuf, u64>>,
+    /// The interfaces, by the names of their ports.
+    pub(super) links: Mutex<BTreeMap<String, Link>>,
+    changed: Notify,
+}
+
+/// An interface in a network.
+#[derive(Clone, Debug)]
+pub(super) struct Link {
+    pub(super) network: NetworkId,
+    pub(super) mac: Mac,
+    pub(super) namespace: PathBuf,
+}
+
+/// The driver for networks of the cluster, during one run of an agent.
+#[derive(Debug)]
+pub(super) struct Overlay {
+    pub(super) agent: Agent,
+    pub(super) kernel: Arc<Kernel>,
+    /// Tasks of a crashed agent must not change the kernel.
+    pub(super) has_crashed: AtomicBool,
+}
+
+impl Kernel {
+    pub(super) fn create_namespace(&self, path: &Path) {
+        let mut namespaces = self.namespaces.lock();
+        let free = (1..).find(|number| namespaces.values().all(|it| it != number));
+        namespaces.insert(path.to_owned(), free.unwrap_or_default());
+    }
+
+    /// Ends a namespace with its interfaces.
+    pub(super) fn end_namespace(&self, path: &Path) {
+        self.namespaces.lock().remove(path);
+        self.links.lock().retain(|_, link| link.namespace != path);
+        self.changed.notify_one();
+    }
+
+    /// Moves the interface with a MAC address to another namespace. Returns false if there is none.
+    pub(super) fn move_link(&self, mac: Mac, from: &Path, to: &Path) -> bool {
+        let mut links = self.links.lock();
+        let mut links = links.values_mut();
+        let found = links.find(|link| link.mac == mac && link.namespace == from);
+        found.map(|link| link.namespace = to.to_owned()).is_some()
+    }
+}
+
+impl Overlay {
+    fn table(&self, network: &NetworkId, name: &str) -> Table<Raw> {
+        let name = TableName::new(name).expect("a short name");
+        self.agent.db.typed_table(network, &name)
+    }
+
+    fn change_links(
+        &self,
+        change: impl FnOnce(&mut BTreeMap<String, Link>),
+    ) -> Result<(), WriteError> {
+        if self.has_crashed.load(Ordering::Relaxed) {
+            return Err(WriteError::Closed);
+        }
+        change(&mut self.kernel.links.lock());
+        self.kernel.changed.notify_one();
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Namespaces for Overlay {
+    fn id(&self, path: &Path) -> Option<NamespaceId> {
+        let of_host = (path == Path::new(HOST)).then_some(0);
+        let number = of_host.or_else(|| self.kernel.namespaces.lock().get(path).copied())?;
+        serde_json::from_value(json!({"device": 1, "inode": number})).ok()
+    }
+
+    fn open(&self, path: &Path) -> Result<NamespaceId, AttachError> {
+        self.id(path).ok_or_else(|| AttachError::Namespace {
+            path: path.to_owned(),
+            error: ErrorKind::NotFound.into(),
+        })
+    }
+
+    fn interface_with(&self, path: &Path, mac: Mac) -> Option<String> {
+        let links = self.kernel.links.lock();
+        let mut links = links.values();
+        links
+            .any(|it| it.mac == mac && it.namespace == path)
+            .then(|| "eth0".to_owned())
+    }
+
+    async fn connect(
+        &self,
+        _: &dyn Driver,
+        network: &Network,
+        endpoint: &Endpoint,
+    ) -> Result<String, AttachError> {
+        self.open(&endpoint.namespace)?;
+        let link = Link {
+            network: network.id.clone(),
+            mac: endpoint.mac(),
+            namespace: endpoint.namespace.clone(),
+        };
+        self.change_links(|links| drop(links.insert(port_name(&endpoint.id), link)))?;
+        Ok("eth0".to_owned())
+    }
+}
+
+#[async_trait]
+impl Driver for Overlay {
+    fn name(&self) -> &str {
+        "overlay"
+    }
+
+    fn gateway(&self) -> Gateway {
+        Gateway::Shared
+    }
+
+    async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {
+        let known = self.agent.definitions.known_networks();
+        Ok(known.find(id_or_name).map(|definition| Network {
+            id: definition.id(),
+            name: definition.name.clone(),
+            driver: self.name().to_owned(),
+            subnets: Some(definition.subnets),
+            internal: definition.internal,
+            icc: true,
+        }))
+    }
+
+    async fn set_up(
+        &self,
+        network: &Network,
+        _: &BTreeSet<ForwardedPort>,
+    ) -> Result<RefusedPorts, AttachError> {
+        let (definitions, id) = (&self.agent.definitions, &network.id);
+        let definition = definitions.network(id.as_str()).await?;
+        if let Some(conflict) = definitions
+            .known_networks()
+            .attach_conflict(&definition, &[])
+        {
+            return Err(conflict.into());
+        }
+        if !self.agent.db.is_attached(id) {
+            definitions.join(&definition).await?;
+        }
+        Ok(Vec::new())
+    }
+
+    async fn tear_down(&self, network: &NetworkId) -> Result<(), DetachError> {
+        // Fails only if this host has left the network or the node has stopped.
+        drop(self.agent.db.leave_network(network).await);
+        Ok(self.change_links(|links| links.retain(|_, it| it.network != *network))?)
+    }
+
+    async fn assign(
+        &self,
+        network: &Network,
+        endpoint: &Key,
+        ip: Option<IpAddr>,
+    ) -> Result<Option<Vec<IpNet>>, AttachError> {
+        let subnets = network
+            .subnets
+            .expect("networks of the cluster have subnets");
+        let assigned = self
+            .agent
+            .addresses
+            .assign(&network.id, subnets, endpoint, ip);
+        Ok(Some(assigned.await?))
+    }
+
+    async fn connect(
+        &self,
+        _: &Network,
+        _: &Endpoint,
+        _: Namespace,
+    ) -> Result<String, AttachError> {
+        Err(AttachError::Other(
+            "the simulation has no real namespaces".into(),
+        ))
+    }
+
+    async fn announce(&self, endpoint: &Endpoint) -> Result<bool, AttachError> {
+        let (network, id) = (&endpoint.network, &endpoint.id);
+        if self.agent.addresses.is_disconnected(network, id) {
+            return Ok(false);
+        }
+        let peers = self.table(network, PEER_TABLE);
+        if peers.get(id.as_str()).is_ok_and(|it| it.is_none()) {
+            let record = PeerRecord {
+                endpoint: endpoint.addresses[0],
+                mac: endpoint.mac(),
+                vtep: self.agent.db.advertised_addr().ip(),
+                moves: 0,
+            };
+            peers.put(id.as_str(), &record.encode()).await?;
+            self.rename(endpoint).await?;
+        }
+        Ok(true)
+    }
+
+    async fn rename(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
+        let mut line = format!("{} {}", endpoint.addresses[0].addr(), endpoint.name);
+        line.extend(endpoint.aliases.iter().map(|alias| format!(" {alias}")));
+        let names = self.table(&endpoint.network, NAMES);
+        names.put(endpoint.id.as_str(), &line.into_bytes()).await?;
+        Ok(())
+    }
+
+    async fn disconnect(&self, network: &NetworkId, endpoint: &Key) -> Result<(), DetachError> {
+        for table in [NAMES, PEER_TABLE] {
+            match self.table(network, table).delete(endpoint.as_str()).await {
+                Ok(_) | Err(WriteError::Missing { .. } | WriteError::NotAttached { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(self.change_links(|links| drop(links.remove(&port_name(endpoint))))?)
+    }
+
+    async fn release(&self, network: &NetworkId, endpoint: &Key) -> Result<(), DetachError> {
+        Ok(self.agent.addresses.release(network, endpoint).await?)
+    }
+
+    async fn ports(&self, network: &Network) -> Result<BTreeSet<String>, AttachError> {
+        let links = self.kernel.links.lock();
+        let ports = links.iter().filter(|(_, link)| link.network == network.id);
+        Ok(ports.map(|(port, _)| port.clone()).collect())
+    }
+
+    async fn remove_port(&self, _: &Network, port: &str) -> Result<(), AttachError> {
+        Ok(self.change_links(|links| drop(links.remove(port)))?)
+    }
+
+    async fn changed(&self) -> bool {
+        self.kernel.changed.notified().await;
+        true
+    }
+}
