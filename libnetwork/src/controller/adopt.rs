@@ -69,6 +69,9 @@ impl Host {
         };
         let (network, driver) = self.network(endpoint.network.as_str()).await?;
         let changed = self.changed(endpoint.clone(), identity)?;
+        if changed == endpoint {
+            return Ok(());
+        }
         match self.endpoints.get(&new) {
             Some(stored) if stored.id() == id => {}
             Some(Stored::Attached(Endpoint {

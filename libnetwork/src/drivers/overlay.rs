@@ -132,7 +132,7 @@ impl Overlay {
         self.publish_names(endpoint).await
     }
 
-    /// Writes the records with the names of an endpoint.
+    /// Writes the records with the names of an endpoint, unless they are current.
     async fn publish_names(&self, endpoint: &Endpoint) -> Result<(), RegisterError> {
         let names = self.names(&endpoint.network);
         for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
@@ -147,7 +147,10 @@ impl Overlay {
                 task_aliases: endpoint.further_names().map(str::to_owned).collect(),
                 is_service_disabled: false,
             };
-            names.put(key.as_str(), &names_of.encode()).await?;
+            let (value, known) = (names_of.encode(), names.get(key.as_str()));
+            if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
+                names.put(key.as_str(), &value).await?;
+            }
         }
         Ok(())
     }
@@ -259,8 +262,10 @@ impl Driver for Overlay {
             return Ok(false);
         }
         let published = self.peers(network).get(id.as_str());
-        if published.is_ok_and(|published| published.is_none()) {
-            self.publish(endpoint).await?;
+        match published {
+            Ok(None) => self.publish(endpoint).await?,
+            Ok(Some(_)) => self.publish_names(endpoint).await?,
+            Err(_) => {}
         }
         Ok(true)
     }
