@@ -13,6 +13,9 @@ use crate::endpoint::Phase;
 use crate::engine::{Attachment, Container};
 use crate::fault::{Fault, Subject};
 
+/// Reason why a container does not work.
+const UNDEFINED: &str = "the cluster does not have that network";
+
 /// A running container that has an address in a network of our driver.
 #[derive(Clone, Debug)]
 struct Claim<'a> {
@@ -53,11 +56,13 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     for (endpoint, phase) in own {
         let mut rivals = Vec::new();
         for net in &endpoint.addresses {
-            let is_for_it = |claim: &mut Claim<'_>| {
-                claim
-                    .network
+            let is_for_it = |claim: &mut Claim<'_>| match &claim.network {
+                Some(network) => *network == endpoint.network,
+                None => claim
+                    .container
+                    .namespace
                     .as_ref()
-                    .is_none_or(|it| *it == endpoint.network)
+                    .is_none_or(|it| *it == endpoint.namespace),
             };
             if let Some(claims) = claims.get_mut(&net.addr()) {
                 rivals.extend(claims.extract_if(.., is_for_it));
@@ -144,8 +149,8 @@ impl Claim<'_> {
             return self.report_unknown(facts, plan);
         };
         if self.network.is_none() {
-            // The network has a step, and the container keeps what it has.
-            return;
+            // It keeps what it has.
+            return self.report(facts, UNDEFINED, plan);
         }
         let is_inside = phase == Phase::Running && *namespace == endpoint.namespace;
         let (name, further) = names(facts, endpoint, self.container, self.attachment);
@@ -190,7 +195,7 @@ impl Claim<'_> {
     /// Creates the endpoint of this container.
     fn reclaim(&self, facts: Facts<'_>, plan: &mut Plan) {
         let Some(network) = &self.network else {
-            return self.report(facts, "the cluster does not have that network", plan);
+            return self.report(facts, UNDEFINED, plan);
         };
         let Some(namespace) = &self.container.namespace else {
             return self.report_unknown(facts, plan);
