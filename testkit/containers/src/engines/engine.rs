@@ -22,7 +22,7 @@ use super::kernel::{HOST, Kernel};
 use crate::agent::now;
 
 /// The engine never has a network with this name, as Docker has none that is called `default`.
-pub(super) const REFUSED_NAME: &str = "refused";
+pub(super) const REFUSED_NAME: &str = "barred";
 
 /// Duration of a call.
 const CALL_TIME: Duration = Duration::from_millis(20);
