@@ -86,6 +86,8 @@ pub(crate) struct ExchangeEnd {
 pub(crate) const KIND_SWIM: u8 = 3;
 /// First byte of a datagram's payload: a gossip message.
 pub(crate) const KIND_GOSSIP: u8 = 2;
+/// First byte of a datagram's payload: a stop notice.
+pub(crate) const KIND_STOP: u8 = 4;
 
 /// Values that the parts of the engine share. The engine lends them to a part for one call.
 #[derive(Debug)]
@@ -196,6 +198,11 @@ impl Io {
     /// Sends a packet of the failure detector.
     pub(crate) fn send_swim(&mut self, node: NodeTag, to: SocketAddr, packet: &[u8]) {
         self.send_datagram((node, to), KIND_SWIM, packet);
+    }
+
+    /// Sends a stop notice.
+    pub(crate) fn send_stop(&mut self, node: NodeTag, to: SocketAddr, notice: &[u8]) {
+        self.send_datagram((node, to), KIND_STOP, notice);
     }
 
     /// Sends an encoded message to the member at an address.

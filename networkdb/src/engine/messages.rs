@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::Engine;
 use super::apply::Source;
-use super::context::{KIND_GOSSIP, KIND_SWIM};
+use super::context::{KIND_GOSSIP, KIND_STOP, KIND_SWIM};
 use super::io::{Question, StreamId};
 use super::sessions::Received;
 use crate::wire::{self, Message, PushPull};
@@ -26,6 +26,7 @@ impl Engine {
         match payload[0] {
             KIND_SWIM => self.cluster.handle_packet(&body, from, now, &mut self.io),
             KIND_GOSSIP => self.receive_gossip(from, body, now),
+            KIND_STOP => self.cluster.receive_stop(&body, &mut self.io),
             _ => self.io.stats.skipped_unknown += 1,
         }
     }

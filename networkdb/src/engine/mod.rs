@@ -366,9 +366,10 @@ impl Engine {
         removed
     }
 
-    /// Sends what is queued at once. Call it when the node stops without leaving.
+    /// Sends what is queued at once, and a stop notice. Call it when the node stops without leaving.
     pub fn flush(&mut self, now: Instant) {
         self.flush_broadcast(now);
+        self.cluster.announce_stop(&mut self.io);
         self.finish(now);
     }
 

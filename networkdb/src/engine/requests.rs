@@ -1,8 +1,8 @@
 //! Requests to all nodes attached to a network: to hold a record.
 //!
 //! A request contains the record, so it takes one round trip even if the broadcast of the record was lost. It is repeated
-//! until each live attached node has replied. A node that fails in the meantime no longer counts, and one that is attached in
-//! the meantime does. There are two kinds:
+//! until each live attached node has replied. A node that fails or stops in the meantime no longer counts, and one that is
+//! attached in the meantime does. There are two kinds:
 //!
 //! * *Seen*: a caller waits until other nodes hold a write, or a later one of the same key.
 //! * *Consent*: a caller creates an entry that all other nodes have to accept (`consent.rs`).
@@ -285,6 +285,8 @@ impl Engine {
     fn continue_store_request(&mut self, number: u64, now: Instant) -> Option<Missing> {
         let mut request = self.requests.open.remove(&number)?;
         let mut missing = self.io.roster.peers(&request.name.0, &self.io.me);
+        missing
+            .retain(|node, _| request.replies.contains_key(node) || !self.cluster.is_stopped(node));
         let peers = missing.len();
         missing.retain(|node, _| !request.replies.contains_key(node));
         let seen = peers - missing.len();

@@ -16,6 +16,7 @@
 //! Implements `docs/internals/protocol.md`, sections "Nodes", "Attachments" and "Cluster state".
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -28,7 +29,7 @@ use super::io::Output;
 use super::membership::{Member, Membership, SwimError, SwimOutput, Turn};
 use super::retention::{OwnerState, Retention};
 use crate::config::{CheckedConfig, Rule};
-use crate::id::{Epoch, NetworkId, NodeId, Stamp};
+use crate::id::{Epoch, NetworkId, NodeId, NodeTag, Stamp};
 use crate::identity::{NodeKey, NodeStatement, SignedNode};
 use crate::record::{NodeRecord, Standing};
 use crate::wire;
@@ -39,6 +40,7 @@ mod attachments;
 mod calls;
 mod checks;
 mod exchange;
+mod expiry;
 mod health;
 mod join;
 mod members;
@@ -49,6 +51,7 @@ pub(crate) mod roster;
 mod silent;
 #[cfg(feature = "simulation")]
 mod simulation;
+mod stopped;
 mod sums;
 mod suspicion;
 
@@ -98,6 +101,8 @@ pub(crate) struct ClusterState {
     health: health::Health,
     suspicions: suspicion::Suspicions,
     probes: silent::HostProbes,
+    /// Members that have sent a stop notice, with its epoch.
+    stopped: BTreeMap<NodeTag, Epoch>,
     bootstrap: join::Bootstrap,
     reconnects: join::Reconnects,
     comparisons: exchange::Comparisons,
@@ -148,6 +153,7 @@ impl ClusterState {
             health: health::Health::default(),
             suspicions: suspicion::Suspicions::default(),
             probes: silent::HostProbes::default(),
+            stopped: BTreeMap::new(),
             bootstrap: join::Bootstrap::default(),
             reconnects: join::Reconnects::default(),
             comparisons: exchange::Comparisons::default(),
@@ -193,6 +199,7 @@ impl ClusterState {
             return;
         }
         self.calls.heard(sender.tag, now);
+        self.stopped.remove(&sender.tag);
         if let Turn::Ack(number) = turn {
             self.round_trips.answered(sender.tag, number, now);
         }
@@ -328,6 +335,7 @@ impl ClusterState {
         self.set_node(node, io);
         self.forget_surplus(status, io);
         self.calls.forget(id.tag());
+        self.stopped.remove(&id.tag());
         if was_up {
             io.roster.set_member(&id, None);
             self.round_trips.remove(id.tag());
@@ -567,33 +575,6 @@ impl ClusterState {
         let is_live =
             known.is_some_and(|known| self.standing(network, node, known.stamp) == Standing::Live);
         io.roster.set_attached(network, node, is_live);
-    }
-
-    /// Removes dead records from digests when they fade, and removes them when their retention time is over.
-    pub(crate) fn expire(&mut self, now: Instant, io: &mut Io) {
-        self.end_probes_without_data_path(now, io);
-        let millis = self.retention.millis(now);
-        self.awaits_until = self.awaits_until.filter(|until| *until > millis);
-        if self.retention.elapsed(now) > self.config.node_reap_interval {
-            self.forget_remembered();
-        }
-        let (keep, retention) = (self.config.reap_interval, &self.retention);
-        let has_faded = |expires| retention.has_faded(expires, keep, millis);
-        let mut faded = self.attachments.fade(has_faded);
-        // Failed nodes are in no digest, so it does not matter that they are kept for longer.
-        faded.extend(self.nodes.fade(has_faded));
-        for node in faded {
-            self.update_sum(&node);
-        }
-        for (network, node) in self.attachments.expired(millis) {
-            self.attachments.remove(&network, &node);
-            self.update_roster(&network, &node, io);
-            io.stats.reaped += 1;
-        }
-        for id in self.nodes.expired(millis) {
-            self.remove_node(&id, io);
-            io.stats.reaped += 1;
-        }
     }
 }
 

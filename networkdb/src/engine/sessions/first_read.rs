@@ -70,16 +70,18 @@ impl FirstRead {
         !self.equal.is_disjoint(&self.ready)
     }
 
-    fn needs_cluster(&self, node: &NodeId) -> bool {
-        self.needs_all && !self.informed.contains(&node.tag())
+    fn needs_cluster(&self, node: &NodeId, view: View<'_>) -> bool {
+        self.needs_all && !self.informed.contains(&node.tag()) && !view.cluster.is_stopped(node)
     }
 
     fn needs_records(&self, network: &NetworkId, node: &NodeId, view: View<'_>) -> bool {
-        view.cluster.is_attached(network, node) && !self.equal.contains(&node.tag())
+        // Other peers have the records of a stopped one. If it is the only one, it may be back soon.
+        let is_replaced = !self.equal.is_empty() && view.cluster.is_stopped(node);
+        view.cluster.is_attached(network, node) && !self.equal.contains(&node.tag()) && !is_replaced
     }
 
     fn needs(&self, network: &NetworkId, node: &NodeId, view: View<'_>) -> bool {
-        self.needs_cluster(node) || self.needs_records(network, node, view)
+        self.needs_cluster(node, view) || self.needs_records(network, node, view)
     }
 
     fn is_complete(
@@ -308,7 +310,7 @@ impl Sessions {
             let mut networks = Vec::new();
             for (network, read, is_syncing) in &begun {
                 let needs_records = !is_syncing && read.needs_records(network, node, view);
-                if needs_records || read.needs_cluster(node) {
+                if needs_records || read.needs_cluster(node, view) {
                     since = since.max(Some(read.round));
                 }
                 if needs_records {
@@ -338,7 +340,10 @@ impl Sessions {
         {
             return;
         }
-        if self.first_reads().any(|(_, read)| read.needs_cluster(node)) {
+        if self
+            .first_reads()
+            .any(|(_, read)| read.needs_cluster(node, view))
+        {
             self.open_exchange(addr, None, view, io);
         } else if let Some(network) = networks.first() {
             self.open_sync(network, None, addr, view, io);

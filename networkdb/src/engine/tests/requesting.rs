@@ -114,6 +114,83 @@ fn later_version_counts_as_seen() {
     assert_eq!(seen(&net), Some(&Ok(())));
 }
 
+/// Makes a node say that it stops. Afterwards it gets no datagram, and its streams hang.
+fn stop(net: &mut Net, number: usize) {
+    let now = net.now;
+    net.engines[number].flush(now);
+    net.clear_messages();
+    (net.is_silent, net.is_stuck) = (Some(number), Some(number));
+    net.run(2);
+}
+
+/// Attaches a node to the network again, and returns true if its first read succeeds within a time.
+fn is_read_within(net: &mut Net, number: usize, millis: u64) -> bool {
+    let now = net.now;
+    net.engines[number].join_network(&network(), now).unwrap();
+    net.run(millis);
+    let mut notices = net.notices.iter().filter(|(of, _)| *of == number);
+    notices.any(|(_, it)| {
+        matches!(
+            it,
+            Output::NetworkReady {
+                is_synced: true,
+                ..
+            }
+        )
+    })
+}
+
+/// Returns members of which some are attached, after the second one has written an entry.
+fn partly_attached(engines: usize, attached: &[usize]) -> Net {
+    let mut net = Net::attached(engines, &Config::lan());
+    net.create(1, "t", "k", b"v");
+    for number in (0..engines).filter(|number| !attached.contains(number)) {
+        let now = net.now;
+        net.engines[number].leave_network(&network(), now).unwrap();
+    }
+    net.run(5_000);
+    net
+}
+
+#[test]
+fn stopped_node_delays_no_consent_and_keeps_its_entries() {
+    let mut net = with_rule(3);
+    net.create(2, "t", "other", b"v");
+    stop(&mut net, 2);
+    propose(&mut net, 0, "k");
+    net.run(50);
+    let answers = result(&mut net, 0).unwrap().unwrap();
+    assert_eq!(answers.keys().collect::<Vec<_>>(), [net.engines[1].id()]);
+    assert!(is_visible(&net, 0, "other"));
+}
+
+#[test]
+fn node_that_runs_after_its_stop_notice_counts_again() {
+    let mut net = with_rule(2);
+    stop(&mut net, 1);
+    (net.is_silent, net.is_stuck) = (None, None);
+    net.run(2_000);
+    net.is_silent = Some(1);
+    propose(&mut net, 0, "k");
+    net.run(500);
+    assert!(result(&mut net, 0).is_none());
+}
+
+#[test]
+fn stopped_node_delays_a_first_read_only_if_no_other_has_its_entries() {
+    let mut net = partly_attached(3, &[1]);
+    stop(&mut net, 2);
+    assert!(is_read_within(&mut net, 0, 100) && is_visible(&net, 0, "k"));
+
+    let mut net = partly_attached(3, &[1, 2]);
+    stop(&mut net, 1);
+    assert!(is_read_within(&mut net, 0, 100) && is_visible(&net, 0, "k"));
+
+    let mut net = partly_attached(3, &[1]);
+    stop(&mut net, 1);
+    assert!(!is_read_within(&mut net, 0, 100));
+}
+
 #[test]
 fn node_that_does_not_reply_is_named_and_no_longer_counts_when_it_has_failed() {
     let mut net = Net::attached(3, &Config::lan());

@@ -1,0 +1,39 @@
+//! Expiry of the cluster state: dead statements and attachments.
+//!
+//! A dead record first fades, which takes it out of the digests. It is removed when its retention time is over.
+//!
+//! Implements `docs/internals/protocol.md`, section "Expiry".
+
+use std::time::Instant;
+
+use super::ClusterState;
+use crate::engine::context::Io;
+
+impl ClusterState {
+    /// Removes dead records from digests when they fade, and removes them when their retention time is over.
+    pub(crate) fn expire(&mut self, now: Instant, io: &mut Io) {
+        self.end_probes_without_data_path(now, io);
+        let millis = self.retention.millis(now);
+        self.awaits_until = self.awaits_until.filter(|until| *until > millis);
+        if self.retention.elapsed(now) > self.config.node_reap_interval {
+            self.forget_remembered();
+        }
+        let (keep, retention) = (self.config.reap_interval, &self.retention);
+        let has_faded = |expires| retention.has_faded(expires, keep, millis);
+        let mut faded = self.attachments.fade(has_faded);
+        // Failed nodes are in no digest, so it does not matter that they are kept for longer.
+        faded.extend(self.nodes.fade(has_faded));
+        for node in faded {
+            self.update_sum(&node);
+        }
+        for (network, node) in self.attachments.expired(millis) {
+            self.attachments.remove(&network, &node);
+            self.update_roster(&network, &node, io);
+            io.stats.reaped += 1;
+        }
+        for id in self.nodes.expired(millis) {
+            self.remove_node(&id, io);
+            io.stats.reaped += 1;
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Stopped members: they have said that their process ends, and will continue at their next start.
+//!
+//! Such a node stays a member, so a quick restart hides none of its entries. But it answers nothing, and a caller who waited for it
+//! would wait until the failure detector has declared it down. So requests and first reads go on without it.
+//!
+//! A *stop notice* is a datagram with the tag and the epoch of its sender. It counts for that epoch only, and until the next packet
+//! of the failure detector from that member. If it is lost, callers wait as for a node that has crashed.
+//!
+//! Bounded by the members that are up. Implements `docs/internals/protocol.md`, section "Resuming".
+
+use super::{ClusterState, Status};
+use crate::engine::context::Io;
+use crate::engine::membership::Member;
+use crate::id::{Epoch, NodeId, NodeTag};
+
+impl ClusterState {
+    /// Sends a stop notice to every member.
+    pub(crate) fn announce_stop(&self, io: &mut Io) {
+        let notice = [io.me.tag().0, self.own.epoch.0].map(u64::to_be_bytes);
+        for (node, addr) in io.roster.members() {
+            if node != io.me {
+                io.send_stop(node.tag(), addr, notice.as_flattened());
+            }
+        }
+    }
+
+    /// Handles a stop notice. Later versions can append bytes.
+    pub(crate) fn receive_stop(&mut self, notice: &[u8], io: &mut Io) {
+        let ([tag, epoch, ..], _) = notice.as_chunks() else {
+            io.stats.refused_malformed += 1;
+            return;
+        };
+        let (tag, epoch) = (
+            NodeTag(u64::from_be_bytes(*tag)),
+            Epoch(u64::from_be_bytes(*epoch)),
+        );
+        let known = self.nodes.with_tag(tag).filter(|_| tag != io.me.tag());
+        if known.is_some_and(|it| it.status == Status::Up && it.member() == Member { tag, epoch }) {
+            self.stopped.insert(tag, epoch);
+        }
+    }
+
+    /// Returns true if a member has sent a stop notice, and has not returned.
+    pub(crate) fn is_stopped(&self, node: &NodeId) -> bool {
+        let is_current = |epoch: &Epoch| {
+            self.nodes
+                .get(node)
+                .is_some_and(|it| it.signed.epoch == *epoch)
+        };
+        self.stopped.get(&node.tag()).is_some_and(is_current)
+    }
+}
