@@ -29,6 +29,7 @@ mod names;
 mod network;
 mod recent;
 mod secret;
+mod shim;
 mod signals;
 mod status;
 mod support;
@@ -42,13 +43,11 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{CommandFactory as _, Parser};
 use clap_complete::Shell;
-use libnetwork::dns::NameServer;
 use networkdb::GossipKey;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 
 use crate::args::{Args, Command};
-use crate::docker::Plugin;
 
 fn main() -> ExitCode {
     match dispatch(Args::parse()) {
@@ -73,10 +72,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Add(args)) => return block_on(host::add(&args)),
         Some(Command::Leave(args)) => return block_on(leave::run(&args)),
         Some(Command::Keygen) => keygen()?,
-        Some(Command::Shim) => {
-            let services = (NameServer::default(), Plugin::default());
-            overlay_sync::shim::run(services, docker::given_socket())?;
-        }
+        Some(Command::Shim) => shim::run()?,
         Some(Command::Manual(args)) => write_manual(&args.dir)?,
         Some(Command::Engine(args)) => return block_on(docker::command::run(&args.action)),
         Some(Command::Network(args)) => return block_on(network::run(&args.action)),

@@ -32,6 +32,7 @@ use tracing::{info, warn};
 
 pub(crate) use self::api::problem;
 use crate::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
+use crate::shim::Supervisor;
 use crate::status::DataPathSource;
 
 /// Default UDP port of VXLAN (RFC 7348, section 5).
@@ -63,6 +64,8 @@ pub(crate) struct RunningDataPath {
     source: DataPathSource,
     /// The shim, until [`take_shim`](Self::take_shim) is called.
     shim: Option<HeldByShim>,
+    /// Probes the shim while it exists.
+    supervisor: Supervisor,
     running: DataPathThread,
 }
 
@@ -156,7 +159,7 @@ impl DataPathSettings {
     }
 
     /// Opens the kernel interfaces that the data path uses.
-    fn host(&self) -> Result<(KernelAccess<NetlinkKernel>, Option<HeldByShim>)> {
+    fn host(&self) -> Result<(KernelAccess<NetlinkKernel>, HeldByShim)> {
         let (sender, notices) = mpsc::channel(NOTIFICATIONS_MAX);
         let kind = self.select_balancer();
         // Without load balancing, it is used to remove the rules of an earlier run, if possible.
@@ -173,7 +176,7 @@ impl DataPathSettings {
             info!(load_balancer = balancer.name(), "load balancing enabled");
         }
         let kernel = NetlinkKernel::with_notifications(&self.dir, sender);
-        let (kernel, shim) = self.hold_namespaces(kernel.context("--data-path on")?);
+        let (kernel, shim) = self.hold_namespaces(kernel.context("--data-path on")?)?;
         let access = KernelAccess {
             kernel,
             notices,
@@ -184,28 +187,18 @@ impl DataPathSettings {
     }
 
     /// Passes the network namespaces to the shim, and takes back those that it holds. Returns the shim with all that it holds.
-    fn hold_namespaces(&self, kernel: NetlinkKernel) -> (NetlinkKernel, Option<HeldByShim>) {
-        let is_private = are_private(&self.dir) == Some(true);
+    fn hold_namespaces(&self, kernel: NetlinkKernel) -> Result<(NetlinkKernel, HeldByShim)> {
         let dir = self.dir.display();
-        if is_private {
+        if are_private(&self.dir) == Some(true) {
             info!(
                 %dir,
                 "the network namespaces are mounted only in the mount namespace of this process; use `nsenter --target PID --mount` to see them"
             );
         }
-        match Shim::open(&self.dir, Some(Path::new("/proc/self/exe"))) {
-            Ok((shim, held)) => {
-                let kernel = kernel.with_shim(shim.clone(), &held);
-                return (kernel, Some((shim, held)));
-            }
-            Err(error) if is_private => {
-                warn!(%error, %dir, "no shim is available, so containers have no name server, and lose their network when this process ends");
-            }
-            Err(error) => {
-                warn!(%error, %dir, "no shim is available, so containers have no name server");
-            }
-        }
-        (kernel, None)
+        let opened = Shim::open_or_retry(&self.dir, Path::new("/proc/self/exe"));
+        let (shim, held) =
+            opened.context("--data-path on: cannot start the thread for the shim")?;
+        Ok((kernel.with_shim(shim.clone(), &held), (shim, held)))
     }
 
     /// Starts the data path.
@@ -234,13 +227,17 @@ impl DataPathSettings {
             probes.context("--data-path on: cannot start the probe thread")?;
         }
         info!(%local, port = self.port, "data path started");
+        let supervisor = Supervisor::start(shim.0.clone());
         let source = DataPathSource {
             path,
+            shim: supervisor.health(),
+            shim_log: self.dir.join("shim.log"),
             port: self.port,
         };
         Ok(RunningDataPath {
             source,
-            shim,
+            shim: Some(shim),
+            supervisor,
             running,
         })
     }
@@ -279,8 +276,9 @@ impl RunningDataPath {
 
     /// Adds the endpoints and metrics of the data path.
     pub(crate) fn add_to(&self, extras: Extras) -> Extras {
-        let path = self.source.path.clone();
+        let (path, shim) = (self.source.path.clone(), self.source.shim.clone());
         extras
+            .with_metrics(move || std::future::ready(shim.borrow().families()))
             .with_endpoints(api::endpoints(&path).merge(services::endpoints(&path)))
             .with_metrics(move || metrics::families(path.clone()))
     }
@@ -304,6 +302,7 @@ impl RunningDataPath {
 
     /// Stops the thread and leaves the kernel state in place.
     pub(crate) async fn stop(self) {
+        drop(self.supervisor);
         self.source.path.stop(self.running).await;
         info!(
             "data path stopped; its kernel state stays in place until `networkdb datapath cleanup`"

@@ -12,6 +12,7 @@ use super::facts::{DataPathFacts, Facts, is_silent};
 use super::tables::delete_entry;
 use super::tracker::Cause;
 use crate::names::{argument, line, shown};
+use crate::shim::Trouble;
 
 /// Seconds for which a change may take to reach the kernel, or a record of a moved endpoint may remain.
 const CHANGE_SECONDS: u64 = 5;
@@ -26,6 +27,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     let Some(path) = &facts.data_path else {
         return;
     };
+    shim(path, causes);
     if path.has_ended {
         let text = "the data path of this host has stopped".to_owned();
         causes.push(Cause::new(Kind::Kernel, "", text, RESTART));
@@ -70,6 +72,54 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
             argument(leftover.as_str())
         );
         causes.push(Cause::new(Kind::Leftover, leftover, text, remedy).after(10));
+    }
+}
+
+/// Finds faults of the shim.
+fn shim(path: &DataPathFacts, causes: &mut Vec<Cause>) {
+    let health = &path.shim;
+    let (log, kill) = match &path.shim_log {
+        Some(file) => (
+            format!("tail {}", argument(&file.to_string_lossy())),
+            "pkill -KILL -x networkdb-shim",
+        ),
+        None => (
+            "journalctl -u networkdb-shim".to_owned(),
+            "systemctl kill --signal KILL networkdb-shim",
+        ),
+    };
+    if let Some(trouble) = &health.trouble {
+        const EFFECT: &str =
+            "so containers of this host resolve no names, and Docker cannot start any";
+        let text = match trouble {
+            Trouble::Absent(reason) => format!("the shim does not run, {EFFECT}: {}", line(reason)),
+            Trouble::Hangs(reason) => {
+                format!("the shim does not answer, {EFFECT}: {}", line(reason))
+            }
+            Trouble::Slow => {
+                "the shim is slow, so containers of this host wait for names".to_owned()
+            }
+        };
+        let remedy = match &health.stuck {
+            Some(reason) => format!("the agent cannot end it ({}); run: {kill}", line(reason)),
+            None => format!("the agent starts another one; if this lasts, run: {log}"),
+        };
+        causes.push(Cause::new(Kind::Kernel, "shim", text, remedy));
+    }
+    if let Some(reason) = &health.unreachable {
+        let text = format!("Docker does not reach the shim: {}", line(reason));
+        let remedy = "run: networkdb down; networkdb up";
+        causes.push(Cause::new(Kind::Kernel, "shim/docker", text, remedy).after(CHANGE_SECONDS));
+    }
+    if let Some((key, reason)) = health.refused.first_key_value() {
+        let text = format!(
+            "the shim refuses {} entries, such as {}, so some containers resolve no names: {}",
+            health.refused.len(),
+            shown(key),
+            line(reason)
+        );
+        let remedy = "run fewer containers on this host";
+        causes.push(Cause::new(Kind::Limit, "shim", text, remedy));
     }
 }
 

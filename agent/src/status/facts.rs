@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use networkdb::internal::engine::Digest;
@@ -16,6 +17,7 @@ use overlay_sync::DataPath;
 use overlay_sync::driver::{Balancing, Ended};
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::history::History;
@@ -23,6 +25,7 @@ use super::now;
 use super::tables::{self, TableFacts};
 use super::tcp::{TcpAnswer, TcpProbes};
 use crate::names::shown;
+use crate::shim::Health;
 
 /// A check that takes some time pauses for this multiple of it.
 const PAUSE_FACTOR: u32 = 300;
@@ -81,6 +84,9 @@ pub(super) struct DataPathFacts {
     /// Networks whose kernel state another program keeps changing.
     pub(super) meddled: BTreeSet<String>,
     pub(super) differences: Vec<Difference>,
+    pub(super) shim: Health,
+    /// Log file of the shim, `None` if it logs to the journal.
+    pub(super) shim_log: Option<PathBuf>,
 }
 
 /// A lasting difference between the tables and the kernel.
@@ -100,6 +106,9 @@ pub(crate) struct DataPathSource {
     pub(crate) path: DataPath,
     /// UDP port of VXLAN.
     pub(crate) port: u16,
+    pub(crate) shim: watch::Receiver<Health>,
+    /// Log file of a shim that systemd has not started.
+    pub(crate) shim_log: PathBuf,
 }
 
 /// Reads the facts.
@@ -276,6 +285,8 @@ impl Reader {
         let source = self.source.clone()?;
         let (path, facts) = (&source.path, &mut self.data_path);
         facts.port = source.port;
+        facts.shim = source.shim.borrow().clone();
+        facts.shim_log = Some(source.shim_log).filter(|file| file.exists());
         facts.no_balancer = match path.balancing() {
             Balancing::Unavailable(reason) => Some(reason.clone()),
             Balancing::On | Balancing::Off => None,

@@ -20,6 +20,7 @@ use super::facts::DataPathFacts;
 use super::tables::TableFacts;
 use super::tcp::TcpAnswer;
 use super::*;
+use crate::shim::{Health, Trouble};
 
 /// Number of clusters that must have no findings.
 const CLUSTERS: u64 = 100;
@@ -191,6 +192,44 @@ fn found_in(report: serde_json::Value) -> Vec<String> {
             ..DataPathFacts::default()
         });
     })
+}
+
+#[test]
+fn faults_of_the_shim_are_found() {
+    let found_with = |change: fn(&mut Health)| {
+        found(|facts| {
+            let mut path = DataPathFacts::default();
+            change(&mut path.shim);
+            facts.data_path = Some(path);
+        })
+        .join("\n")
+    };
+    assert_eq!(found_with(|_| ()), "");
+    for (change, start) in [
+        (
+            (|it| it.trouble = Some(Trouble::Slow)) as fn(&mut Health),
+            "kernel: the shim is slow",
+        ),
+        (
+            |it| it.trouble = Some(Trouble::Absent(String::new())),
+            "kernel: the shim does not run",
+        ),
+        (
+            |it| it.trouble = Some(Trouble::Hangs(String::new())),
+            "kernel: the shim does not answer",
+        ),
+        (
+            |it| it.unreachable = Some(String::new()),
+            "kernel: Docker does not reach the shim",
+        ),
+        (
+            |it| it.refused = [("dns/1".to_owned(), String::new())].into(),
+            "limit: the shim refuses 1 ",
+        ),
+    ] {
+        let found = found_with(change);
+        assert!(found.starts_with(start), "{found}");
+    }
 }
 
 #[test]

@@ -1,40 +1,29 @@
-//! The agent's side: finds or starts the shim, and keeps its table complete.
+//! The agent's side: connects to the shim, and keeps its table complete.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::mem;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{
-    AddressFamily, Shutdown, SocketAddrUnix, SocketFlags, SocketType, bind, connect, listen,
-    shutdown, socket_with,
-};
+use rustix::net::{Shutdown, shutdown};
+use rustix::process::{Signal, kill_process};
 use tracing::{info, warn};
 
 use super::message::{Connection, Entry, OK, groups};
+use super::process::{self, ANSWER_TIME};
 
-/// File name of the socket. Services of systemd name it, too.
-const SOCKET: &str = "shim.sock";
-
-/// Limit on connections that wait to be accepted.
-const BACKLOG: i32 = 16;
-
-/// Longest wait for an answer, or for room in the buffer of the socket.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// Longest wait of the thread for the first answer of a shim. Then it ends that shim.
+const START_TIME: Duration = Duration::from_secs(10);
 
 /// Shortest and longest pause before a shim that has ended is started again.
-const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(30)];
+const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(5)];
 
 /// Connection to the shim, with copies of the descriptors that this process has put there. Cheap to clone.
 ///
@@ -48,14 +37,19 @@ struct Shared {
     /// The program to start; none if this process only uses a running shim.
     program: Option<PathBuf>,
     held: Mutex<Held>,
+    /// The shim, if this process has started it.
+    process: Mutex<Option<Child>>,
+    /// Entries that the shim has refused, with the reason.
+    refused: Mutex<BTreeMap<String, String>>,
 }
 
 #[derive(Debug)]
 struct Held {
-    connection: Arc<Connection>,
+    /// The connection, or the reason why there is none.
+    connection: Result<Arc<Connection>, String>,
     entries: BTreeMap<String, Entry>,
-    /// The shim, if this process has started it.
-    process: Option<Child>,
+    /// Keys that were removed without a connection.
+    removed: BTreeSet<String>,
 }
 
 impl Shim {
@@ -63,39 +57,54 @@ impl Shim {
     /// the argument `shim` if none runs, and makes a running one continue as this program. Without a program, returns an
     /// error of the kind [`ErrorKind::NotFound`] if no shim runs.
     pub fn open(dir: &Path, program: Option<&Path>) -> io::Result<(Self, Vec<Entry>)> {
-        let (mut connection, mut process) = connect_or_start(dir, program)?;
-        let found = read_all(&connection)?;
-        let is_running = process.is_none();
-        if program.is_some_and(|program| is_running && !keeps_connection(&connection, program)) {
-            let again = connect_or_start(dir, program);
-            // The table is empty if the new version has failed.
-            match again.and_then(|new| put_all(&new.0, &found).map(|()| new)) {
-                Ok(new) => (connection, process) = new,
-                // The thread tries again. The caller gets the entries in any case.
-                Err(error) => warn!(%error, "the new version of the shim does not respond"),
+        let shim = Self::new(dir, program);
+        let (connection, found) = shim.0.take_over(ANSWER_TIME)?;
+        shim.follow(Some(shim.0.fill(connection)?))?;
+        Ok((shim, found))
+    }
+
+    /// Same as [`Shim::open`], but keeps trying if no shim answers in time. Then it returns no entries. Those that a late shim holds
+    /// count as put by this process.
+    pub fn open_or_retry(dir: &Path, program: &Path) -> io::Result<(Self, Vec<Entry>)> {
+        let shim = Self::new(dir, Some(program));
+        let (connection, found) = match shim.0.take_over(ANSWER_TIME) {
+            Ok((connection, found)) => (Some(shim.0.fill(connection)?), found),
+            Err(error) => {
+                shim.0.note_failure(&error);
+                (None, Vec::new())
             }
-        }
-        let connection = Arc::new(connection);
-        let shim = Self(Arc::new(Shared {
+        };
+        shim.follow(connection)?;
+        Ok((shim, found))
+    }
+
+    fn new(dir: &Path, program: Option<&Path>) -> Self {
+        Self(Arc::new(Shared {
             dir: dir.to_owned(),
             program: program.map(Path::to_owned),
             held: Mutex::new(Held {
-                connection: Arc::clone(&connection),
+                connection: Err(String::new()),
                 entries: BTreeMap::new(),
-                process,
+                removed: BTreeSet::new(),
             }),
-        }));
-        let shared = Arc::downgrade(&shim.0);
+            process: Mutex::default(),
+            refused: Mutex::default(),
+        }))
+    }
+
+    fn follow(&self, connection: Option<Arc<Connection>>) -> io::Result<()> {
+        let shared = Arc::downgrade(&self.0);
         let thread = thread::Builder::new().name("shim".to_owned());
-        thread.spawn(move || follow(&shared, connection))?;
-        Ok((shim, found))
+        thread.spawn(move || follow(&shared, connection)).map(drop)
     }
 
     /// Adds an entry, or replaces the one with the same key. Does not wait for the shim.
     pub fn put(&self, entry: Entry) {
         let mut held = self.0.held.lock();
-        Held::send(&held.connection, "put", &entry);
-        held.entries.insert(entry.key.clone(), entry);
+        let key = entry.key.clone();
+        held.removed.remove(&key);
+        held.entries.insert(key.clone(), entry);
+        held.send(&key);
     }
 
     /// Returns the text of an entry that this process has put.
@@ -111,104 +120,275 @@ impl Shim {
 
     /// Changes the text of an entry that this process has put. Does not wait for the shim.
     pub fn set_text(&self, key: &str, text: String) {
-        let held = &mut *self.0.held.lock();
+        let mut held = self.0.held.lock();
         if let Some(entry) = held.entries.get_mut(key) {
             entry.text = text;
-            Held::send(&held.connection, "put", entry);
+            held.send(key);
         }
     }
 
     /// Removes an entry. Does not wait for the shim.
     pub fn remove(&self, key: &str) {
         let mut held = self.0.held.lock();
-        Held::send(&held.connection, "remove", &Entry::of_key(key));
         held.entries.remove(key);
+        held.send(key);
+        if held.connection.is_err() {
+            held.removed.insert(key.to_owned());
+        }
     }
 
     /// Returns the process id of the shim if this process has started it.
     #[must_use]
     pub fn process(&self) -> Option<u32> {
-        self.0.held.lock().process.as_ref().map(Child::id)
+        self.0.process.lock().as_ref().map(Child::id)
+    }
+
+    /// Returns true if a shim has answered, and has not ended since.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.0.held.lock().connection.is_ok()
+    }
+
+    /// Checks that the shim and its service work, and returns their counters. Waits for the answer, for at most 2 s.
+    ///
+    /// An error of the kind [`ErrorKind::NotConnected`] means that the thread is starting a shim.
+    pub fn probe(&self) -> io::Result<BTreeMap<String, u64>> {
+        if let Err(reason) = &self.0.held.lock().connection {
+            return Err(io::Error::new(ErrorKind::NotConnected, reason.clone()));
+        }
+        let counters = call(&process::open(&self.0.dir)?, "probe", &[])?.into_iter();
+        let parse = |entry: Entry| Some((entry.key, entry.text.parse().ok()?));
+        Ok(counters.filter_map(parse).collect())
+    }
+
+    /// Sends the entries again that the shim has refused. Returns their keys, each with the reason.
+    pub fn retry_refused(&self) -> BTreeMap<String, String> {
+        let mut refused = mem::take(&mut *self.0.refused.lock());
+        let mut held = self.0.held.lock();
+        refused.retain(|key, _| held.entries.contains_key(key));
+        refused.keys().for_each(|key| held.send(key));
+        refused
+    }
+
+    /// Kills the shim. The thread then starts another one. Only the work in progress is lost.
+    pub fn replace(&self) -> io::Result<()> {
+        self.0.kill()
     }
 }
 
 impl Held {
-    fn send(connection: &Connection, command: &str, entry: &Entry) {
-        if connection.send(command, &[entry]).is_err() {
+    /// Puts an entry, or removes it if there is no copy of it.
+    fn send(&mut self, key: &str) {
+        let Ok(connection) = &self.connection else {
+            return;
+        };
+        let sent = match self.entries.get(key) {
+            Some(entry) => connection.send("put", &[entry]),
+            None => connection.send("remove", &[&Entry::of_key(key)]),
+        };
+        if let Err(error) = sent {
             // Makes the thread connect again and put all entries.
             shutdown(connection, Shutdown::Both).unwrap_or_default();
+            self.connection = Err(error.to_string());
         }
     }
 }
 
 impl Shared {
-    /// Connects to the shim again, which is a new one if the old one has ended, and puts all entries.
-    fn reconnect(&self) -> io::Result<Arc<Connection>> {
-        let (connection, process) = connect_or_start(&self.dir, self.program.as_deref())?;
-        let mut held = self.held.lock();
-        put_all(&connection, held.entries.values())?;
-        if process.is_some()
-            && let Some(mut old) = mem::replace(&mut held.process, process)
-        {
+    /// Connects to the shim, and starts one if none runs. Returns true as well if one was running.
+    fn connect(&self, wait: Duration) -> io::Result<(Connection, bool)> {
+        let (connection, process) = process::connect_or_start(&self.dir, self.program.as_deref())?;
+        set_socket_timeout(&connection, Timeout::Recv, Some(wait))?;
+        let is_running = process.is_none();
+        let old = process.and_then(|process| self.process.lock().replace(process));
+        if let Some(mut old) = old {
             // It has ended, or its socket was deleted and no process can reach it.
             drop(old.kill());
             drop(old.wait());
         }
-        held.connection = Arc::new(connection);
-        Ok(Arc::clone(&held.connection))
+        Ok((connection, is_running))
+    }
+
+    /// Makes the first connection, and returns what the shim holds.
+    fn take_over(&self, wait: Duration) -> io::Result<(Connection, Vec<Entry>)> {
+        let (connection, is_running) = self.connect(wait)?;
+        let program = self.program.as_ref().filter(|_| is_running);
+        if let Some(shim) = program.and_then(|_| process::peer(&connection)) {
+            // A suspended shim has the only copies. If this fails, so does the next call.
+            kill_process(shim, Signal::CONT).unwrap_or_default();
+        }
+        let found = read_all(&connection)?;
+        let Some(program) = program else {
+            return Ok((connection, found));
+        };
+        let connection = match keeps_connection(&connection, program) {
+            true => connection,
+            // The table is empty if the new version has failed.
+            false => match self.refill(&found, wait) {
+                Ok(new) => new,
+                Err(error) => {
+                    // The thread tries again. The caller gets the entries in any case.
+                    warn!(%error, "the new version of the shim does not respond");
+                    shutdown(&connection, Shutdown::Both).unwrap_or_default();
+                    return Ok((connection, found));
+                }
+            },
+        };
+        self.give_log();
+        Ok((connection, found))
+    }
+
+    /// Connects again, and puts entries.
+    fn refill(&self, entries: &[Entry], wait: Duration) -> io::Result<Connection> {
+        let (connection, _) = self.connect(wait)?;
+        send_all(&connection, "put", entries)?;
+        Ok(connection)
+    }
+
+    /// Gives the log file to a shim that an earlier version has started without one.
+    fn give_log(&self) {
+        let give = || {
+            let connection = process::open(&self.dir)?;
+            let refusal = call(&connection, "log", &[]).err();
+            let file = refusal
+                .filter(is_refusal)
+                .and_then(|_| process::open_log(&self.dir));
+            file.map(|file| call(&connection, "log", &[&Entry::of_file(file)]))
+                .transpose()
+        };
+        if let Err(error) = give() {
+            warn!(%error, "cannot give a log to the shim");
+        }
+    }
+
+    /// Connects again, to a new shim if the old one has ended.
+    fn reconnect(&self, is_late: bool) -> io::Result<Arc<Connection>> {
+        if !is_late {
+            let (connection, _) = self.connect(START_TIME)?;
+            // No entry follows this key.
+            call(
+                &connection,
+                "next",
+                &[&Entry::of_key(&char::MAX.to_string())],
+            )?;
+            return self.fill(connection);
+        }
+        let (connection, found) = self.take_over(START_TIME)?;
+        {
+            let held = &mut *self.held.lock();
+            for entry in found
+                .into_iter()
+                .filter(|it| !held.removed.contains(&it.key))
+            {
+                held.entries.entry(entry.key.clone()).or_insert(entry);
+            }
+        }
+        self.fill(connection)
+    }
+
+    /// Sends all changes that the shim may lack, and uses the connection from now on.
+    fn fill(&self, connection: Connection) -> io::Result<Arc<Connection>> {
+        let mut held = self.held.lock();
+        let removed: Vec<Entry> = held.removed.iter().map(|key| Entry::of_key(key)).collect();
+        send_all(&connection, "remove", &removed)?;
+        send_all(&connection, "put", held.entries.values())?;
+        held.removed.clear();
+        let connection = Arc::new(connection);
+        held.connection = Ok(Arc::clone(&connection));
+        Ok(connection)
+    }
+
+    /// Keeps the reason why there is no connection. Logs it if it is new.
+    fn note_failure(&self, error: &io::Error) {
+        let reason = error.to_string();
+        let before = mem::replace(&mut self.held.lock().connection, Err(reason.clone()));
+        if before.err() != Some(reason) {
+            warn!(%error, "cannot start the shim; trying again");
+        }
+    }
+
+    fn kill(&self) -> io::Result<()> {
+        if let Some(shim) = process::peer(&process::open(&self.dir)?) {
+            return Ok(kill_process(shim, Signal::KILL)?);
+        }
+        // It has not got far enough to make itself known.
+        match &mut *self.process.lock() {
+            Some(child) => child.kill(),
+            None => Err(io::Error::other("its process is not known")),
+        }
     }
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
         // Ends the thread.
-        shutdown(&self.held.get_mut().connection, Shutdown::Both).unwrap_or_default();
+        if let Ok(connection) = &self.held.get_mut().connection {
+            shutdown(connection, Shutdown::Both).unwrap_or_default();
+        }
     }
 }
 
 /// Reads the answers of the shim. Connects again when it ends, until the last handle is dropped.
-fn follow(shared: &Weak<Shared>, mut connection: Arc<Connection>) {
+fn follow(shared: &Weak<Shared>, mut connection: Option<Arc<Connection>>) {
+    let mut is_late = connection.is_none();
     let mut pause = PAUSES[0];
     loop {
-        pause = match wait_for_end(&connection) {
-            true => PAUSES[0],
-            false => (2 * pause).min(PAUSES[1]),
+        let ended = connection.take().map(|it| wait_for_end(&it, shared));
+        if let Some(shared) = shared.upgrade().filter(|_| ended.is_some()) {
+            shared.held.lock().connection = Err("it has ended".to_owned());
+        }
+        pause = match ended {
+            Some(true) => PAUSES[0],
+            Some(false) | None => (2 * pause).min(PAUSES[1]),
         };
         thread::sleep(pause);
         let Some(shared) = shared.upgrade() else {
             return;
         };
-        match shared.reconnect() {
+        match shared.reconnect(is_late) {
             Ok(new) => {
                 info!("connected to the shim again");
-                connection = new;
+                (connection, is_late) = (Some(new), false);
             }
-            Err(error) => warn!(%error, "cannot start the shim"),
+            Err(error) => {
+                shared.note_failure(&error);
+                let hangs = error.kind() == ErrorKind::TimedOut && shared.program.is_some();
+                if hangs && let Err(error) = shared.kill() {
+                    warn!(%error, "cannot end the shim, which does not answer");
+                }
+            }
         }
     }
 }
 
 /// Reads answers until the connection ends. Returns true if there was one.
-fn wait_for_end(connection: &Connection) -> bool {
-    let mut has_answered = false;
+fn wait_for_end(connection: &Connection, shared: &Weak<Shared>) -> bool {
+    let (mut has_answered, mut reason) = (false, String::new());
     // Without a limit, this thread does not wake up while nothing happens.
     set_socket_timeout(connection, Timeout::Recv, None).unwrap_or_default();
-    loop {
-        match connection.receive() {
-            Ok(Some(answer)) => {
-                has_answered = true;
-                if answer.word != OK {
-                    warn!(reason = answer.word, "the shim refused an entry");
-                }
-            }
-            Ok(None) | Err(_) => return has_answered,
+    while let Ok(Some(answer)) = connection.receive() {
+        has_answered = true;
+        if answer.word == OK {
+            continue;
+        }
+        if answer.word != reason {
+            reason = answer.word;
+            warn!(reason, "the shim refused an entry");
+        }
+        if let Some(shared) = shared.upgrade() {
+            let refused = answer
+                .entries
+                .into_iter()
+                .map(|it| (it.key, reason.clone()));
+            shared.refused.lock().extend(refused);
         }
     }
+    has_answered
 }
 
-/// Sends a command and returns the entries of the answer. A refusal is an error of the kind [`ErrorKind::Other`].
-fn call(connection: &Connection, command: &str, entry: &Entry) -> io::Result<Vec<Entry>> {
-    connection.send(command, &[entry])?;
+/// Sends a command and returns the entries of the answer.
+fn call(connection: &Connection, command: &str, entries: &[&Entry]) -> io::Result<Vec<Entry>> {
+    connection.send(command, entries)?;
     match connection.receive() {
         Ok(Some(answer)) if answer.word == OK => Ok(answer.entries),
         Ok(Some(refusal)) => Err(io::Error::other(refusal.word)),
@@ -218,12 +398,17 @@ fn call(connection: &Connection, command: &str, entry: &Entry) -> io::Result<Vec
     }
 }
 
+/// Returns true if the shim has answered a [`call`] with an error.
+fn is_refusal(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::Other
+}
+
 /// Returns all entries of the shim.
 fn read_all(connection: &Connection) -> io::Result<Vec<Entry>> {
     let mut found: Vec<Entry> = Vec::new();
     loop {
         let last = found.last().map_or("", |entry| &entry.key);
-        let more = call(connection, "next", &Entry::of_key(last))?;
+        let more = call(connection, "next", &[&Entry::of_key(last)])?;
         if more.is_empty() {
             return Ok(found);
         }
@@ -231,96 +416,24 @@ fn read_all(connection: &Connection) -> io::Result<Vec<Entry>> {
     }
 }
 
-fn put_all<'a>(
+fn send_all<'a>(
     connection: &Connection,
+    command: &str,
     entries: impl IntoIterator<Item = &'a Entry>,
 ) -> io::Result<()> {
     let mut groups = groups(entries).into_iter();
-    groups.try_for_each(|group| connection.send("put", &group))
+    groups.try_for_each(|group| connection.send(command, &group))
 }
 
 /// Makes the shim continue as another program. Returns false if the connection has ended, as it does then.
 fn keeps_connection(connection: &Connection, program: &Path) -> bool {
-    let exec = |file: File| {
-        let program = Entry {
-            descriptors: vec![file.into()],
-            ..Entry::of_key("program")
-        };
-        call(connection, "exec", &program)
-    };
+    let exec = |file| call(connection, "exec", &[&Entry::of_file(file)]);
     match File::open(program).and_then(exec) {
         Ok(_) => true,
-        Err(error) if error.kind() == ErrorKind::Other => {
+        Err(error) if is_refusal(&error) => {
             warn!(%error, "the shim cannot run this version");
             true
         }
         Err(_) => false,
     }
-}
-
-/// Connects to the shim. If none runs, starts the program and returns its process, too.
-fn connect_or_start(dir: &Path, program: Option<&Path>) -> io::Result<(Connection, Option<Child>)> {
-    let path = dir.join(SOCKET);
-    let Some(program) = program else {
-        return Ok((open(&path)?, None));
-    };
-    fs::create_dir_all(dir)?;
-    // Two agents must not start two shims. The lock ends with this function.
-    let lock = File::open(dir)?;
-    lock.lock()?;
-    match open(&path) {
-        Ok(connection) => return Ok((connection, None)),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
-    let listener = listen_at(&path)?;
-    // A shim without a client would end at once.
-    let connection = open(&path)?;
-    let process = Command::new(program)
-        .arg0("networkdb")
-        .arg("shim")
-        .env_clear()
-        .stdin(listener)
-        // A process that reads the agent's output must not wait for the shim.
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()?;
-    info!(pid = process.id(), "shim started");
-    Ok((connection, Some(process)))
-}
-
-/// Connects to a socket. Returns an error of the kind [`ErrorKind::NotFound`] if no process listens.
-fn open(path: &Path) -> io::Result<Connection> {
-    let socket = new_socket()?;
-    for direction in [Timeout::Send, Timeout::Recv] {
-        set_socket_timeout(&socket, direction, Some(ANSWER_TIME))?;
-    }
-    match connect(&socket, &SocketAddrUnix::new(path)?) {
-        Ok(()) => Ok(Connection::from(socket)),
-        Err(Errno::CONNREFUSED) => Err(ErrorKind::NotFound.into()),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Listens at a path in place of a shim that has ended. Only the user of this process can connect.
-fn listen_at(path: &Path) -> io::Result<OwnedFd> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
-    let socket = new_socket()?;
-    bind(&socket, &SocketAddrUnix::new(path)?)?;
-    fs::set_permissions(path, Permissions::from_mode(0o600))?;
-    listen(&socket, BACKLOG)?;
-    Ok(socket)
-}
-
-fn new_socket() -> io::Result<OwnedFd> {
-    let flags = SocketFlags::CLOEXEC;
-    Ok(socket_with(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        flags,
-        None,
-    )?)
 }

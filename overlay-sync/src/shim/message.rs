@@ -51,6 +51,14 @@ impl Entry {
         }
     }
 
+    /// Returns an entry that passes a file with a command.
+    pub(super) fn of_file(file: impl Into<OwnedFd>) -> Self {
+        Self {
+            descriptors: vec![file.into()],
+            ..Self::of_key("file")
+        }
+    }
+
     /// Returns an upper limit on the bytes of the entry in a message.
     pub(super) fn bytes(&self) -> usize {
         self.key.len() + self.text.len() + ENTRY_OVERHEAD

@@ -1,7 +1,7 @@
 //! The shim: a process that holds descriptors for the agent, so that they outlive it.
 //!
 //! A network namespace, a socket or a memory file lives as long as a process holds it open. The agent is restarted,
-//! upgraded and sometimes killed; the shim is not. It is a table of [entries](Entry) with four commands:
+//! upgraded and sometimes killed; the shim is not. It is a table of [entries](Entry) with these commands:
 //!
 //! | command | effect |
 //! |---|---|
@@ -9,6 +9,8 @@
 //! | `remove` | removes the entries with these keys |
 //! | `next` | returns the entries that follow a key |
 //! | `exec` | replaces the shim by a new version, which takes over the table |
+//! | `probe` | checks that the service works, and returns counters |
+//! | `log` | makes a file its standard error. Without a file, fails if that leads nowhere |
 //!
 //! It has no privileges and decides nothing. Its [`Service`] uses the descriptors, also while the agent does not run. It ends when
 //! the table is empty and no client is connected.
@@ -21,7 +23,10 @@
 
 mod client;
 mod message;
+mod process;
 mod server;
+
+use std::io;
 
 pub use client::Shim;
 pub use message::Entry;
@@ -38,6 +43,11 @@ pub trait Service {
     /// Stops, because a new version takes over. Returns its open work, as entries with any keys that the service of the new version
     /// gets after all others. If the new version cannot run, this service gets all entries again.
     fn stop(&mut self) -> Vec<Entry>;
+
+    /// Checks that the threads of the service work, and returns its counters by name. Must not wait longer than a second.
+    fn probe(&mut self) -> io::Result<Vec<(String, u64)>> {
+        Ok(Vec::new())
+    }
 }
 
 /// Two services, each with entries of its own.
@@ -56,6 +66,10 @@ impl<A: Service, B: Service> Service for (A, B) {
         let mut left = self.0.stop();
         left.extend(self.1.stop());
         left
+    }
+
+    fn probe(&mut self) -> io::Result<Vec<(String, u64)>> {
+        Ok([self.0.probe()?, self.1.probe()?].concat())
     }
 }
 

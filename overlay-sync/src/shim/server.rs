@@ -11,18 +11,21 @@ use std::time::Duration;
 
 use nix::unistd::{Gid, Uid, close, fexecve, setgid, setgroups, setuid};
 use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FileType, fstat};
 use rustix::io::{Errno, ioctl_fionbio, retry_on_intr};
 use rustix::net::sockopt::{set_socket_send_buffer_size, socket_acceptconn, socket_peercred};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, socketpair};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, listen, socketpair};
 use rustix::process::{
     DumpableBehavior, Resource, Rlimit, chdir, geteuid, getrlimit, set_dumpable_behavior,
     setrlimit, setsid,
 };
-use rustix::stdio::dup2_stdin;
+use rustix::stdio::{dup2_stderr, dup2_stdin};
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_name, set_no_new_privs};
+use tracing::{info, warn};
 
 use super::Service;
 use super::message::{Connection, Entry, OK, groups};
+use super::process::{BACKLOG, NAME};
 
 /// Limit on the bytes of an entry.
 const ENTRY_BYTES_MAX: usize = 4 << 10;
@@ -32,7 +35,7 @@ const ENTRY_BYTES_MAX: usize = 4 << 10;
 pub(super) const TABLE_BYTES_MAX: usize = 256 << 10;
 
 /// Limit on the descriptors of all entries.
-pub(super) const TABLE_DESCRIPTORS_MAX: usize = 4_096;
+pub(super) const TABLE_DESCRIPTORS_MAX: usize = 8_192;
 
 /// Limit on connections. Further ones are closed at once.
 const CLIENTS_MAX: usize = 16;
@@ -67,8 +70,19 @@ pub fn run(service: impl Service, given: impl IntoIterator<Item = Entry>) -> io:
         true => Server::new(input, owner, service)?,
         false => Server::resume(&Connection::from(input), service)?,
     };
-    server.perform("put", given)?;
-    server.serve()
+    // From now on, the kernel tells clients which process this is.
+    listen(&server.listener, BACKLOG)?;
+    let (pid, entries) = (std::process::id(), server.table.entries.len());
+    info!(
+        pid,
+        entries,
+        version = env!("CARGO_PKG_VERSION"),
+        "shim started"
+    );
+    server.put(given, &mut Vec::new())?;
+    server.serve()?;
+    info!("shim ends, because it holds nothing");
+    Ok(())
 }
 
 /// Closes the descriptors that the parent process has left open, such as the lock of a shell script.
@@ -92,7 +106,7 @@ fn confine() {
     setsid().map(drop).unwrap_or_default();
     chdir("/").unwrap_or_default();
     // Without it, `ps` would show the number of a descriptor after `exec`.
-    set_name(c"networkdb-shim").unwrap_or_default();
+    set_name(NAME).unwrap_or_default();
     let maximum = getrlimit(Resource::Nofile).maximum;
     let limit = Rlimit {
         current: maximum,
@@ -185,10 +199,10 @@ impl<S: Service> Server<S> {
             if self.clients.is_empty() && self.table.entries.is_empty() {
                 return Ok(());
             }
-            for client in self.wait()?.into_iter().rev() {
-                if !self.answer(client) {
-                    self.clients.remove(client);
-                }
+            if let Some(client) = self.wait()?
+                && !self.answer(client)
+            {
+                self.clients.remove(client);
             }
         }
     }
@@ -216,28 +230,28 @@ impl<S: Service> Server<S> {
         user.is_ok_and(|user| user == self.owner || user == 0)
     }
 
-    /// Waits for connections and messages, and returns the clients that have sent something.
-    fn wait(&self) -> io::Result<Vec<usize>> {
+    /// Waits for connections and messages, and returns the oldest client that has sent something. So the commands of an agent
+    /// stay in order when it connects again.
+    fn wait(&self) -> io::Result<Option<usize>> {
         let sockets = self.clients.iter().map(AsFd::as_fd);
         let sockets = sockets.chain([self.listener.as_fd()]);
         let polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
         let mut polled: Vec<_> = polled.collect();
         retry_on_intr(|| poll(&mut polled, None))?;
-        let clients = polled.iter().take(self.clients.len()).enumerate();
-        let ready = clients.filter(|(_, client)| !client.revents().is_empty());
-        Ok(ready.map(|(client, _)| client).collect())
+        let mut clients = polled.iter().take(self.clients.len());
+        Ok(clients.position(|client| !client.revents().is_empty()))
     }
 
     /// Answers a message. Returns false if the connection has ended.
     fn answer(&mut self, client: usize) -> bool {
-        let mut next = Vec::new();
+        let (mut next, mut results) = (Vec::new(), Vec::new());
         let done = match self.clients[client].receive() {
             Ok(Some(message)) if message.word == "next" => {
                 let after = message.entries.first().map_or("", |entry| &entry.key);
                 next = self.table.after(after);
                 Ok(())
             }
-            Ok(Some(message)) => self.perform(&message.word, message.entries),
+            Ok(Some(message)) => self.perform(&message.word, message.entries, &mut results),
             Err(error) if error.kind() == ErrorKind::InvalidData => Err(error),
             // The kernel reports once that the client has not read all answers. Its last commands follow.
             Err(error) if error.kind() == ErrorKind::ConnectionReset => return true,
@@ -245,19 +259,39 @@ impl<S: Service> Server<S> {
             Ok(None) | Err(_) => return false,
         };
         let answer = done.map_or_else(|error| error.to_string(), |()| OK.to_owned());
+        next.extend(&results);
         let sent = self.clients[client].send(&answer, &next);
         // A client that has ended may have sent more commands. One that reads no answers is disconnected.
         !sent.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 
-    /// Performs a command that returns no entries. If one entry is refused, those before it are stored.
-    fn perform(&mut self, command: &str, entries: Vec<Entry>) -> io::Result<()> {
+    /// Performs a command, and adds the entries of its answer to `results`.
+    fn perform(
+        &mut self,
+        command: &str,
+        entries: Vec<Entry>,
+        results: &mut Vec<Entry>,
+    ) -> io::Result<()> {
         match command {
-            "put" => entries.into_iter().try_for_each(|entry| {
-                let entry = self.table.put(entry)?;
-                self.service.put(entry);
+            "put" => self.put(entries, results),
+            "probe" => {
+                let descriptors = self
+                    .table
+                    .entries
+                    .values()
+                    .map(|it| it.descriptors.len() as u64);
+                let own = ("descriptors".to_owned(), descriptors.sum());
+                let counters = self
+                    .service
+                    .probe()
+                    .inspect_err(|error| warn!(%error, "probe failed"))?;
+                results.extend(counters.into_iter().chain([own]).map(|(key, count)| Entry {
+                    text: count.to_string(),
+                    ..Entry::of_key(&key)
+                }));
                 Ok(())
-            }),
+            }
+            "log" => set_log(entries.first().and_then(|entry| entry.descriptors.first())),
             "remove" => {
                 for entry in entries {
                     self.table.entries.remove(&entry.key);
@@ -274,6 +308,22 @@ impl<S: Service> Server<S> {
         }
     }
 
+    /// Stores entries. Adds the keys of those that it refuses to `refused`, and returns one of the reasons.
+    fn put(&mut self, entries: Vec<Entry>, refused: &mut Vec<Entry>) -> io::Result<()> {
+        let mut done = Ok(());
+        for entry in entries {
+            let key = Entry::of_key(&entry.key);
+            match self.table.put(entry) {
+                Ok(entry) => self.service.put(entry),
+                Err(error) => {
+                    refused.push(key);
+                    done = Err(error);
+                }
+            }
+        }
+        done
+    }
+
     /// Replaces this process by another program, which takes over the table. Returns if the program is the same or
     /// cannot run. Clients are disconnected.
     fn exec(&mut self, program: &OwnedFd) -> io::Result<()> {
@@ -282,6 +332,7 @@ impl<S: Service> Server<S> {
         if fs::metadata("/proc/self/exe").map(file).ok() == Some(new) {
             return Ok(());
         }
+        info!("shim continues as another version");
         let mut left = self.service.stop();
         for (number, entry) in left.iter_mut().enumerate() {
             entry.key = format!("{ONCE}{number}");
@@ -297,7 +348,19 @@ impl<S: Service> Server<S> {
         for entry in self.table.entries.values().chain(&left) {
             self.service.put(entry);
         }
-        failed
+        failed.inspect_err(|error| warn!(%error, "cannot run the other version"))
+    }
+}
+
+/// Makes a file the standard error of this process. Without a file, fails if that is a device such as `/dev/null`.
+fn set_log(file: Option<&OwnedFd>) -> io::Result<()> {
+    if let Some(file) = file {
+        dup2_stderr(file)?;
+        info!(pid = std::process::id(), "shim logs to this file");
+    }
+    match FileType::from_raw_mode(fstat(io::stderr())?.st_mode) == FileType::CharacterDevice {
+        true => Err(io::Error::other("the shim has no log")),
+        false => Ok(()),
     }
 }
 
@@ -394,9 +457,9 @@ mod tests {
         assert_eq!(ask("sing", entry("a", "", 1)), "unknown command");
         assert_eq!(ask("exec", entry("a", "", 0)), "the program is missing");
         let unusable = "the entry has no key or is too large";
-        assert_eq!(ask("put", entry("", "", 1)), unusable);
+        assert_eq!(ask("put", entry("", "", 1)), format!("{unusable} "));
         let long = "x".repeat(ENTRY_BYTES_MAX);
-        assert_eq!(ask("put", entry("a", &long, 1)), unusable);
+        assert_eq!(ask("put", entry("a", &long, 1)), format!("{unusable} a"));
         for (data, reason) in [
             (vec![0xff; 9], "the message is malformed"),
             (vec![b'x'; 40_000], "the message is too long"),
@@ -434,9 +497,9 @@ mod tests {
         assert_eq!(full.to_string(), "the table is full");
         // An existing entry can still be replaced.
         server.table.put(entry("000", "", 0)).unwrap();
-        let full = server.table.put(entry("more", "", 65)).unwrap_err();
+        let full = server.table.put(entry("more", "", 129)).unwrap_err();
         assert_eq!(full.to_string(), "the table is full");
-        server.table.put(entry("more", "text", 64)).unwrap();
+        server.table.put(entry("more", "text", 128)).unwrap();
         let new = Server::resume(&server.hand_over(&[]).unwrap(), ()).unwrap();
         assert_eq!(new.owner, server.owner);
         assert_ne!(new.listener.as_raw_fd(), server.listener.as_raw_fd());
@@ -450,6 +513,18 @@ mod tests {
             assert_eq!((&old.key, &old.text), (&new.key, &new.text));
             assert_eq!(old.descriptors.len(), new.descriptors.len());
         }
+    }
+
+    #[test]
+    fn refused_entry_does_not_keep_others_out() {
+        let (mut server, client) = server();
+        let long = "x".repeat(ENTRY_BYTES_MAX);
+        client
+            .send("put", &[&entry("a", &long, 1), &entry("b", "", 1)])
+            .unwrap();
+        assert!(server.answer(0));
+        assert_eq!(client.receive().unwrap().unwrap().entries[0].key, "a");
+        assert_eq!(server.table.entries.keys().collect::<Vec<_>>(), ["b"]);
     }
 
     #[test]

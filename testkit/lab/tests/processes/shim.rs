@@ -1,8 +1,9 @@
 //! The shim holds descriptors when its clients end, when it is killed itself, and while it is replaced.
 
 use std::fs::{self, File};
-use std::io::{Read as _, Seek as _, Write as _};
+use std::io::{ErrorKind, Read as _, Seek as _, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
@@ -102,6 +103,88 @@ fn descriptors_outlive_the_client_the_shim_and_its_version() -> Result<()> {
     }
     drop(shim);
     until("the shim to end", SOON, || Ok(has_ended(second)))?;
+    Ok(())
+}
+
+#[test]
+fn hung_shim_of_an_earlier_client_is_replaced() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (dir, program) = (dir.path(), binary()?);
+    let (earlier, _) = Shim::open(dir, Some(&program))?;
+    let hung = pid(&earlier)?;
+    let kept = entry("a", "first")?;
+    let wanted = [content(&kept)?];
+    earlier.put(kept);
+    wait_for(dir, &wanted)?;
+    drop(earlier);
+
+    // It has the only copy, so the next client continues it.
+    kill_process(hung, Signal::STOP)?;
+    let (shim, found) = Shim::open_or_retry(dir, &program)?;
+    found.into_iter().for_each(|entry| shim.put(entry));
+    wait_for(dir, &wanted)?;
+    until("an answer to a probe", SOON, || {
+        Ok(shim
+            .probe()
+            .is_ok_and(|counters| counters["descriptors"] == 1))
+    })?;
+
+    kill_process(hung, Signal::STOP)?;
+    until("a probe to fail", SOON, || Ok(shim.probe().is_err()))?;
+    shim.replace()?;
+    until("the shim to end", SOON, || Ok(has_ended(hung)))?;
+    wait_for(dir, &wanted)?;
+    let log = fs::read_to_string(dir.join("shim.log"))?;
+    ensure!(log.matches("shim started").count() == 2, "{log}");
+    shim.remove("a");
+    Ok(())
+}
+
+#[test]
+fn shim_that_cannot_start_is_tried_again() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (dir, program) = (dir.path(), dir.path().join("program"));
+    let (shim, _) = Shim::open_or_retry(dir, &program)?;
+    let error = shim.probe().err().context("no shim runs")?;
+    ensure!(
+        error.kind() == ErrorKind::NotConnected && !shim.is_connected(),
+        "{error}"
+    );
+    let kept = entry("a", "first")?;
+    let wanted = [content(&kept)?];
+    shim.put(kept);
+    shim.put(entry("b", "second")?);
+    shim.remove("b");
+
+    // It needs longer than the first connection waits.
+    let script = dir.join("script");
+    fs::write(
+        &script,
+        format!("#!/bin/sh\nsleep 3\nexec '{}' shim\n", binary()?.display()),
+    )?;
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+    fs::rename(script, program)?;
+    until("the shim to answer", 3 * SOON, || Ok(shim.is_connected()))?;
+    wait_for(dir, &wanted)?;
+    shim.remove("a");
+    Ok(())
+}
+
+#[test]
+fn refused_entry_is_reported_until_it_is_removed() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (shim, _) = Shim::open(dir.path(), Some(&binary()?))?;
+    shim.put(Entry {
+        text: "x".repeat(5_000),
+        ..entry("large", "")?
+    });
+    for _ in 0..2 {
+        until("a refusal", SOON, || {
+            Ok(shim.retry_refused().contains_key("large"))
+        })?;
+    }
+    shim.remove("large");
+    ensure!(shim.retry_refused().is_empty());
     Ok(())
 }
 
