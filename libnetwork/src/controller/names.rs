@@ -5,11 +5,14 @@
 //! hosts are known again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::{BoxError, Codec, Key, Mirror, NetworkId};
+use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::record::EndpointRecord;
 use overlay_sync::shim::{Entry, Shim};
@@ -19,9 +22,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::{Controller, Endpoint, GATEWAY, Host};
-use crate::dns::{self, Scope, View};
+use super::{AttachError, Controller, Endpoint, GATEWAY, Host};
+use crate::dns::{self, EngineText, Scope, View};
 use crate::drivers::{Driver, Network, blocking, open};
+use crate::fault::{Fault, Subject};
 
 /// Longest wait for the names of a network when its first container is attached.
 const NAMES_WAIT: Duration = Duration::from_secs(1);
@@ -74,14 +78,30 @@ impl Names {
             return Self::default();
         };
         let mut earlier = BTreeMap::new();
-        for entry in entries {
+        // Containers that have left our networks still need the name server of their engine. If that fails, the shim passes all
+        // their queries on.
+        let mut stuck = BTreeSet::new();
+        for entry in &entries {
+            if let Some(number) = dns::container_of(&entry.key)
+                && entry.key == dns::engine_key(number)
+                && !is_used(&dns::container_key(number))
+                && !release(&EngineText::parse(&entry.text).namespace, number)
+            {
+                stuck.insert(number);
+            }
+        }
+        for mut entry in entries {
             let network = dns::network_of(&entry.key);
             let container = dns::container_of(&entry.key);
             if network.is_none() && container.is_none() {
                 // It belongs to the data path.
                 continue;
             }
-            if !is_used(&container.map_or(entry.key.clone(), dns::container_key)) {
+            if let Some(number) = container.filter(|number| stuck.contains(number)) {
+                if entry.key == dns::container_key(number) {
+                    entry.text = Scope::default().to_string();
+                }
+            } else if !is_used(&container.map_or(entry.key.clone(), dns::container_key)) {
                 shim.remove(&entry.key);
                 continue;
             }
@@ -99,23 +119,21 @@ impl Names {
     }
 
     /// Passes the names of a network to the name server.
-    fn publish(&self, network: &Network, lines: &Lines) {
+    fn publish(&self, network: &Network, lines: &Lines) -> io::Result<()> {
+        let Some(shim) = &self.shim else {
+            return Ok(());
+        };
         let mut text = String::new();
         for line in lines {
             text.push_str(line);
             text.push('\n');
         }
-        match (&self.shim, dns::file_of(&text)) {
-            (Some(shim), Ok(file)) => shim.put(Entry {
-                key: dns::zone_key(&network.id),
-                text: network.name.to_string(),
-                descriptors: vec![file.into()],
-            }),
-            (None, _) => {}
-            (_, Err(error)) => {
-                warn!(network = %network.name, %error, "cannot pass names to the name server");
-            }
-        }
+        shim.put(Entry {
+            key: dns::zone_key(&network.id),
+            text: network.name.to_string(),
+            descriptors: vec![dns::file_of(&text)?.into()],
+        });
+        Ok(())
     }
 }
 
@@ -166,16 +184,24 @@ impl Host {
         if held.as_ref() == Some(&text) {
             return;
         }
-        match dns::file_of(&json) {
-            Ok(file) => shim.put(Entry {
+        let put = dns::file_of(&json).map(|file| {
+            shim.put(Entry {
                 key,
                 text,
                 descriptors: vec![file.into()],
-            }),
-            Err(error) => {
-                warn!(endpoint = %endpoint.name, %error, "cannot pass a view to the name server")
-            }
+            });
+        });
+        if put.is_err() {
+            self.names
+                .early_views
+                .lock()
+                .entry(endpoint.id.clone())
+                .or_insert(view);
         }
+        let fault = put
+            .err()
+            .map(|error| fault_of(endpoint, "does not know the order of its networks", &error));
+        self.faults.set(&format!("view/{}", endpoint.id), fault);
     }
 
     /// Returns the name server of a container, `None` if it has none.
@@ -219,7 +245,8 @@ impl Host {
         self.receive_queries(network, container, false).await;
     }
 
-    /// Opens the sockets for the queries of a container. With `renew`, replaces those that it has.
+    /// Opens the sockets for the queries of a container that it lacks. With `renew`, also looks whether its engine has started a
+    /// name server since. Queries reach that server at any port, so a restart of the engine changes nothing.
     pub(super) async fn receive_queries(
         &self,
         network: &Network,
@@ -232,38 +259,23 @@ impl Host {
         else {
             return;
         };
-        let key = dns::container_key(container.namespace_id.number());
-        let _lock = self.name_locks.lock(&key).await;
-        let held = shim.read(&key, |entry| (entry.text.clone(), port_of(entry)));
-        if held.is_some() && !renew {
-            return;
-        }
-        let (scope, earlier) = held.unwrap_or_else(|| (Scope::default().to_string(), None));
-        let (path, expected) = (container.namespace.clone(), container.namespace_id);
-        let opened = blocking(move || {
-            let (mut namespace, id) = open(&path)?;
-            if id != expected {
-                return Ok(None);
+        let number = container.namespace_id.number();
+        let _lock = self.name_locks.lock(&dns::container_key(number)).await;
+        // An earlier version has opened a third socket for the engine, but not the further ones.
+        let count = shim.read(&dns::container_key(number), |it| it.descriptors.len());
+        let has_engine = shim.text(&dns::engine_key(number)).is_some();
+        let opened = match count {
+            Some(3) if has_engine => Ok(()),
+            Some(2) if !renew => Ok(()),
+            Some(_) | None => {
+                let (shim, container) = (shim.clone(), container.clone());
+                blocking(move || intercept(&shim, &container)).await
             }
-            namespace.set_loopback_up()?;
-            let sockets = namespace.receive_queries(dns::SERVER, earlier)?;
-            Ok::<_, super::AttachError>(Some(sockets))
-        });
-        match opened.await {
-            Ok(Some(sockets)) => {
-                let descriptors = [sockets.udp.into(), sockets.tcp.into()].into_iter();
-                shim.put(Entry {
-                    key,
-                    text: scope,
-                    descriptors: descriptors.chain(sockets.other.map(Into::into)).collect(),
-                });
-            }
-            // Another container has the path now.
-            Ok(None) => {}
-            Err(error) => {
-                warn!(endpoint = %container.name, %error, "the container does not find others by name");
-            }
-        }
+        };
+        let fault = opened
+            .err()
+            .map(|error| fault_of(container, "does not find others by name", &error));
+        self.faults.set(&format!("names/{}", container.id), fault);
     }
 
     /// Sets the networks whose names a container can resolve, and removes the sockets of one that has left its networks.
@@ -271,43 +283,72 @@ impl Host {
         let Some(shim) = &self.names.shim else {
             return;
         };
-        let key = dns::container_key(container.namespace_id.number());
+        let number = container.namespace_id.number();
+        let key = dns::container_key(number);
         let _lock = self.name_locks.lock(&key).await;
-        match self.scope_of(&container.namespace_id).await {
-            Some(scope) => {
-                self.publish_view(container);
-                let scope = scope.to_string();
-                if shim.text(&key).is_some_and(|held| held != scope) {
-                    shim.set_text(&key, scope);
-                }
+        let set_text = |key: &str, text: String| {
+            if shim.text(key).is_some_and(|held| held != text) {
+                shim.set_text(key, text);
             }
-            None => {
+        };
+        if let Some(scope) = self.scope_of(&container.namespace_id).await {
+            self.publish_view(container);
+            set_text(
+                &dns::engine_key(number),
+                self.engine_text(container).to_string(),
+            );
+            return set_text(&key, scope.to_string());
+        }
+        // The rules outlive the sockets, also if the shim and the agent have ended.
+        let has_engine = container.is_of_engine || shim.text(&dns::engine_key(number)).is_some();
+        let path = container.namespace.clone();
+        if has_engine && !container.is_starting && !blocking(move || release(&path, number)).await {
+            // The shim passes all its queries on.
+            return set_text(&key, Scope::default().to_string());
+        }
+        for key in [key, dns::engine_key(number), dns::view_key(number)] {
+            if shim.text(&key).is_some() {
                 shim.remove(&key);
-                shim.remove(&dns::view_key(container.namespace_id.number()));
             }
         }
     }
 
-    /// Returns what a container can resolve, `None` if it is in no network.
+    /// Returns what a container can resolve, `None` if it is in no network. The networks are sorted by name.
     async fn scope_of(&self, container: &NamespaceId) -> Option<Scope> {
-        let mut scope = Scope {
-            is_internal: true,
-            networks: Vec::new(),
-        };
         let has_address = |endpoint: &Endpoint| !endpoint.addresses.is_empty();
         let endpoints = self
             .endpoints
             .filter(|it| it.is_in(container) && has_address(it));
+        let mut networks = Vec::new();
         for endpoint in endpoints {
-            let Ok((network, _)) = self.network(endpoint.network.as_str()).await else {
-                continue;
-            };
-            if network.name.as_str() != GATEWAY {
-                scope.is_internal &= network.internal;
-                scope.networks.push(network.id);
+            if let Ok((network, _)) = self.network(endpoint.network.as_str()).await
+                && network.name.as_str() != GATEWAY
+            {
+                networks.push(network);
             }
         }
-        (!scope.networks.is_empty()).then_some(scope)
+        networks.sort_by(|one, other| one.name.cmp(&other.name));
+        (!networks.is_empty()).then(|| Scope {
+            is_internal: networks.iter().all(|network| network.internal),
+            networks: networks.into_iter().map(|network| network.id).collect(),
+        })
+    }
+
+    /// Returns the addresses that an engine can take from a container.
+    fn engine_text(&self, container: &Endpoint) -> EngineText {
+        let mut addresses = BTreeMap::new();
+        let is_wanted = |it: &Endpoint| it.is_in(&container.namespace_id) && it.is_of_engine;
+        for endpoint in self.endpoints.filter(is_wanted) {
+            for address in &endpoint.addresses {
+                if let IpAddr::V4(address) = address.addr() {
+                    addresses.insert(endpoint.network.clone(), address);
+                }
+            }
+        }
+        EngineText {
+            addresses,
+            namespace: container.namespace.clone(),
+        }
     }
 
     /// Returns the names of this host's containers in a network.
@@ -315,10 +356,11 @@ impl Host {
         let endpoints = self.endpoints.filter(|it| it.network == *network);
         let mut lines = Lines::new();
         for endpoint in endpoints {
-            let names = [&endpoint.name].into_iter().chain(&endpoint.aliases);
-            let names: Vec<&str> = names.map(|name| name.as_str()).collect();
             for address in &endpoint.addresses {
-                lines.insert(format!("{} {}", address.addr(), names.join(" ")));
+                let names = [endpoint.name.as_str()]
+                    .into_iter()
+                    .chain(endpoint.further_names());
+                lines.extend(dns::line_of(address.addr(), names.map(str::to_owned)));
             }
         }
         lines
@@ -338,11 +380,82 @@ impl Host {
     }
 }
 
-/// Returns the port of the first socket of an entry.
-fn port_of(entry: &Entry) -> Option<u16> {
-    let socket = entry.descriptors.first()?.try_clone().ok()?;
-    let address = UdpSocket::from(socket).local_addr().ok()?;
-    Some(address.port())
+/// Redirects the queries of a container, and passes the sockets to the name server. Keeps those that it has for queries.
+fn intercept(shim: &Shim, container: &Endpoint) -> Result<(), AttachError> {
+    let (mut namespace, id) = open(&container.namespace)?;
+    if id != container.namespace_id {
+        // Another container has the path now.
+        return Ok(());
+    }
+    let key = dns::container_key(id.number());
+    let (scope, existing) = shim
+        .read(&key, |it| (it.text.clone(), sockets_of(it)))
+        .unzip();
+    let existing = existing
+        .transpose()
+        .map_err(|error| AttachError::Namespace {
+            path: container.namespace.clone(),
+            error,
+        })?;
+    namespace.set_loopback_up()?;
+    let (sockets, relay) = namespace.intercept_queries(dns::SERVER, existing)?;
+    let port = sockets.udp.local_addr().map_or(0, |address| address.port());
+    let has_engine = relay.is_some();
+    let descriptors = [sockets.udp.into(), sockets.tcp.into()].into_iter();
+    let descriptors = descriptors.chain(sockets.other.map(Into::into)).collect();
+    if let Some(relay) = relay {
+        let text = EngineText {
+            addresses: BTreeMap::new(),
+            namespace: container.namespace.clone(),
+        };
+        shim.put(Entry {
+            key: dns::engine_key(id.number()),
+            text: text.to_string(),
+            descriptors: vec![relay.tcp, relay.spare.into()],
+        });
+    }
+    let text = scope.unwrap_or_else(|| Scope::default().to_string());
+    shim.put(Entry {
+        key,
+        text,
+        descriptors,
+    });
+    if has_engine {
+        // This reads the flows of all namespaces, so the caller does not wait for it.
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = namespace.renew_query_flows(dns::SERVER, port) {
+                warn!(%error, "programs that keep their socket for DNS queries find no names of other hosts");
+            }
+        });
+    }
+    Ok(())
+}
+
+/// Returns copies of the sockets in an entry that receive queries.
+fn sockets_of(entry: &Entry) -> io::Result<(UdpSocket, TcpListener)> {
+    match entry.descriptors.as_slice() {
+        [udp, tcp, ..] => Ok((udp.try_clone()?.into(), tcp.try_clone()?.into())),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// Gives the queries of a container back to its engine, if it still runs. Returns false if they still reach our sockets.
+fn release(namespace: &Path, number: u64) -> bool {
+    let released: Result<(), KernelError> = match open(namespace) {
+        Ok((namespace, id)) if id.number() == number => namespace.release_queries(dns::SERVER),
+        Ok(_) | Err(_) => Ok(()),
+    };
+    if let Err(error) = &released {
+        warn!(namespace = %namespace.display(), %error, "the shim keeps the queries of a container that has left");
+    }
+    released.is_ok()
+}
+
+fn fault_of(container: &Endpoint, effect: &str, error: &dyn std::error::Error) -> Fault {
+    let name = container.name.to_string();
+    let text = format!("container {name} {effect}: {error}");
+    let remedy = "the agent tries again; if this lasts, restart the container";
+    Fault::new(Subject::Container(name), text, remedy)
 }
 
 /// Passes the names of a network to the name server, now and after each change.
@@ -365,8 +478,18 @@ async fn follow(
         };
         lines.extend(earlier.iter().cloned());
         if published.as_ref() != Some(&lines) {
-            host.names.publish(&network, &lines);
-            published = Some(lines);
+            let fault = host.names.publish(&network, &lines).err().map(|error| {
+                let name = network.name.to_string();
+                let text =
+                    format!("network {name}: the name server does not get new names: {error}");
+                Fault::new(
+                    Subject::Network(name),
+                    text,
+                    "check the memory and the open files of the agent",
+                )
+            });
+            published = fault.is_none().then_some(lines);
+            host.faults.set(&format!("zone/{}", network.id), fault);
         }
         is_known.send_replace(true);
         let count = published.as_ref().map_or(0, Lines::len);
@@ -374,7 +497,7 @@ async fn follow(
         tokio::select! {
             () = changed(records.as_mut()) => {}
             _ = endpoints.changed() => {}
-            () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() => {
+            () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() || published.is_none() => {
                 if driver.knows_all(&network.id).await {
                     earlier.clear();
                 }

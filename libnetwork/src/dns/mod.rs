@@ -1,29 +1,42 @@
 //! Names of containers: a DNS server for each container.
 //!
-//! A container asks [`SERVER`], as in Docker. The [`NameServer`] answers names of its networks, and passes other queries on to the
-//! name servers of the host. It runs in the [shim](overlay_sync::shim), so names survive the agent. The agent puts two kinds of
-//! entries there:
+//! A container asks [`SERVER`], as in Docker. The [`NameServer`] answers names of its networks. It passes other queries on to the name
+//! server of the container's engine, or to those of the host. It runs in the [shim](overlay_sync::shim), so names survive the agent.
+//! The agent puts these entries there:
 //!
 //! | key | text | descriptors |
 //! |---|---|---|
+//! | `dns-engine/CONTAINER` | its addresses and its namespace | for a container with an engine: a TCP socket for that name server, and a spare UDP socket |
 //! | `dns-names/NETWORK` | name of the network | a file with the lines of a [`Zone`] |
-//! | `dns/CONTAINER` | a [`Scope`] | the UDP and the TCP socket in the container's namespace, and one for the name server that it had before |
+//! | `dns-view/CONTAINER` | a hash of the file | a file with the order of its networks, and its links |
+//! | `dns/CONTAINER` | a [`Scope`] | the UDP and the TCP socket for its queries, and a UDP socket for the name server of its engine |
+//!
+//! A query passes `listener`, `resolver`, `reply` and `lookup`. Without an answer it goes on to `relay` or `upstream`.
 
+mod listener;
+mod lookup;
+mod message;
 mod relay;
 mod reply;
+mod resolver;
 mod server;
+#[cfg(test)]
+mod testing;
 mod upstream;
 mod view;
 mod zone;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 
 use networkdb::NetworkId;
 
 pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
+pub(crate) use self::zone::line_of;
 pub use self::zone::{Zone, lines_of};
 
 /// Address of the name server in each container.
@@ -32,6 +45,9 @@ pub const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// Start of the keys of the networks' names. They come before [`CONTAINERS`], because a new version of the name server gets the entries
 /// in this order, and must know the names before the first query.
 const ZONES: &str = "dns-names/";
+
+/// Start of the keys of the further sockets of containers with an engine.
+const ENGINES: &str = "dns-engine/";
 
 /// Start of the keys of the containers' views.
 const VIEWS: &str = "dns-view/";
@@ -46,6 +62,39 @@ pub struct Scope {
     pub is_internal: bool,
     /// Its networks. If several have a name, the first one counts.
     pub networks: Vec<NetworkId>,
+}
+
+/// Text of the entry of a container whose engine has a name server.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct EngineText {
+    /// Its IPv4 addresses, by network.
+    pub(crate) addresses: BTreeMap<NetworkId, Ipv4Addr>,
+    /// Its network namespace.
+    pub(crate) namespace: PathBuf,
+}
+
+impl EngineText {
+    pub(crate) fn parse(text: &str) -> Self {
+        let (addresses, namespace) = text.split_once(' ').unwrap_or_default();
+        let addresses = addresses.split(',').filter_map(|word| {
+            let (network, address) = word.split_once('=')?;
+            Some((NetworkId::new(network).ok()?, address.parse().ok()?))
+        });
+        Self {
+            addresses: addresses.collect(),
+            namespace: namespace.into(),
+        }
+    }
+}
+
+impl fmt::Display for EngineText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let addresses = self.addresses.iter();
+        let addresses: Vec<String> = addresses
+            .map(|(id, address)| format!("{id}={address}"))
+            .collect();
+        write!(f, "{} {}", addresses.join(","), self.namespace.display())
+    }
 }
 
 impl Scope {
@@ -78,6 +127,11 @@ pub fn container_key(container: u64) -> String {
     format!("{CONTAINERS}{container}")
 }
 
+/// Returns the key of the further sockets of a container with an engine.
+pub(crate) fn engine_key(container: u64) -> String {
+    format!("{ENGINES}{container}")
+}
+
 /// Returns the key of a container's [`View`] in the shim.
 pub(crate) fn view_key(container: u64) -> String {
     format!("{VIEWS}{container}")
@@ -90,7 +144,7 @@ pub(crate) fn network_of(key: &str) -> Option<NetworkId> {
 
 /// Returns the container to which an entry of the shim belongs.
 pub(crate) fn container_of(key: &str) -> Option<u64> {
-    let mut kinds = [CONTAINERS, VIEWS].into_iter();
+    let mut kinds = [CONTAINERS, ENGINES, VIEWS].into_iter();
     kinds.find_map(|kind| key.strip_prefix(kind)?.parse().ok())
 }
 
@@ -101,7 +155,21 @@ mod tests {
     #[test]
     fn names_are_known_before_queries_are_received() {
         let network = NetworkId::new("zz").unwrap();
-        assert!(zone_key(&network) < container_key(0));
+        for key in [zone_key(&network), view_key(9), engine_key(9)] {
+            assert!(key < container_key(0), "{key}");
+        }
+    }
+
+    #[test]
+    fn engine_text_round_trips() {
+        let networks = ["0123", "4567"].map(|id| (NetworkId::new(id).unwrap(), SERVER));
+        for count in 0..=2 {
+            let text = EngineText {
+                addresses: networks[..count].iter().cloned().collect(),
+                namespace: "/run/a b=c,d".into(),
+            };
+            assert_eq!(EngineText::parse(&text.to_string()), text);
+        }
     }
 
     #[test]

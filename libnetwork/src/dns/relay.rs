@@ -1,117 +1,180 @@
 //! Passes queries on to the name server that a container had before, such as Docker's.
 //!
-//! All go through one socket in the container's namespace, because the shim cannot open others there.
+//! The shim cannot open sockets in the container's namespace. So all queries over UDP share one socket, and those over TCP take
+//! turns with another one, which is connected anew each time.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::io;
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
 use std::net::{self, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::net::UdpSocket;
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendFlags, connect, connect_unspec, recv, send};
+use tokio::io::Interest;
+use tokio::net::{TcpSocket, UdpSocket};
+use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
 
-/// Bytes of the id at the start of a message.
-const ID: usize = 2;
+use super::message::{Transport, is_answer_to, is_failure, is_truncated};
+use super::upstream::{MESSAGE_MAX, exchange};
 
-/// Largest answer, in bytes.
-const ANSWER_MAX: usize = 4_096;
-
-/// Limits on the queries whose text is kept: their number, and the bytes of each.
-const RECENT_MAX: usize = 64;
-const RECENT_BYTES_MAX: usize = 512;
-
-/// Queries that wait for an answer of the other name server.
+/// The way to the other name server.
 #[derive(Debug)]
 pub(super) struct Relay {
+    udp: Arc<Datagrams>,
+    receiver: AbortHandle,
+    tcp: Option<tokio::sync::Mutex<OwnedFd>>,
+}
+
+#[derive(Debug)]
+struct Datagrams {
     socket: UdpSocket,
-    /// The same socket. Tokio would refuse to send with it until the kernel has reported that it is ready.
-    sender: net::UdpSocket,
+    server: SocketAddr,
     waiting: Mutex<Waiting>,
 }
 
-/// Queries by the id that they have there.
+/// Queries that wait for an answer over UDP, by the id that they have there.
 #[derive(Debug, Default)]
 struct Waiting {
     last: u16,
-    queries: BTreeMap<u16, ([u8; ID], SocketAddr)>,
-    /// Texts of the last queries, with their original ids.
-    recent: VecDeque<(u16, Vec<u8>)>,
+    queries: BTreeMap<u16, (Vec<u8>, oneshot::Sender<Vec<u8>>)>,
 }
 
+/// Ends the connection of a socket when it is dropped.
+struct Disconnect<'a>(&'a OwnedFd);
+
 impl Relay {
-    pub(super) fn new(sender: net::UdpSocket) -> io::Result<Self> {
-        sender.set_nonblocking(true)?;
-        Ok(Self {
-            socket: UdpSocket::from_std(sender.try_clone()?)?,
-            sender,
+    /// Uses a UDP socket that is connected to the server, and a TCP socket that reaches it at the same address.
+    pub(super) fn new(udp: net::UdpSocket, tcp: Option<OwnedFd>) -> io::Result<Self> {
+        udp.set_nonblocking(true)?;
+        let udp = Arc::new(Datagrams {
+            server: udp.peer_addr()?,
+            socket: UdpSocket::from_std(udp)?,
             waiting: Mutex::default(),
+        });
+        Ok(Self {
+            receiver: tokio::spawn(Arc::clone(&udp).receive()).abort_handle(),
+            tcp: tcp.map(tokio::sync::Mutex::new),
+            udp,
         })
     }
 
-    /// Passes a query on, with an id of its own. A query that has no answer after 65,535 others is forgotten.
-    pub(super) fn forward(&self, query: &[u8], from: SocketAddr) {
-        let Some((id, rest)) = query.split_first_chunk::<ID>() else {
-            return;
+    /// Returns the answer of the server. Fails if it does not run, and waits for ever if it is silent.
+    pub(super) async fn ask(&self, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
+        let (Transport::Tcp, Some(tcp)) = (transport, &self.tcp) else {
+            return self.udp.ask(query).await;
         };
-        let number = {
-            let mut waiting = self.waiting.lock();
-            waiting.last = waiting.last.wrapping_add(1);
-            let number = waiting.last;
-            waiting.queries.insert(number, (*id, from));
-            if query.len() <= RECENT_BYTES_MAX {
-                waiting.recent.push_back((number, query.to_vec()));
-            }
-            if waiting.recent.len() > RECENT_MAX {
-                waiting.recent.pop_front();
-            }
-            number
+        if let Ok(socket) = tcp.try_lock() {
+            return self.ask_by_tcp(&socket, query).await;
+        }
+        // A slow query must not delay this one. A complete answer over UDP is as good.
+        let by_udp = async {
+            let answer = self.udp.ask(query).await.ok();
+            answer.filter(|answer| !is_truncated(answer) && !is_failure(answer))
         };
-        // The program repeats a lost query.
-        drop(self.sender.send(&[&number.to_be_bytes(), rest].concat()));
+        tokio::select! {
+            Some(answer) = by_udp => Ok(answer),
+            answer = async { self.ask_by_tcp(&*tcp.lock().await, query).await } => answer,
+        }
     }
 
-    /// Returns the last queries without an answer for which `answer` has one, each with that and its receiver.
-    pub(super) fn take(
-        &self,
-        answer: impl Fn(&[u8]) -> Option<Vec<u8>>,
-    ) -> Vec<(Vec<u8>, SocketAddr)> {
-        let Waiting {
-            queries, recent, ..
-        } = &mut *self.waiting.lock();
-        recent.retain(|(number, _)| queries.contains_key(number));
-        let answers = recent.iter().filter_map(|(number, query)| {
-            let answer = answer(query)?;
-            let (_, to) = queries.remove(number)?;
-            Some((answer, to))
-        });
-        answers.collect()
+    async fn ask_by_tcp(&self, socket: &OwnedFd, query: &[u8]) -> io::Result<Vec<u8>> {
+        // A shim that was killed can have left it connected.
+        connect_unspec(socket)?;
+        let _connection = Disconnect(socket);
+        let stream = net::TcpStream::from(socket.try_clone()?);
+        stream.set_nonblocking(true)?;
+        let stream = TcpSocket::from_std_stream(stream).connect(self.udp.server);
+        exchange(stream.await?, query).await
     }
+}
 
-    /// Returns the last queries without an answer, each with its sender, and forgets them.
-    pub(super) fn give_up(&self) -> Vec<(Vec<u8>, SocketAddr)> {
-        let Waiting {
-            queries, recent, ..
-        } = &mut *self.waiting.lock();
-        let queries = recent.drain(..).filter_map(|(number, query)| {
-            let (_, from) = queries.remove(&number)?;
-            Some((query, from))
-        });
-        queries.collect()
-    }
-
-    /// Waits for the next answer, and returns it with its receiver.
-    pub(super) async fn answer(&self) -> io::Result<(Vec<u8>, SocketAddr)> {
-        let mut answer = vec![0; ANSWER_MAX];
-        loop {
-            let length = self.socket.recv(&mut answer).await?;
-            let Some(number) = answer[..length].first_chunk::<ID>() else {
-                continue;
-            };
-            let number = u16::from_be_bytes(*number);
-            if let Some((id, to)) = self.waiting.lock().queries.remove(&number) {
-                answer.truncate(length);
-                answer[..ID].copy_from_slice(&id);
-                return Ok((answer, to));
+impl Datagrams {
+    async fn ask(&self, query: &[u8]) -> io::Result<Vec<u8>> {
+        // The first attempt fails if the server has been restarted.
+        for _ in 0..2 {
+            if let Ok(answer) = self.send(query).await {
+                return Ok([&query[..2], &answer[2..]].concat());
             }
         }
+        Err(ErrorKind::ConnectionRefused.into())
+    }
+
+    /// Sends a query with an id of its own, and returns the receiver of the answer.
+    fn send(&self, query: &[u8]) -> oneshot::Receiver<Vec<u8>> {
+        let (sender, receiver) = oneshot::channel();
+        let mut waiting = self.waiting.lock();
+        waiting.queries.retain(|_, (_, to)| !to.is_closed());
+        // The limit on waiting queries leaves most ids free.
+        let mut id = waiting.last.wrapping_add(1);
+        while waiting.queries.contains_key(&id) {
+            id = id.wrapping_add(1);
+        }
+        waiting.last = id;
+        let query = [&id.to_be_bytes(), &query[2..]].concat();
+        // Tokio would refuse to send until the kernel has reported that the socket is ready.
+        let sent = send(&self.socket, &query, SendFlags::empty());
+        waiting.queries.insert(id, (query, sender));
+        // After other errors the query is lost, as on any network.
+        if sent == Err(Errno::CONNREFUSED) {
+            self.reconnect(&mut waiting);
+        }
+        receiver
+    }
+
+    /// Passes the answers to those who wait for them.
+    async fn receive(self: Arc<Self>) {
+        let receive = || {
+            let mut answer = vec![0; MESSAGE_MAX];
+            let (length, _) = recv(&self.socket, &mut answer[..], RecvFlags::empty())?;
+            Ok(answer[..length].to_vec())
+        };
+        loop {
+            let ready = Interest::READABLE | Interest::ERROR;
+            match self.socket.async_io(ready, receive).await {
+                Ok(answer) => self.waiting.lock().deliver(answer),
+                Err(_) => self.reconnect(&mut self.waiting.lock()),
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Fails all waiting queries, and takes another port. The kernel keeps sending packets of the old one to a server that has ended.
+    fn reconnect(&self, waiting: &mut Waiting) {
+        waiting.queries.clear();
+        // Without a route to the server, the next queries are lost.
+        connect_unspec(&self.socket).unwrap_or_default();
+        connect(&self.socket, &self.server).unwrap_or_default();
+    }
+}
+
+impl Waiting {
+    fn deliver(&mut self, answer: Vec<u8>) {
+        let Some(id) = answer.first_chunk().copied().map(u16::from_be_bytes) else {
+            return;
+        };
+        // An earlier shim has used the same ids.
+        let query = self.queries.get(&id);
+        if query.is_some_and(|(query, _)| is_answer_to(query, &answer))
+            && let Some((_, to)) = self.queries.remove(&id)
+        {
+            // The query may have been answered in another way.
+            drop(to.send(answer));
+        }
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.receiver.abort();
+    }
+}
+
+impl Drop for Disconnect<'_> {
+    fn drop(&mut self) {
+        // The next query tries again.
+        connect_unspec(self.0).unwrap_or_default();
     }
 }

@@ -1,138 +1,63 @@
 //! Decides how to answer a query. Does no I/O.
+//!
+//! The answers are those of Docker's name server:
+//!
+//! | type | answer for a name of our networks |
+//! |---|---|
+//! | A, AAAA | the addresses of that family, which may be none |
+//! | MX | no record, so that mail goes to the address (RFC 5321, section 5.1) |
+//! | PTR | `NAME.NETWORK` |
+//! | SRV | the port of a service |
+//! | others | that of the next name server |
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
 
-use simple_dns::rdata::{A, AAAA, OPT, PTR, RData, SRV};
-use simple_dns::{
-    CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, ResourceRecord, TYPE,
-};
+use super::lookup::{Found, Networks};
+use super::message::{A, AAAA, Code, MX, PTR, Query, Record, SRV, Transport};
 
-use super::zone::Zone;
-
-/// Time for which programs may remember an answer, in seconds. Containers move, and hosts fail.
-const TTL: u32 = 1;
-
-/// Size of a message that every program accepts over UDP, in bytes.
-const UDP_MIN: u16 = 512;
-
-/// Size of a message that this server accepts over UDP, in bytes.
-const UDP_MAX: u16 = 1_232;
-
-/// Size of the header of a message.
-const HEADER: usize = 12;
-
-/// Reaction to a query.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) enum Reply {
-    /// Send this message.
-    Message(Vec<u8>),
-    /// Pass the query on to the name servers of the host.
-    Forward,
-    /// Do nothing: the message is no query.
-    Ignore,
+/// Returns the reply to a query, `None` if another name server has to answer it.
+pub(super) fn reply(
+    query: &Query<'_>,
+    networks: &Networks<'_>,
+    transport: Transport,
+) -> Option<Vec<u8>> {
+    if query.has_unknown_version() {
+        return Some(query.empty_reply(Code::BadVersion));
+    }
+    let (name, kind) = query.subject()?;
+    let reply = query.reply(&records(networks, &name, kind)?, transport);
+    Some(reply.unwrap_or_else(|| query.empty_reply(Code::ServerFailure)))
 }
 
-/// Returns the reply to a query of a container in the networks of `zones`. If `is_tcp` is false, the reply fits into a packet.
-pub(super) fn reply(query: &[u8], zones: &[Arc<Zone>], is_tcp: bool) -> Reply {
-    let Ok(query) = Packet::parse(query) else {
-        return match is_query(query) {
-            true => Reply::Forward,
-            false => Reply::Ignore,
-        };
-    };
-    if query.has_flags(PacketFlag::RESPONSE) {
-        return Reply::Ignore;
-    }
-    let [question] = query.questions.as_slice() else {
-        return Reply::Forward;
-    };
-    let is_internet = matches!(question.qclass, QCLASS::CLASS(CLASS::IN) | QCLASS::ANY);
-    if query.opcode() != OPCODE::StandardQuery || !is_internet {
-        return Reply::Forward;
-    }
-    let name = question.qname.to_string().to_ascii_lowercase();
-    let name = name.trim_end_matches('.');
-    let mut found = zones.iter().filter_map(|zone| find(zone, name));
-    let Some(found) = found.next() else {
-        return Reply::Forward;
-    };
-    let mut reply = Packet::new_reply(query.id());
-    reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER | PacketFlag::RECURSION_AVAILABLE);
-    if query.has_flags(PacketFlag::RECURSION_DESIRED) {
-        reply.set_flags(PacketFlag::RECURSION_DESIRED);
-    }
-    reply.questions = query.questions.clone();
-    reply.answers = answers(question, &found);
-    // Programs use the first address. The number of a query is random.
-    let first = usize::from(query.id()).checked_rem(reply.answers.len());
-    reply.answers.rotate_left(first.unwrap_or_default());
-    let size = query
-        .opt()
-        .map_or(UDP_MIN, |opt| opt.udp_packet_size.max(UDP_MIN));
-    if query.opt().is_some() {
-        *reply.opt_mut() = Some(OPT {
-            opt_codes: Vec::new(),
-            udp_packet_size: UDP_MAX,
-            version: 0,
-        });
-    }
-    let size = if is_tcp { u16::MAX } else { size };
-    build(reply, size.into())
+/// Returns the reply to a query that no other name server may get. A refusal would make some programs wait.
+pub(super) fn deny(query: &Query<'_>, networks: &Networks<'_>) -> Vec<u8> {
+    let found = query.subject().and_then(|(name, _)| networks.find(&name));
+    query.empty_reply(found.map_or(Code::NoSuchName, |_| Code::Success))
 }
 
-/// Returns the records of the wanted type.
-fn answers<'a>(question: &Question<'a>, found: &'a Found<'_>) -> Vec<ResourceRecord<'a>> {
-    let is_wanted = |kind| [QTYPE::ANY, QTYPE::TYPE(kind)].contains(&question.qtype);
-    let all: Vec<(TYPE, RData<'a>)> = match found {
-        Found::Addresses(addresses) => addresses.iter().copied().map(data_of).collect(),
-        Found::Name(name) => vec![(TYPE::PTR, RData::PTR(PTR(Name::new_unchecked(name))))],
-        Found::Port(port, name) => {
-            let (priority, weight, port) = (0, 0, *port);
-            let target = Name::new_unchecked(name);
-            let data = SRV {
-                priority,
-                weight,
-                port,
-                target,
+fn records(networks: &Networks<'_>, name: &str, kind: u16) -> Option<Vec<Record>> {
+    match kind {
+        A | AAAA | MX => {
+            let Found::Addresses(addresses) = networks.find(name)? else {
+                return None;
             };
-            vec![(TYPE::SRV, RData::SRV(data))]
+            let is_wanted = |address: &IpAddr| kind == if address.is_ipv4() { A } else { AAAA };
+            let addresses = addresses.iter().copied().filter(is_wanted);
+            Some(addresses.map(Record::Address).collect())
         }
-    };
-    let wanted = all.into_iter().filter(|(kind, _)| is_wanted(*kind));
-    let record = |data| ResourceRecord::new(question.qname.clone(), CLASS::IN, TTL, data);
-    wanted.map(|(_, data)| record(data)).collect()
-}
-
-/// Returns an answer with an error to a query that is not passed on.
-pub(super) fn refuse(query: &[u8], code: RCODE) -> Reply {
-    let Ok(query) = Packet::parse(query) else {
-        return Reply::Ignore;
-    };
-    let mut reply = Packet::new_reply(query.id());
-    reply.set_flags(PacketFlag::RECURSION_AVAILABLE);
-    reply.questions = query.questions;
-    *reply.rcode_mut() = code;
-    build(reply, usize::from(u16::MAX))
-}
-
-/// Meaning of a name in a network.
-enum Found<'a> {
-    Addresses(&'a [IpAddr]),
-    Name(String),
-    Port(u16, String),
-}
-
-fn find<'a>(zone: &'a Zone, name: &str) -> Option<Found<'a>> {
-    if let Some(addresses) = zone.addresses(name) {
-        return Some(Found::Addresses(addresses));
+        PTR => {
+            let address = reversed_address(name)?;
+            let mut zones = networks.zones();
+            let name = zones.find_map(|it| Some(format!("{}.{}", it.name(address)?, it.name)))?;
+            Some(vec![Record::Name(name)])
+        }
+        SRV => {
+            let port = networks.zones().find_map(|zone| zone.port(name))?;
+            let target = name.splitn(3, '.').nth(2)?.to_owned();
+            Some(vec![Record::Service { port, target }])
+        }
+        _ => None,
     }
-    if let Some(port) = zone.port(name) {
-        let service = name.splitn(3, '.').nth(2)?;
-        return Some(Found::Port(port, service.to_owned()));
-    }
-    let name = zone.name(reversed_address(name)?)?;
-    Some(Found::Name(format!("{name}.{}", zone.name)))
 }
 
 /// Returns the address in a name such as `5.1.0.10.in-addr.arpa`.
@@ -151,88 +76,54 @@ fn reversed_address(name: &str) -> Option<IpAddr> {
     Some(Ipv6Addr::from_bits(bits).into())
 }
 
-fn data_of<'a>(address: IpAddr) -> (TYPE, RData<'a>) {
-    match address {
-        IpAddr::V4(address) => {
-            let address = address.to_bits();
-            (TYPE::A, RData::A(A { address }))
-        }
-        IpAddr::V6(address) => {
-            let address = address.to_bits();
-            (TYPE::AAAA, RData::AAAA(AAAA { address }))
-        }
-    }
-}
-
-/// Encodes a reply. Leaves out as many answers as necessary.
-fn build(mut reply: Packet<'_>, size: usize) -> Reply {
-    loop {
-        let Ok(message) = reply.build_bytes_vec_compressed() else {
-            return Reply::Ignore;
-        };
-        if message.len() <= size || reply.answers.is_empty() {
-            return Reply::Message(message);
-        }
-        reply.set_flags(PacketFlag::TRUNCATION);
-        let fitting = reply.answers.len() * size / message.len();
-        reply.answers.truncate(fitting.min(reply.answers.len() - 1));
-    }
-}
-
-/// Returns true if a message has the header of a query. What follows may be unknown here.
-fn is_query(message: &[u8]) -> bool {
-    let flags = message.get(2).copied().unwrap_or(u8::MAX);
-    message.len() >= HEADER && flags & 0x80 == 0
-}
-
 #[cfg(test)]
 mod tests {
+    use networkdb::NetworkId;
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use simple_dns::rdata::RData;
+    use simple_dns::{Packet, PacketFlag, RCODE, TYPE};
 
     use super::*;
+    use crate::dns::message::is_answer_to;
+    use crate::dns::testing::{query_of, with_edns};
+    use crate::dns::{View, Zone};
 
-    fn zones() -> Vec<Arc<Zone>> {
-        let app = "10.0.1.5 web www\n10.0.1.6 db\n10.0.1.7 db\nfd00::5 web\n_http._tcp.web 80";
-        let many: Vec<String> = (1..=200)
-            .map(|last| format!("10.0.2.{last} many"))
-            .collect();
-        let zones = [("App", app), ("other", &many.join("\n"))];
-        let zones = zones.map(|(name, text)| Arc::new(Zone::parse(name, text)));
-        zones.into()
+    /// Runs `work` with the networks of a container.
+    fn with_networks<T>(work: impl FnOnce(&Networks<'_>) -> T) -> T {
+        let long = "x".repeat(64);
+        let app = format!(
+            "10.0.1.5 Web www\n10.0.1.6 db _a+b\n10.0.1.7 db a@b\nfd00::5 Web\n_http._tcp.web 80\n10.0.1.8 {long}"
+        );
+        let many: Vec<String> = (1..=200).map(|it| format!("10.0.2.{it} many")).collect();
+        let zones = [
+            Zone::parse("App", &app),
+            Zone::parse("other", &many.join("\n")),
+        ];
+        let ids = ["1", "2"].map(|id| NetworkId::new(id).unwrap());
+        let zones: Vec<_> = ids.iter().zip(&zones).collect();
+        work(&Networks::new(&View::default(), &zones))
     }
 
-    fn query_of(name: &str, kind: TYPE) -> Packet<'_> {
-        let mut query = Packet::new_query(7);
-        let name = Name::new_unchecked(name);
-        let question = Question::new(name, kind.into(), CLASS::IN.into(), false);
-        query.questions.push(question);
-        query
-    }
-
-    /// Returns the message of a reply.
-    fn answer(query: &Packet<'_>, is_tcp: bool) -> Option<Vec<u8>> {
-        match reply(&query.build_bytes_vec().unwrap(), &zones(), is_tcp) {
-            Reply::Message(answer) => Some(answer),
-            Reply::Forward => None,
-            Reply::Ignore => panic!("{query:?}"),
-        }
+    fn answer(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        with_networks(|networks| reply(&Query::parse(query)?, networks, transport))
     }
 
     /// Returns the sorted data of the answers, `None` if the query is passed on.
     fn ask(name: &str, kind: TYPE) -> Option<Vec<String>> {
-        let answer = answer(&query_of(name, kind), false)?;
+        let answer = answer(&query_of(7, name, kind), Transport::Udp)?;
         let answer = Packet::parse(&answer).unwrap();
         assert_eq!((answer.id(), answer.rcode()), (7, RCODE::NoError));
-        assert_eq!(answer.questions.len(), 1);
+        assert_eq!(answer.questions[0].qname.to_string(), name);
         let mut data = Vec::new();
         for answer in &answer.answers {
+            assert_eq!(answer.name.to_string(), name);
             if let RData::A(address) = &answer.rdata {
                 data.push(Ipv4Addr::from_bits(address.address).to_string());
             } else if let RData::AAAA(address) = &answer.rdata {
                 data.push(Ipv6Addr::from_bits(address.address).to_string());
-            } else if let RData::PTR(PTR(name)) = &answer.rdata {
-                data.push(name.to_string());
+            } else if let RData::PTR(name) = &answer.rdata {
+                data.push(name.0.to_string());
             } else if let RData::SRV(port) = &answer.rdata {
                 data.push(format!("{}:{}", port.target, port.port));
             }
@@ -245,19 +136,25 @@ mod tests {
     #[test]
     fn names_of_the_networks_are_answered_and_others_passed_on() {
         let v6_name = format!("5.{}0.0.d.f.ip6.arpa", "0.".repeat(27));
-        let cases: [(&str, TYPE, Option<&[&str]>); 13] = [
+        let cases: [(&str, TYPE, Option<&[&str]>); 19] = [
             ("web", TYPE::A, Some(&["10.0.1.5"])),
             ("WEB.App", TYPE::A, Some(&["10.0.1.5"])),
             ("www", TYPE::AAAA, Some(&[])),
             ("web", TYPE::AAAA, Some(&["fd00::5"])),
             ("db", TYPE::A, Some(&["10.0.1.6", "10.0.1.7"])),
+            ("_A+b", TYPE::A, Some(&["10.0.1.6"])),
             ("db", TYPE::MX, Some(&[])),
-            ("5.1.0.10.in-addr.arpa", TYPE::PTR, Some(&["web.app"])),
-            (&v6_name, TYPE::PTR, Some(&["web.app"])),
+            ("5.1.0.10.in-addr.arpa", TYPE::PTR, Some(&["Web.App"])),
+            (&v6_name, TYPE::PTR, Some(&["Web.App"])),
             ("_http._tcp.web", TYPE::SRV, Some(&["web:80"])),
             ("_http._tcp.web.app", TYPE::SRV, Some(&["web.app:80"])),
+            ("db", TYPE::TXT, None),
+            ("db", TYPE::SRV, None),
+            ("db", TYPE::PTR, None),
+            ("a@b", TYPE::A, None),
             ("web.other", TYPE::A, None),
-            ("example.com", TYPE::A, None),
+            ("example.com", TYPE::MX, None),
+            ("5.1.0.10.in-addr.arpa", TYPE::A, None),
             ("9.1.0.10.in-addr.arpa", TYPE::PTR, None),
         ];
         for (name, kind, expected) in cases {
@@ -267,52 +164,97 @@ mod tests {
     }
 
     #[test]
+    fn dot_within_a_label_does_not_end_it() {
+        let mut query = query_of(7, "web-app", TYPE::A);
+        query[16] = b'.';
+        assert_eq!(answer(&query, Transport::Udp), None);
+    }
+
+    #[test]
+    fn name_that_does_not_fit_into_a_label_is_a_failure() {
+        let query = query_of(7, "8.1.0.10.in-addr.arpa", TYPE::PTR);
+        let answer = answer(&query, Transport::Udp).unwrap();
+        assert_eq!(
+            Packet::parse(&answer).unwrap().rcode(),
+            RCODE::ServerFailure
+        );
+    }
+
+    #[test]
     fn long_answers_are_cut_to_the_size_that_the_program_accepts() {
-        let mut query = query_of("many", TYPE::A);
-        for (accepted, expected) in [(None, 512), (Some(100), 512), (Some(1_232), 1_232)] {
-            *query.opt_mut() = accepted.map(|udp_packet_size| OPT {
-                opt_codes: Vec::new(),
-                udp_packet_size,
-                version: 0,
-            });
-            let cut = answer(&query, false).unwrap();
-            assert!(
-                (expected - 40..=expected).contains(&cut.len()),
-                "{}",
-                cut.len()
-            );
-            assert!(
-                Packet::parse(&cut)
-                    .unwrap()
-                    .has_flags(PacketFlag::TRUNCATION)
-            );
+        let query = query_of(7, "many", TYPE::A);
+        for (query, transport, expected) in [
+            (query.clone(), Transport::Udp, 30),
+            (with_edns(&query, 100, 0), Transport::Udp, 29),
+            (with_edns(&query, 1_232, 0), Transport::Udp, 74),
+            (with_edns(&query, 4_096, 0), Transport::Udp, 200),
+            (with_edns(&query, 512, 0), Transport::Tcp, 200),
+        ] {
+            let answer = answer(&query, transport).unwrap();
+            let answer = Packet::parse(&answer).unwrap();
+            assert_eq!(answer.answers.len(), expected);
+            assert_eq!(answer.has_flags(PacketFlag::TRUNCATION), expected < 200);
         }
-        let whole = answer(&query, true).unwrap();
-        let whole = Packet::parse(&whole).unwrap();
-        assert_eq!(whole.answers.len(), 200);
-        assert!(!whole.has_flags(PacketFlag::TRUNCATION));
+    }
+
+    #[test]
+    fn unknown_version_of_edns_gets_badvers() {
+        for name in ["web", "example.com"] {
+            let query = with_edns(&query_of(7, name, TYPE::A), 1_232, 1);
+            let answer = answer(&query, Transport::Udp).unwrap();
+            // Code 16 has its lower bits in the header. The record has the upper ones, version 0 and the bit DO.
+            assert_eq!(answer[2..12], [0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 1]);
+            assert!(answer.ends_with(&[0, 0, 41, 4, 208, 1, 0, 0x80, 0, 0, 0]));
+        }
+    }
+
+    #[test]
+    fn failure_repeats_the_question_the_flags_and_edns() {
+        let query = with_edns(&query_of(7, "example.com", TYPE::A), 4_096, 0);
+        let failure = Query::parse(&query)
+            .unwrap()
+            .empty_reply(Code::ServerFailure);
+        assert!(is_answer_to(&query, &failure));
+        let failure = Packet::parse(&failure).unwrap();
+        assert_eq!(failure.rcode(), RCODE::ServerFailure);
+        assert!(failure.has_flags(PacketFlag::RECURSION_DESIRED));
+        assert!(failure.opt().is_some());
+    }
+
+    #[test]
+    fn denial_says_whether_the_name_exists() {
+        for (name, code) in [("db", RCODE::NoError), ("example.com", RCODE::NameError)] {
+            let query = query_of(7, name, TYPE::TXT);
+            let denial = with_networks(|it| deny(&Query::parse(&query).unwrap(), it));
+            assert_eq!(Packet::parse(&denial).unwrap().rcode(), code);
+        }
     }
 
     proptest! {
         #[test]
-        fn damaged_queries_do_no_harm(
+        fn damaged_queries_get_a_short_answer_or_none(
             mut query in vec(any::<u8>(), 0..64),
-            name in "[a-z_.]{0,20}",
+            name in "many|web|[a-z_.]{0,20}",
             changes in vec((0_usize..40, any::<u8>()), 0..4),
             is_random in any::<bool>(),
         ) {
             if !is_random {
-                query = query_of(&name, TYPE::A).build_bytes_vec().unwrap_or_default();
+                query = query_of(7, &name, TYPE::A);
                 for (at, byte) in changes {
                     if let Some(old) = query.get_mut(at) {
                         *old = byte;
                     }
                 }
             }
-            let is_answer = query.get(2).is_some_and(|flags| flags & 0x80 != 0);
-            let reply = reply(&query, &zones(), false);
-            prop_assert!(!is_answer || reply == Reply::Ignore);
-            refuse(&query, RCODE::ServerFailure);
+            let Some(parsed) = Query::parse(&query) else {
+                prop_assert!(query.len() < 12 || query[2] & 0x80 != 0);
+                return Ok(());
+            };
+            let answer = answer(&query, Transport::Udp);
+            let answer = answer.unwrap_or_else(|| parsed.empty_reply(Code::ServerFailure));
+            prop_assert!(is_answer_to(&query, &answer));
+            prop_assert!(Query::parse(&answer).is_none());
+            prop_assert!(is_random || answer.len() <= 512);
         }
     }
 }

@@ -1,15 +1,23 @@
 //! Passes queries on to the name servers of the host, unchanged.
+//!
+//! The servers are asked in their order. The next one is asked when the last one has failed, or is late. A late one can still
+//! answer.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::net::netdevice::name_to_index;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
 
+use super::message::{Transport, is_answer_to, is_failure};
 use crate::resolvconf::{NameServer, ResolvConf};
 
 /// File with the name servers. It is read for each query, because the host can change it at any time.
@@ -21,53 +29,103 @@ const PORT: u16 = 53;
 /// Name servers that are tried. Programs use no more either.
 const SERVERS_MAX: usize = 3;
 
-/// Longest waits for a server. All are tried with the first one, then again with the second. Programs repeat a query after 5 s.
-const WAITS: [Duration; 2] = [Duration::from_millis(1_000), Duration::from_millis(3_000)];
+/// Time after which a server is late.
+const LATE: Duration = Duration::from_secs(1);
+
+/// Time after which a query over UDP is repeated.
+const REPEAT: Duration = Duration::from_millis(1_500);
+
+/// Longest wait for a server, as in Docker. Programs repeat a query after 5 s.
+const WAIT_MAX: Duration = Duration::from_secs(4);
+
+/// Time for which a server that was late is asked last.
+const PENALTY: Duration = Duration::from_secs(30);
 
 /// Limit on the size of a message, in bytes.
-const MESSAGE_MAX: usize = 65_535;
+pub(super) const MESSAGE_MAX: usize = 65_535;
 
-/// Byte of a message with its response code, the bits of that, and the codes with which a server refuses to answer.
-const CODE: usize = 3;
-const CODE_BITS: u8 = 0xf;
-const REFUSALS: [u8; 2] = [2, 5];
-
-/// Returns the answer of a name server, `None` if no one answers. If all refuse, returns a refusal.
-pub(super) async fn ask(query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
-    let servers = servers();
-    let mut refusal = None;
-    for wait in WAITS {
-        for server in &servers {
-            let asked = async {
-                match is_tcp {
-                    true => ask_by_tcp(*server, query).await,
-                    false => ask_by_udp(*server, query).await,
-                }
-            };
-            if let Ok(Ok(answer)) = timeout(wait, asked).await {
-                let code = answer.get(CODE).map(|flags| flags & CODE_BITS);
-                if !code.is_some_and(|code| REFUSALS.contains(&code)) {
-                    return Some(answer);
-                }
-                refusal = Some(answer);
-            }
-        }
-        if refusal.is_some() {
-            break;
-        }
-    }
-    refusal
+/// The name servers of the host.
+#[derive(Debug, Default)]
+pub(super) struct Upstream {
+    /// Servers that were late while a later one answered.
+    late: Arc<Mutex<Vec<SocketAddr>>>,
 }
 
-/// Returns the addresses of the name servers of the host.
-fn servers() -> Vec<SocketAddr> {
-    let mut conf = ResolvConf::parse(&fs::read(FILE).unwrap_or_default());
-    if conf.nameservers.is_empty() {
-        // Adds public servers, as for containers without a name server of their own.
-        conf.filter_nameservers(false);
+impl Upstream {
+    /// Returns the answer of a name server, `None` if none answers. If all refuse, returns a refusal.
+    pub(super) async fn ask(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let servers = servers_in(&fs::read(FILE).unwrap_or_default());
+        self.ask_each(servers, |server| {
+            let query = query.to_vec();
+            async move {
+                match transport {
+                    Transport::Udp => ask_by_udp(server, &query).await,
+                    Transport::Tcp => exchange(TcpStream::connect(server).await?, &query).await,
+                }
+            }
+        })
+        .await
     }
-    conf.nameservers.truncate(SERVERS_MAX);
-    conf.nameservers.iter().map(address_of).collect()
+
+    async fn ask_each<F>(
+        &self,
+        mut servers: Vec<SocketAddr>,
+        ask: impl Fn(SocketAddr) -> F,
+    ) -> Option<Vec<u8>>
+    where
+        F: Future<Output = io::Result<Vec<u8>>> + Send + 'static,
+    {
+        let late = self.late.lock().clone();
+        servers.sort_by_key(|server| late.contains(server));
+        let mut servers = servers.into_iter();
+        let (mut asked, mut silent, mut refusal) = (JoinSet::new(), Vec::new(), None);
+        loop {
+            if let Some(server) = servers.next() {
+                let answer = timeout(WAIT_MAX, ask(server));
+                asked.spawn(async move { (server, answer.await) });
+                silent.push(server);
+            }
+            let (server, answer) = match timeout(LATE, asked.join_next()).await {
+                Ok(Some(ended)) => ended.expect("a query does not panic"),
+                Ok(None) => return refusal,
+                Err(_) => continue,
+            };
+            match answer {
+                Ok(Ok(answer)) if is_failure(&answer) => refusal = Some(answer),
+                Ok(Ok(answer)) => {
+                    let earlier = silent.iter().take_while(|it| **it != server);
+                    earlier.for_each(|it| self.ask_last(*it));
+                    return Some(answer);
+                }
+                Ok(Err(_)) | Err(_) => {}
+            }
+            silent.retain(|it| *it != server);
+        }
+    }
+
+    /// Asks a server last for some time. Afterwards the order of the file counts again, because servers can know different names.
+    fn ask_last(&self, server: SocketAddr) {
+        let mut late = self.late.lock();
+        if late.contains(&server) {
+            return;
+        }
+        warn!(%server, "a name server of this host is late; asking the next one first");
+        late.push(server);
+        let late = Arc::clone(&self.late);
+        tokio::spawn(async move {
+            sleep(PENALTY).await;
+            late.lock().retain(|it| *it != server);
+        });
+    }
+}
+
+/// Returns the addresses of the name servers in a `resolv.conf`. A file without one means the local host.
+fn servers_in(file: &[u8]) -> Vec<SocketAddr> {
+    let servers = ResolvConf::parse(file).nameservers;
+    if servers.is_empty() {
+        return vec![(Ipv4Addr::LOCALHOST, PORT).into()];
+    }
+    servers.iter().take(SERVERS_MAX).map(address_of).collect()
 }
 
 fn address_of(server: &NameServer) -> SocketAddr {
@@ -97,22 +155,25 @@ async fn ask_by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     socket.send(query).await?;
     let mut answer = vec![0; MESSAGE_MAX];
     loop {
-        let length = socket.recv(&mut answer).await?;
-        if answer[..length].get(..2) == query.get(..2) {
-            answer.truncate(length);
-            return Ok(answer);
+        let Ok(length) = timeout(REPEAT, socket.recv(&mut answer)).await else {
+            socket.send(query).await?;
+            continue;
+        };
+        let answer = &answer[..length?];
+        if is_answer_to(query, answer) {
+            return Ok(answer.to_vec());
         }
     }
 }
 
-async fn ask_by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(server).await?;
+/// Sends a query over a connection, and returns the answer.
+pub(super) async fn exchange(mut stream: TcpStream, query: &[u8]) -> io::Result<Vec<u8>> {
     write(&mut stream, query).await?;
     read(&mut stream).await
 }
 
 /// Reads a message, which follows its length.
-pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut message = vec![0; length.into()];
     stream.read_exact(&mut message).await?;
@@ -120,9 +181,94 @@ pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 }
 
 /// Writes a message with its length.
-pub(super) async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+pub(super) async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &[u8],
+) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(|_| ErrorKind::InvalidData)?;
     stream
         .write_all(&[&length.to_be_bytes(), message].concat())
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Delay of a server that never answers, in milliseconds.
+    const DEAD: u64 = 1_000_000;
+
+    /// Asks servers that answer after some milliseconds with a code. Returns the number of the one whose answer counts, and those
+    /// that were asked.
+    async fn ask(upstream: &Upstream, servers: &[(u64, u8)]) -> (Option<u8>, Vec<u8>) {
+        let asked = Mutex::new(Vec::new());
+        let addresses = (0..)
+            .zip(servers)
+            .map(|(port, _)| ([127, 0, 0, 1], port).into());
+        let answer = upstream.ask_each(addresses.collect(), |server| {
+            let number = u8::try_from(server.port()).unwrap();
+            let (delay, code) = servers[usize::from(number)];
+            asked.lock().push(number);
+            async move {
+                sleep(Duration::from_millis(delay)).await;
+                Ok(vec![number, 0, 0x80, code])
+            }
+        });
+        let answer = answer.await;
+        (answer.map(|answer| answer[0]), asked.into_inner())
+    }
+
+    #[test]
+    fn file_without_a_server_means_the_local_host() {
+        assert_eq!(
+            servers_in(b"search example.com\n"),
+            [([127, 0, 0, 1], 53).into()]
+        );
+        assert_eq!(
+            servers_in(b"nameserver 192.0.2.1"),
+            [([192, 0, 2, 1], 53).into()]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_answer_counts() {
+        let upstream = Upstream::default();
+        assert_eq!(ask(&upstream, &[(3_500, 0)]).await, (Some(0), vec![0]));
+        assert_eq!(
+            ask(&upstream, &[(1_500, 0), (DEAD, 0)]).await,
+            (Some(0), vec![0, 1])
+        );
+        assert_eq!(
+            ask(&upstream, &[(DEAD, 0), (DEAD, 0)]).await,
+            (None, vec![0, 1])
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusal_counts_only_without_another_answer() {
+        let upstream = Upstream::default();
+        assert_eq!(
+            ask(&upstream, &[(1, 5), (1, 2), (1, 3)]).await,
+            (Some(2), vec![0, 1, 2])
+        );
+        assert_eq!(
+            ask(&upstream, &[(1, 5), (DEAD, 0)]).await,
+            (Some(0), vec![0, 1])
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dead_server_is_asked_last_for_some_time() {
+        let upstream = Upstream::default();
+        assert_eq!(
+            ask(&upstream, &[(DEAD, 0), (1, 0)]).await,
+            (Some(1), vec![0, 1])
+        );
+        assert_eq!(
+            ask(&upstream, &[(DEAD, 0), (1, 0)]).await,
+            (Some(1), vec![1])
+        );
+        sleep(PENALTY).await;
+        assert_eq!(ask(&upstream, &[(1, 0), (1, 0)]).await, (Some(0), vec![0]));
+    }
 }

@@ -35,4 +35,19 @@ impl View {
     pub(crate) fn is_trivial(&self) -> bool {
         self.networks.len() <= 1 && self.networks.iter().all(|it| it.links.is_empty())
     }
+
+    /// Converts all names to lower case, in which they are compared.
+    pub(super) fn into_lowercase(mut self) -> Self {
+        let lower = |name: &String| name.to_ascii_lowercase();
+        for Source { links, names } in &mut self.networks {
+            *links = links
+                .iter()
+                .map(|(alias, name)| (lower(alias), lower(name)))
+                .collect();
+            if let Origin::Engine(names) = names {
+                *names = names.iter().map(lower).collect();
+            }
+        }
+        self
+    }
 }

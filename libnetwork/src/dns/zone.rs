@@ -7,6 +7,9 @@ use overlay_sync::record::{EndpointRecord, Protocol};
 
 use crate::definitions::Name;
 
+/// Limit on the length of a name that a query can have, with its escapes.
+const NAME_MAX: usize = 512;
+
 /// Names and addresses of a network.
 ///
 /// Its text has lines as in `/etc/hosts`: an address, then its names. Lines such as `_http._tcp.web 80` have the port of a service.
@@ -24,7 +27,7 @@ impl Zone {
     #[must_use]
     pub fn parse(name: &str, text: &str) -> Self {
         let mut zone = Self {
-            name: name.to_ascii_lowercase(),
+            name: name.to_owned(),
             ..Self::default()
         };
         for line in text.lines() {
@@ -49,11 +52,9 @@ impl Zone {
         }
     }
 
-    /// Returns the addresses of a lower-case name, which can end with that of the network.
+    /// Returns the addresses of a lower-case name.
     pub(super) fn addresses(&self, name: &str) -> Option<&[IpAddr]> {
-        let found = self.addresses.get(name);
-        let found = found.or_else(|| self.addresses.get(self.without_network(name)?));
-        found.map(Vec::as_slice)
+        self.addresses.get(name).map(Vec::as_slice)
     }
 
     /// Returns the name of an address.
@@ -69,11 +70,12 @@ impl Zone {
     }
 
     fn without_network<'a>(&self, name: &'a str) -> Option<&'a str> {
-        name.strip_suffix(&self.name)?.strip_suffix('.')
+        name.strip_suffix(&self.name.to_ascii_lowercase())?
+            .strip_suffix('.')
     }
 }
 
-/// Returns the lines of an endpoint. Leaves out invalid names, because any host may write anything into the table.
+/// Returns the lines of an endpoint. Any host may write any text into the table, so names that no query can have are left out.
 #[must_use]
 pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     let EndpointRecord {
@@ -88,7 +90,7 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
         let names = || [service_name].into_iter().chain(&endpoint.aliases);
         own.extend(names().map(|name| format!("tasks.{name}")));
         match endpoint.virtual_ip {
-            Some(vip) => lines.extend(line(vip, names().cloned())),
+            Some(vip) => lines.extend(line_of(vip, names().cloned())),
             None => own.extend(names().cloned()),
         }
         let ports = endpoint.ingress_ports.iter();
@@ -104,21 +106,23 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
             }
         }
     }
-    lines.extend(line(*endpoint_ip, own));
+    lines.extend(line_of(*endpoint_ip, own));
     lines
 }
 
-fn line(address: IpAddr, names: impl IntoIterator<Item = String>) -> Option<String> {
-    let valid = names
-        .into_iter()
-        .filter_map(|name| Name::try_from(name).ok());
-    let names: Vec<String> = valid.map(Into::into).collect();
+/// Returns the line of an address. Queries are compared in a form that has only visible ASCII characters.
+pub(crate) fn line_of(address: IpAddr, names: impl IntoIterator<Item = String>) -> Option<String> {
+    let is_possible = |name: &String| {
+        (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    let names: Vec<String> = names.into_iter().filter(is_possible).collect();
     (!names.is_empty()).then(|| format!("{address} {}", names.join(" ")))
 }
 
 #[cfg(test)]
 mod tests {
     use overlay_sync::record::PortConfig;
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -157,8 +161,7 @@ mod tests {
         let with_vip = zone(&records);
         for (zone, of_service) in [(&without_vip, both), (&with_vip, &[vip])] {
             assert_eq!(zone.addresses("web.5"), Some(&both[..1]));
-            assert_eq!(zone.addresses("web.5.app"), Some(&both[..1]));
-            for name in ["backend", "tasks.web", "tasks.www", "backend.app"] {
+            for name in ["backend", "tasks.web", "tasks.www"] {
                 assert_eq!(zone.addresses(name), Some(both), "{name}");
             }
             for name in ["web", "www"] {
@@ -180,5 +183,39 @@ mod tests {
         let zone = zone(&[record]);
         assert!(zone.addresses("web.5").is_some() && zone.addresses("backend").is_some());
         assert!(zone.addresses("web").is_none() && zone.addresses("tasks.web").is_none());
+    }
+
+    #[test]
+    fn aliases_need_not_be_names_of_endpoints() {
+        let long = vec!["x".repeat(60); 4].join(".");
+        let aliases = [
+            "_ldap._tcp",
+            "-a",
+            "*.web",
+            "A+B=c",
+            "10.0.1.9",
+            "80",
+            &long,
+        ];
+        let mut record = record(5);
+        record.task_aliases = aliases.map(str::to_owned).into();
+        let zone = zone(&[record]);
+        for alias in aliases {
+            let found = zone.addresses(&alias.to_ascii_lowercase());
+            assert_eq!(found, Some(&[[10, 0, 1, 5].into()][..]), "{alias}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn alias_adds_no_other_name(alias in "([ \n\r\t\u{85}]|10\\.0\\.1\\.9|db|ü){0,6}") {
+            let mut record = record(5);
+            record.task_aliases = Vec::new();
+            let without = zone(std::slice::from_ref(&record));
+            record.task_aliases.push(alias.clone());
+            let mut with = zone(&[record]);
+            with.addresses.remove(&alias);
+            prop_assert_eq!(with, without);
+        }
     }
 }

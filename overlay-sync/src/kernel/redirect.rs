@@ -5,7 +5,7 @@
 
 use std::net::Ipv4Addr;
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NetlinkSerializable};
+use netlink_packet_core::{NLM_F_CREATE, NetlinkSerializable};
 use rustix::io::Errno;
 
 use super::socket::{RequestError, Socket, push_attribute};
@@ -23,6 +23,7 @@ const NEW_TABLE: u16 = 0xa00;
 const DELETE_TABLE: u16 = 0xa02;
 const NEW_CHAIN: u16 = 0xa03;
 const NEW_RULE: u16 = 0xa06;
+const DELETE_RULES: u16 = 0xa08;
 
 /// Size of the header after that of the message (`struct nfgenmsg`).
 const HEADER: usize = 4;
@@ -51,6 +52,8 @@ pub(super) struct Redirect {
     pub(super) from: u16,
     /// Port that receives them.
     pub(super) to: u16,
+    /// Source address whose packets pass unchanged.
+    pub(super) except: Ipv4Addr,
 }
 
 /// Message to nftables.
@@ -78,68 +81,87 @@ impl NetlinkSerializable for Message {
     }
 }
 
-/// Redirects packets that processes in the namespace of this thread send to an address of the loopback device. Replaces the table if
-/// it exists.
+impl Message {
+    fn new(kind: u16, attributes: &[Vec<u8>]) -> Self {
+        Self {
+            kind,
+            family: IPV4,
+            subsystem: 0,
+            attributes: attributes.concat(),
+        }
+    }
+}
+
+/// Redirects packets that processes in the namespace of this thread send to an address of the loopback device. Replaces the rules
+/// of the table in one step.
 pub(super) fn redirect(
     table: &str,
     address: Ipv4Addr,
     redirects: &[Redirect],
 ) -> Result<(), RequestError> {
-    let table = [table.as_bytes(), &[0]].concat();
-    let message = |kind, attributes: Vec<u8>| Message {
-        kind,
-        family: IPV4,
-        subsystem: 0,
-        attributes,
-    };
-    let limit = |kind| Message {
-        family: 0,
-        subsystem: NFTABLES,
-        ..message(kind, Vec::new())
-    };
-    let add = || {
-        let hook = [number(1, OUTPUT), number(2, PRIORITY.cast_unsigned())].concat();
-        let chain = [
-            attribute(1, &table),
-            attribute(3, CHAIN),
-            attribute(4 | NESTED, &hook),
-            attribute(7, b"nat\0"),
-        ];
-        let rules = redirects.iter().map(|redirect| {
-            let expressions = attribute(4 | NESTED, &expressions(address, *redirect));
-            let of = [attribute(1, &table), attribute(2, CHAIN)].concat();
-            let rule = message(NEW_RULE, [of, expressions].concat());
-            (rule, NLM_F_CREATE | APPEND)
-        });
-        let table = message(NEW_TABLE, attribute(1, &table));
-        let chain = message(NEW_CHAIN, chain.concat());
-        let new = [(table, NLM_F_CREATE | NLM_F_EXCL), (chain, NLM_F_CREATE)];
-        new.into_iter().chain(rules)
-    };
-    let apply = |requests| Socket::open_netfilter()?.transact(limit(BEGIN), requests, limit(END));
-    match apply(add().collect::<Vec<_>>()) {
-        // The kernel needs 10 ms to delete rules, so this is not done each time.
-        Err(error) if error.is(Errno::EXIST) => {
-            let delete = (message(DELETE_TABLE, attribute(1, &table)), 0);
-            apply([delete].into_iter().chain(add()).collect())
-        }
+    let table = || name_of(table);
+    let hook = [number(1, OUTPUT), number(2, PRIORITY.cast_unsigned())].concat();
+    let chain = [
+        table(),
+        attribute(3, CHAIN),
+        attribute(4 | NESTED, &hook),
+        attribute(7, b"nat\0"),
+    ];
+    let mut requests = vec![
+        (Message::new(NEW_TABLE, &[table()]), NLM_F_CREATE),
+        (Message::new(NEW_CHAIN, &chain), NLM_F_CREATE),
+        (
+            Message::new(DELETE_RULES, &[table(), attribute(2, CHAIN)]),
+            0,
+        ),
+    ];
+    requests.extend(redirects.iter().map(|redirect| {
+        let expressions = attribute(4 | NESTED, &expressions(address, *redirect));
+        let rule = Message::new(NEW_RULE, &[table(), attribute(2, CHAIN), expressions]);
+        (rule, NLM_F_CREATE | APPEND)
+    }));
+    apply(requests)
+}
+
+/// Removes a table from the namespace of this thread, if it exists.
+pub(super) fn remove(table: &str) -> Result<(), RequestError> {
+    match apply(vec![(Message::new(DELETE_TABLE, &[name_of(table)]), 0)]) {
+        Err(error) if error.is(Errno::NOENT) => Ok(()),
         done => done,
     }
 }
 
-/// Returns the expressions of a rule, same as `ip daddr ADDRESS udp dport FROM dnat to ADDRESS:TO`.
+fn apply(requests: Vec<(Message, u16)>) -> Result<(), RequestError> {
+    let limit = |kind| Message {
+        family: 0,
+        subsystem: NFTABLES,
+        ..Message::new(kind, &[])
+    };
+    Socket::open_netfilter()?.transact(limit(BEGIN), requests, limit(END))
+}
+
+/// Returns the attribute that names a table.
+fn name_of(table: &str) -> Vec<u8> {
+    attribute(1, &[table.as_bytes(), &[0]].concat())
+}
+
+/// Returns the expressions of a rule, same as `ip saddr != EXCEPT ip daddr ADDRESS udp dport FROM dnat to ADDRESS:TO`.
 fn expressions(address: Ipv4Addr, redirect: Redirect) -> Vec<u8> {
     // Registers.
     const FIRST: u32 = 1;
     const SECOND: u32 = 2;
+    // Operators.
+    const EQUAL: u32 = 0;
+    const UNEQUAL: u32 = 1;
     let load = |header, offset, length| {
         let place = [number(2, header), number(3, offset), number(4, length)];
         expression(b"payload\0", &[number(1, FIRST), place.concat()])
     };
-    let is = |value: &[u8]| {
+    let compare = |operator, value: &[u8]| {
         let value = attribute(3 | NESTED, &attribute(1, value));
-        expression(b"cmp\0", &[number(1, FIRST), number(2, 0), value])
+        expression(b"cmp\0", &[number(1, FIRST), number(2, operator), value])
     };
+    let is = |value: &[u8]| compare(EQUAL, value);
     let set = |register, value: &[u8]| {
         let value = attribute(2 | NESTED, &attribute(1, value));
         expression(b"immediate\0", &[number(1, register), value])
@@ -152,9 +174,11 @@ fn expressions(address: Ipv4Addr, redirect: Redirect) -> Vec<u8> {
     ];
     let address = address.octets();
     [
-        // Protocol and destination in the IP header, then the port.
+        // Protocol, source and destination in the IP header, then the port.
         load(1, 9, 1),
         is(&[redirect.protocol]),
+        load(1, 12, 4),
+        compare(UNEQUAL, &redirect.except.octets()),
         load(1, 16, 4),
         is(&address),
         load(2, 2, 2),

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -87,6 +87,32 @@ pub(super) fn inside<T: Send>(
     work: impl FnOnce(&mut Connections) -> Result<T, RequestError> + Send,
 ) -> Result<T, RequestError> {
     netns::inside(namespace, || Ok(work(&mut Connections::open()?)))?
+}
+
+/// Deletes the UDP flows of a namespace that `is_stale` selects. It gets the source, the destination, and the port that answers.
+pub(in crate::kernel) fn delete_udp(
+    namespace: &File,
+    is_stale: impl Fn(IpAddr, SocketAddr, u16) -> bool + Send,
+) -> Result<(), RequestError> {
+    const UDP: u8 = 17;
+    inside(namespace, move |connections| {
+        for connection in connections.list()? {
+            let Connection {
+                original, reply, ..
+            } = &connection;
+            if let (UDP, Some(from), Some(to)) =
+                (original.protocol, original.source, original.destination)
+                && is_stale(
+                    from,
+                    (to, original.destination_port).into(),
+                    reply.source_port,
+                )
+            {
+                connections.remove(&connection)?;
+            }
+        }
+        Ok(())
+    })
 }
 
 impl Connections {

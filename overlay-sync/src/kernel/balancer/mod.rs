@@ -3,7 +3,7 @@
 //! Both keep all frontends and their targets in the kernel, marked as ours. A restarted process reads them back and
 //! changes only what differs.
 
-mod conntrack;
+pub(super) mod conntrack;
 mod genl;
 mod ipvs;
 #[cfg(any(test, feature = "memory-kernel"))]

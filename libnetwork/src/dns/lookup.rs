@@ -1,0 +1,202 @@
+//! Searches the networks of a container for a name, in the order of Docker. Does no I/O.
+//!
+//! Docker first takes the whole name, then each way to split it into `NAME.NETWORK`, beginning with the longest name. For each of
+//! these it searches the links of all networks, then their names. The first network that has the name answers for all types.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use networkdb::NetworkId;
+
+use super::view::{Origin, View};
+use super::zone::Zone;
+
+/// The links of a network that no view has.
+static NO_LINKS: BTreeMap<String, String> = BTreeMap::new();
+
+/// The networks of a container, in the order of lookup.
+#[derive(Debug, Default)]
+pub(super) struct Networks<'a>(Vec<Network<'a>>);
+
+#[derive(Debug)]
+struct Network<'a> {
+    links: &'a BTreeMap<String, String>,
+    names: Names<'a>,
+}
+
+#[derive(Debug)]
+enum Names<'a> {
+    Zone(&'a Zone),
+    Engine(&'a BTreeSet<String>),
+}
+
+/// Meaning of a name.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Found<'a> {
+    /// Containers of one of our networks.
+    Addresses(&'a [IpAddr]),
+    /// A container of a network of the engine, whose name server answers.
+    Engine,
+}
+
+impl<'a> Networks<'a> {
+    /// Orders the networks of a container. `zones` has ours, and those that the view lacks come last. The view is in lower case.
+    pub(super) fn new(view: &'a View, zones: &[(&NetworkId, &'a Zone)]) -> Self {
+        let mut zones = zones.to_vec();
+        let mut networks = Vec::new();
+        for source in &view.networks {
+            let names = match &source.names {
+                Origin::Engine(names) => Names::Engine(names),
+                Origin::Cluster(id) => match zones.iter().position(|(of, _)| *of == id) {
+                    Some(at) => Names::Zone(zones.remove(at).1),
+                    // The container has left it.
+                    None => continue,
+                },
+            };
+            let links = &source.links;
+            networks.push(Network { links, names });
+        }
+        networks.extend(zones.into_iter().map(|(_, zone)| Network {
+            links: &NO_LINKS,
+            names: Names::Zone(zone),
+        }));
+        Self(networks)
+    }
+
+    /// Returns the meaning of a lower-case name.
+    pub(super) fn find(&self, name: &str) -> Option<Found<'a>> {
+        let splits = name.rmatch_indices('.');
+        let splits = splits.map(|(at, _)| (&name[..at], Some(&name[at + 1..])));
+        let mut forms = [(name, None)].into_iter().chain(splits);
+        forms.find_map(|(name, network)| {
+            let networks = || self.0.iter().filter(move |it| it.is_called(network));
+            let linked = networks().find_map(|it| it.find(it.links.get(name)?));
+            // A link hides the container with the same name, also while its target does not run.
+            let mut others = networks().filter(|it| !it.links.contains_key(name));
+            linked.or_else(|| others.find_map(|it| it.find(name)))
+        })
+    }
+
+    /// Returns the zones of our networks.
+    pub(super) fn zones(&self) -> impl Iterator<Item = &'a Zone> {
+        self.0.iter().filter_map(|network| match network.names {
+            Names::Zone(zone) => Some(zone),
+            Names::Engine(_) => None,
+        })
+    }
+}
+
+impl<'a> Network<'a> {
+    /// Returns true if a name with this ending belongs to the network. The names of an engine contain their endings.
+    fn is_called(&self, ending: Option<&str>) -> bool {
+        ending.is_none_or(|ending| match self.names {
+            Names::Zone(zone) => zone.name.eq_ignore_ascii_case(ending),
+            Names::Engine(_) => false,
+        })
+    }
+
+    fn find(&self, name: &str) -> Option<Found<'a>> {
+        match self.names {
+            Names::Zone(zone) => zone.addresses(name).map(Found::Addresses),
+            Names::Engine(names) => names.contains(name).then_some(Found::Engine),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dns::view::Source;
+
+    const APP: &str = "10.0.1.2 db\n10.0.1.3 api\n10.0.1.4 cache";
+    const PROXY: &str = "10.0.2.2 db\n10.0.2.3 api.app\n10.0.2.4 edge";
+
+    fn ours(id: &str, links: &[(&str, &str)]) -> Source {
+        let links = links
+            .iter()
+            .map(|(alias, name)| ((*alias).into(), (*name).into()));
+        Source {
+            links: links.collect(),
+            names: Origin::Cluster(NetworkId::new(id).unwrap()),
+        }
+    }
+
+    fn engine(links: &[(&str, &str)]) -> Source {
+        Source {
+            names: Origin::Engine(["DB", "DB.own", "local"].map(String::from).into()),
+            ..ours("own", links)
+        }
+    }
+
+    /// Returns what each name means to a container in the networks `app` and `z.proxy`.
+    fn find<const N: usize>(networks: Vec<Source>, names: [&str; N]) -> [String; N] {
+        let ids = ["app", "proxy"].map(|id| NetworkId::new(id).unwrap());
+        let zones = [Zone::parse("App", APP), Zone::parse("z.proxy", PROXY)];
+        let zones: Vec<_> = ids.iter().zip(&zones).collect();
+        let view = View { networks }.into_lowercase();
+        let networks = Networks::new(&view, &zones);
+        names.map(|name| match networks.find(name) {
+            Some(Found::Addresses(addresses)) => addresses[0].to_string(),
+            Some(Found::Engine) => "engine".to_owned(),
+            None => "none".to_owned(),
+        })
+    }
+
+    #[test]
+    fn first_network_with_the_name_answers() {
+        let (app, proxy) = (|| ours("app", &[]), || ours("proxy", &[]));
+        assert_eq!(find(vec![], ["db", "edge"]), ["10.0.1.2", "10.0.2.4"]);
+        assert_eq!(find(vec![proxy(), app()], ["db"]), ["10.0.2.2"]);
+        assert_eq!(
+            find(vec![app(), engine(&[])], ["db", "local"]),
+            ["10.0.1.2", "engine"]
+        );
+        let found = find(vec![engine(&[]), app()], ["db", "db.own", "db.app", "api"]);
+        assert_eq!(found, ["engine", "engine", "10.0.1.2", "10.0.1.3"]);
+    }
+
+    #[test]
+    fn view_may_lag_behind_the_networks() {
+        let view = vec![ours("left", &[("db", "api")]), ours("proxy", &[])];
+        assert_eq!(find(view, ["db", "api"]), ["10.0.2.2", "10.0.1.3"]);
+    }
+
+    #[test]
+    fn whole_name_comes_before_a_name_with_its_network() {
+        let found = find(vec![], ["api.app", "api.app.z.proxy", "db.z.proxy"]);
+        assert_eq!(found, ["10.0.2.3", "10.0.2.3", "10.0.2.2"]);
+        for name in [
+            "edge.app",
+            "db.proxy",
+            "db.app.app",
+            "app",
+            ".app",
+            "dbapp",
+            "",
+        ] {
+            assert_eq!(find(vec![], [name]), ["none"], "{name}");
+        }
+    }
+
+    #[test]
+    fn links_come_before_the_names_of_all_networks() {
+        let view = || {
+            vec![
+                engine(&[]),
+                ours("proxy", &[("DB", "Edge"), ("far", "cache")]),
+            ]
+        };
+        let found = find(view(), ["db", "db.z.proxy", "db.app"]);
+        assert_eq!(found, ["10.0.2.4", "10.0.2.4", "10.0.1.2"]);
+        // The target is in another network.
+        assert_eq!(find(view(), ["far"]), ["none"]);
+        let view = vec![ours("app", &[]), engine(&[("api", "local")])];
+        assert_eq!(find(view, ["api"]), ["engine"]);
+    }
+
+    #[test]
+    fn link_without_a_target_hides_the_name_in_its_network() {
+        let view = vec![ours("app", &[("db", "ended"), ("api", "ended")])];
+        assert_eq!(find(view, ["db", "api"]), ["10.0.2.2", "none"]);
+    }
+}

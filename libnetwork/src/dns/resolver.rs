@@ -1,0 +1,193 @@
+//! Finds the answer to a query of a container. Queries over UDP and TCP take the same path.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use networkdb::NetworkId;
+use parking_lot::RwLock;
+use rustix::net::connect_unspec;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+
+use super::lookup::Networks;
+use super::message::{Code, Query, Transport};
+use super::relay::Relay;
+use super::reply::{deny, reply};
+use super::upstream::Upstream;
+use super::{Scope, View, Zone};
+
+/// Limit on the queries of a container that wait for another name server, as in Docker. Further ones fail at once.
+const WAITING_MAX: usize = 1_024;
+
+/// Limits on the queries that wait for the name servers of the host: of one container, and of all. Each has sockets of its own.
+const FORWARDS_MAX: [usize; 2] = [128, 1_024];
+
+/// Longest wait for the name server of an engine. Docker tries three servers for 4 s each.
+const RELAY_WAIT: Duration = Duration::from_secs(13);
+
+/// State that the queries of all containers share.
+#[derive(Debug)]
+pub(super) struct Resolver {
+    pub(super) zones: RwLock<BTreeMap<NetworkId, Zone>>,
+    /// Notified when a name may have appeared.
+    pub(super) changes: watch::Sender<()>,
+    upstream: Upstream,
+    forwards: Semaphore,
+    counts: [AtomicU64; Outcome::NAMES.len()],
+}
+
+/// A container that sends queries.
+#[derive(Debug)]
+pub(super) struct Client {
+    pub(super) settings: RwLock<Settings>,
+    waiting: Semaphore,
+    forwards: Semaphore,
+}
+
+/// The networks of a container, and its other name server.
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    pub(super) scope: Scope,
+    /// In lower case.
+    pub(super) view: View,
+    pub(super) relay: Option<Arc<Relay>>,
+    pub(super) presence: Option<Presence>,
+}
+
+/// Notices that an engine has taken a container out of a network, also while the agent does not run.
+#[derive(Debug)]
+pub(super) struct Presence {
+    /// A socket in the container's namespace. It sends nothing.
+    pub(super) socket: UdpSocket,
+    /// Addresses of the container, by network.
+    pub(super) addresses: BTreeMap<NetworkId, Ipv4Addr>,
+}
+
+/// The source of an answer.
+#[derive(Clone, Copy, Debug)]
+enum Outcome {
+    Local,
+    Engine,
+    Host,
+    Failed,
+    Overloaded,
+}
+
+impl Outcome {
+    const NAMES: [&str; 5] = ["local", "engine", "host", "failed", "overloaded"];
+}
+
+impl Default for Resolver {
+    fn default() -> Self {
+        Self {
+            zones: RwLock::default(),
+            changes: watch::Sender::new(()),
+            upstream: Upstream::default(),
+            forwards: Semaphore::new(FORWARDS_MAX[1]),
+            counts: Default::default(),
+        }
+    }
+}
+
+impl Default for Client {
+    fn default() -> Self {
+        Self {
+            settings: RwLock::default(),
+            waiting: Semaphore::new(WAITING_MAX),
+            forwards: Semaphore::new(FORWARDS_MAX[0]),
+        }
+    }
+}
+
+impl Resolver {
+    /// Returns the answer to a message, `None` if it is no query.
+    pub(super) async fn resolve(
+        &self,
+        client: &Client,
+        message: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let query = Query::parse(message)?;
+        // Another name server may need seconds to say that it does not know a name that appears here in the meantime.
+        let local = async {
+            let mut changes = self.changes.subscribe();
+            loop {
+                if let Some(answer) = self.answer(client, &query, transport) {
+                    return answer;
+                }
+                changes.changed().await.expect("the sender is a field");
+            }
+        };
+        let (outcome, answer) = tokio::select! {
+            biased;
+            answer = local => (Outcome::Local, answer),
+            passed = self.pass_on(client, message, transport) => {
+                passed.unwrap_or_else(|outcome| (outcome, query.empty_reply(Code::ServerFailure)))
+            }
+        };
+        self.counts[outcome as usize].fetch_add(1, Ordering::Relaxed);
+        Some(answer)
+    }
+
+    /// Returns the number of queries for each source of answers.
+    pub(super) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let counts = self.counts.iter().map(|it| it.load(Ordering::Relaxed));
+        Outcome::NAMES.into_iter().zip(counts)
+    }
+
+    /// Returns the answer from the names of our networks.
+    fn answer(&self, client: &Client, query: &Query<'_>, transport: Transport) -> Option<Vec<u8>> {
+        let (settings, zones) = (client.settings.read(), self.zones.read());
+        let presence = settings.presence.as_ref();
+        let networks = settings.scope.networks.iter();
+        let networks = networks.filter(|id| presence.is_none_or(|it| it.is_in(id)));
+        let zones: Vec<_> = networks.filter_map(|id| zones.get_key_value(id)).collect();
+        let networks = Networks::new(&settings.view, &zones);
+        let is_closed = settings.scope.is_internal && settings.relay.is_none();
+        reply(query, &networks, transport).or_else(|| is_closed.then(|| deny(query, &networks)))
+    }
+
+    /// Returns the answer of the engine's name server, or of those of the host if there is none.
+    async fn pass_on(
+        &self,
+        client: &Client,
+        query: &[u8],
+        transport: Transport,
+    ) -> Result<(Outcome, Vec<u8>), Outcome> {
+        let overloaded = |_| Outcome::Overloaded;
+        let _waiting = client.waiting.try_acquire().map_err(overloaded)?;
+        let relay = client.settings.read().relay.clone();
+        if let Some(relay) = relay {
+            match timeout(RELAY_WAIT, relay.ask(query, transport)).await {
+                Ok(Ok(answer)) => return Ok((Outcome::Engine, answer)),
+                // The engine does not run, but its containers do.
+                Ok(Err(_)) => {}
+                Err(_) => return Err(Outcome::Failed),
+            }
+        }
+        if client.settings.read().scope.is_internal {
+            return Err(Outcome::Failed);
+        }
+        let _own = client.forwards.try_acquire().map_err(overloaded)?;
+        let _total = self.forwards.try_acquire().map_err(overloaded)?;
+        let answer = self.upstream.ask(query, transport).await;
+        Ok((Outcome::Host, answer.ok_or(Outcome::Failed)?))
+    }
+}
+
+impl Presence {
+    /// Returns false if the container has lost its address in a network.
+    fn is_in(&self, network: &NetworkId) -> bool {
+        // The route to an address has that address as its source only if it is local.
+        let is_local = |address: &Ipv4Addr| {
+            connect_unspec(&self.socket).unwrap_or_default();
+            let connected = self.socket.connect((*address, 1));
+            let source = connected.and_then(|()| self.socket.local_addr());
+            source.is_ok_and(|source| source.ip() == *address)
+        };
+        self.addresses.get(network).is_none_or(is_local)
+    }
+}
