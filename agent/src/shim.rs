@@ -21,9 +21,6 @@ use tracing::warn;
 
 use crate::{docker, log};
 
-/// Key of the socket on which Docker finds the driver.
-const DOCKER_SOCKET: &str = "docker/socket";
-
 /// Interval between two probes.
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -244,7 +241,9 @@ async fn probe(shim: &Shim, health: &mut Health) -> Result<(), Trouble> {
 
 /// Returns the path at which the shim answers Docker, if it does.
 fn docker_socket(shim: &Shim) -> Option<PathBuf> {
-    let socket = shim.read(DOCKER_SOCKET, |it| it.descriptors.first()?.try_clone().ok())??;
+    let socket = shim.read(docker::SOCKET_KEY, |it| {
+        it.descriptors.first()?.try_clone().ok()
+    })??;
     let address = UnixListener::from(socket).local_addr().ok()?;
     address.as_pathname().map(Path::to_owned)
 }

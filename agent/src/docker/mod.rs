@@ -52,7 +52,7 @@ use tracing::info;
 
 use self::client::Client;
 use self::ipam::Ipam;
-pub(crate) use self::plugin::Plugin;
+pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 
 /// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
 const REFUSED: &str = "networkdb agent";
@@ -170,6 +170,10 @@ impl Docker {
     /// Lets Docker reach this process through the shim, and returns the task that performs its calls. If there is no socket yet, waits
     /// until Docker runs.
     async fn open(&self) -> io::Result<AbortHandle> {
+        // A shim that starts late can bring the socket of systemd.
+        while !self.shim.is_connected() {
+            sleep(PERIOD).await;
+        }
         if self.shim.text(plugin::SOCKET).is_none() {
             while !process::runs_here() {
                 sleep(PERIOD).await;

@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use super::DRIVER;
 
 /// Key of the socket on which Docker finds the plugin.
-pub(super) const SOCKET: &str = "docker/socket";
+pub(crate) const SOCKET: &str = "docker/socket";
 
 /// Key of the socket of the agent.
 pub(super) const AGENT: &str = "docker/agent";

@@ -42,7 +42,7 @@ impl Controller {
         run_to_end(async move { host.identify(&id, identity).await }).await
     }
 
-    /// Follows a restart of the engine that runs the container of an endpoint. Its name server has another port now.
+    /// Follows a start of the engine that runs the container of an endpoint. Does nothing if queries reach its name server already.
     pub async fn renew_name_server(&self, endpoint: &Endpoint) {
         if let Ok((network, _)) = self.0.network(endpoint.network.as_str()).await {
             self.0.receive_queries(&network, endpoint, true).await;
