@@ -1,7 +1,7 @@
 //! The shim: its process, and the task of the agent that probes and replaces it.
 //!
-//! A probe passes the table of the shim, the thread of its name server, and the socket on which it answers Docker. [`Judge`] decides
-//! what the results mean.
+//! A probe passes the table of the shim, the thread of its name server, and the socket on which it answers Docker. [`Judge`] rates
+//! the results.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
@@ -156,7 +156,7 @@ impl Health {
 }
 
 impl Judge {
-    /// Takes the duration of a probe or its failure. Returns the trouble, and true if the shim has to be replaced.
+    /// Takes the duration of a probe or its failure. Returns the trouble, and true if the shim must be replaced.
     fn update(&mut self, probe: Result<Duration, Trouble>) -> (Option<Trouble>, bool) {
         self.since = self.since.saturating_add(1);
         let is_hanging = matches!(probe, Err(Trouble::Hangs(_)));

@@ -85,6 +85,7 @@ has_metric() {
     label=$(printf 'x%.0s' {1..60})
     name=$label.$label
     at 1 networkdb network create "$name" --subnet 10.63.0.0/24
+    # shellcheck disable=SC2016 # The inner shell expands it.
     at 1 bash -ec 'for number in {1..16}; do
         ip netns add r$number
         networkdb attach --network $0 --name r$number --alias $0 --netns /run/netns/r$number

@@ -17,7 +17,7 @@ const NAME_MAX: usize = 255;
 const UDP_MIN: u16 = 512;
 const UDP_MAX: u16 = 65_507;
 
-/// Size of a message that this server asks for over UDP.
+/// Size of a message that this server requests over UDP.
 const UDP_OFFERED: u16 = 1_232;
 
 /// Time for which programs may remember an answer, in seconds. Containers move, and hosts fail.

@@ -11,7 +11,7 @@
 //! | `dns-view/CONTAINER` | a hash of the file | a file with the order of its networks, and its links |
 //! | `dns/CONTAINER` | a [`Scope`] | the UDP and the TCP socket for its queries, and a UDP socket for the name server of its engine |
 //!
-//! A query passes `listener`, `resolver`, `reply` and `lookup`. Without an answer it goes on to `relay` or `upstream`.
+//! A query passes `listener`, `resolver`, `reply` and `lookup`. Without an answer it continues to `relay` or `upstream`.
 
 mod listener;
 mod lookup;

@@ -1,7 +1,7 @@
 //! Passes queries on to the name server that a container had before, such as Docker's.
 //!
 //! The shim cannot open sockets in the container's namespace. So all queries over UDP share one socket, and those over TCP take
-//! turns with another one, which is connected anew each time.
+//! turns with another one, which is connected again for each query.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};

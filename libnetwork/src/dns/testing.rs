@@ -9,7 +9,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, ResourceRecor
 /// Longest wait for a message that must arrive.
 pub(super) const SOON: Duration = Duration::from_secs(30);
 
-/// Returns a query that asks for recursion.
+/// Returns a query that requests recursion.
 pub(super) fn query_of(id: u16, name: &str, kind: TYPE) -> Vec<u8> {
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);

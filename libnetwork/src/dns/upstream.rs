@@ -103,13 +103,13 @@ impl Upstream {
         }
     }
 
-    /// Asks a server last for some time. Afterwards the order of the file counts again, because servers can know different names.
+    /// Queries a server last for some time. Afterwards the order of the file counts again, because servers can know different names.
     fn ask_last(&self, server: SocketAddr) {
         let mut late = self.late.lock();
         if late.contains(&server) {
             return;
         }
-        warn!(%server, "a name server of this host is late; asking the next one first");
+        warn!(%server, "a name server of this host is late; querying the next one first");
         late.push(server);
         let late = Arc::clone(&self.late);
         tokio::spawn(async move {

@@ -70,7 +70,7 @@ pub fn run(service: impl Service, given: impl IntoIterator<Item = Entry>) -> io:
         true => Server::new(input, owner, service)?,
         false => Server::resume(&Connection::from(input), service)?,
     };
-    // From now on, the kernel tells clients which process this is.
+    // From now on, the kernel reports this process to clients as their peer.
     listen(&server.listener, BACKLOG)?;
     let (pid, entries) = (std::process::id(), server.table.entries.len());
     info!(

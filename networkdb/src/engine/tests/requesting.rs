@@ -140,7 +140,7 @@ fn is_read_within(net: &mut Net, number: usize, millis: u64) -> bool {
     })
 }
 
-/// Returns members of which some are attached, after the second one has written an entry.
+/// Returns members with only some attached. The second one has written an entry.
 fn partly_attached(engines: usize, attached: &[usize]) -> Net {
     let mut net = Net::attached(engines, &Config::lan());
     net.create(1, "t", "k", b"v");
