@@ -37,6 +37,7 @@ use crate::reconcile::services::{Balanced, ServicesReport};
 use crate::reconcile::{Clock, QueryError, Reconciler, Settings};
 use crate::record::PEER_TABLE;
 use crate::service::plan::ServiceOp;
+use crate::service::source::{SourceLeases, SourceNeeds};
 
 pub use self::registration::RegisterError;
 
@@ -77,6 +78,7 @@ pub struct DataPath {
     balancing: Balancing,
     /// Counts the changes of containers' interfaces.
     interfaces: watch::Receiver<u64>,
+    source_needs: watch::Receiver<SourceNeeds>,
 }
 
 /// The thread of a data path, which [`DataPath::stop`] joins.
@@ -129,6 +131,7 @@ pub(crate) enum Request {
         oneshot::Sender<Vec<(NetworkId, String)>>,
     ),
     SetDefinitions(BTreeMap<NetworkId, NetworkConfig>),
+    SetSourceLeases(SourceLeases),
     Register(
         Box<Registration>,
         oneshot::Sender<Result<(), RegisterError>>,
@@ -180,6 +183,7 @@ impl DataPath {
         } = access;
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (changed, interfaces) = watch::channel(0);
+        let (needs, source_needs) = watch::channel(SourceNeeds::new());
         let path = Self {
             db: db.clone(),
             local: settings.local,
@@ -188,6 +192,7 @@ impl DataPath {
             tunnels: None,
             balancing: balancing.clone(),
             interfaces,
+            source_needs,
         };
         let targets = SharedTargets::clone(&path.targets);
         let db = db.clone();
@@ -203,6 +208,7 @@ impl DataPath {
                 reconciler,
                 targets,
                 changed,
+                needs,
             };
             runtime.block_on(driver.run(received, notices));
         })?;
@@ -287,6 +293,18 @@ impl DataPath {
         configs: BTreeMap<NetworkId, NetworkConfig>,
     ) -> Result<(), Ended> {
         let request = Request::SetDefinitions(configs);
+        self.requests.send(request).await.map_err(|_| Ended)
+    }
+
+    /// Returns the subnets in which the balancer needs an address, now and after each change.
+    #[must_use]
+    pub fn watch_source_needs(&self) -> watch::Receiver<SourceNeeds> {
+        self.source_needs.clone()
+    }
+
+    /// Replaces the leased addresses of the balancer. Until the first call, it selects all addresses itself.
+    pub async fn set_source_leases(&self, leases: SourceLeases) -> Result<(), Ended> {
+        let request = Request::SetSourceLeases(leases);
         self.requests.send(request).await.map_err(|_| Ended)
     }
 
@@ -381,6 +399,7 @@ struct Driver<K> {
     targets: SharedTargets,
     /// Counts the changes of containers' interfaces.
     changed: watch::Sender<u64>,
+    needs: watch::Sender<SourceNeeds>,
 }
 
 impl<K: Kernel> Driver<K> {
@@ -438,6 +457,10 @@ impl<K: Kernel> Driver<K> {
 
     /// Writes the records that the reconciler returns. It returns them again if the write fails.
     async fn publish_pending(&mut self) {
+        let needs = self.reconciler.source_needs();
+        if *self.needs.borrow() != needs {
+            self.needs.send_replace(needs);
+        }
         for (network, key, record) in self.reconciler.pending_records() {
             let peers = peers(&self.db, &network);
             let written = match &record {
@@ -504,6 +527,7 @@ impl<K: Kernel> Driver<K> {
             Request::SetDefinitions(configs) => {
                 self.watcher.set_definitions(configs, &mut self.reconciler);
             }
+            Request::SetSourceLeases(leases) => self.reconciler.set_source_leases(leases),
             Request::Register(registration, to) => {
                 drop(to.send(self.register(*registration).await));
             }

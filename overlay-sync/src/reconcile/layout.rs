@@ -9,6 +9,7 @@ use networkdb::NetworkId;
 use tracing::{error, info, warn};
 
 use super::network::{Network, RefusedConfig, Setup};
+use super::sources::leases_in;
 use super::{AttachedNetwork, Reconciler};
 use crate::desired::Underlay;
 use crate::driver::Balancing;
@@ -184,7 +185,9 @@ impl<K: Kernel> Reconciler<K> {
             node: self.settings.node.clone(),
             is_balanced,
         };
-        let network = Network::new(id.clone(), setup, now).map_err(|error| error.to_string())?;
+        let mut network =
+            Network::new(id.clone(), setup, now).map_err(|error| error.to_string())?;
+        network.source_leases = self.source_leases.as_ref().map(|all| leases_in(all, id));
         info!(network = %id, "data path started");
         self.networks
             .insert(id.clone(), AttachedNetwork::Running(Box::new(network)));

@@ -39,6 +39,7 @@ use crate::kernel::{Flavour, Kernel, KernelError, Notification, Op};
 use crate::network::NetworkConfig;
 use crate::record::PeerRecord;
 use crate::service::plan::ServiceOp;
+use crate::service::source::SourceLeases;
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::AskError;
@@ -139,6 +140,8 @@ pub struct Reconciler<K> {
     networks: BTreeMap<NetworkId, AttachedNetwork>,
     /// Networks that have started and lack their records.
     started: BTreeSet<NetworkId>,
+    /// Addresses of the balancer; none if the host has no address management.
+    source_leases: Option<SourceLeases>,
 }
 
 /// Why a query about a network failed.
@@ -181,6 +184,7 @@ impl<K: Kernel> Reconciler<K> {
             clock,
             networks: BTreeMap::new(),
             started: BTreeSet::new(),
+            source_leases: None,
         }
     }
 

@@ -26,6 +26,7 @@ use crate::kernel::{Actual, Kernel, KernelError, Notification, Op, OpFailure, Ro
 use crate::network::NetworkConfig;
 use crate::plan::{plan, plan_rows};
 use crate::record::PeerRecord;
+use crate::service::source::SourceLease;
 use crate::vni::Vni;
 
 /// One overlay network on this host.
@@ -46,6 +47,10 @@ pub(crate) struct Network {
     pub(super) pending_records: Vec<PendingRecord>,
     /// Subnets without a free address for the balancer.
     pub(super) exhausted_subnets: BTreeSet<IpNet>,
+    /// Subnets in which the balancer needs an address, with the one that it uses.
+    pub(super) source_needs: BTreeMap<IpNet, Option<IpAddr>>,
+    /// Answers to these needs; none if the host has no address management.
+    pub(super) source_leases: Option<BTreeMap<IpNet, SourceLease>>,
     /// Time of the next selection of the balancer's addresses; none while nothing has changed.
     pub(super) selection_due: Option<Instant>,
     /// Addresses may be selected from then on, even if some records are not known yet.
@@ -110,6 +115,8 @@ impl Network {
             node,
             pending_records: Vec::new(),
             exhausted_subnets: BTreeSet::new(),
+            source_needs: BTreeMap::new(),
+            source_leases: None,
             selection_due: Some(now),
             selection_from: now + timing.detection / 2,
             id,

@@ -1,4 +1,4 @@
-//! The balancer's own address in each subnet: selects a free one and publishes it in the table of endpoints.
+//! The balancer's own address in each subnet: takes the leased one or selects a free one, and publishes it in the table of endpoints.
 //!
 //! Connections to backends come from this address, so other hosts need a row for it.
 
@@ -7,14 +7,15 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use networkdb::Key;
+use networkdb::{Key, NetworkId};
 use tracing::warn;
 
 use super::network::Network;
-use crate::kernel::RowKey;
+use super::{AttachedNetwork, Reconciler};
+use crate::kernel::{Kernel, RowKey};
 use crate::mac::Mac;
 use crate::record::PeerRecord;
-use crate::service::source;
+use crate::service::source::{self, SourceLease, SourceLeases, SourceNeeds};
 use crate::vni::Vni;
 
 /// Delay before an unpublished record is returned again.
@@ -31,6 +32,35 @@ pub(super) struct PendingRecord {
     pub(super) record: Option<PeerRecord>,
 }
 
+impl<K: Kernel> Reconciler<K> {
+    /// Returns the subnets in which the balancer needs an address.
+    pub(crate) fn source_needs(&self) -> SourceNeeds {
+        let mut needs = SourceNeeds::new();
+        for (id, entry) in &self.networks {
+            if let AttachedNetwork::Running(network) = entry {
+                let of_network = network.source_needs.iter();
+                needs.extend(of_network.map(|(subnet, ip)| ((id.clone(), *subnet), *ip)));
+            }
+        }
+        needs
+    }
+
+    /// Replaces the leased addresses. From the first call on, the balancer selects no address without an answer.
+    pub(crate) fn set_source_leases(&mut self, leases: SourceLeases) {
+        let now = self.clock.now();
+        for (id, entry) in &mut self.networks {
+            let leases = Some(leases_in(&leases, id));
+            if let AttachedNetwork::Running(network) = entry
+                && network.source_leases != leases
+            {
+                network.source_leases = leases;
+                network.schedule_address_selection(now);
+            }
+        }
+        self.source_leases = Some(leases);
+    }
+}
+
 impl Network {
     /// Schedules [`Network::select_addresses`]. Changes that follow closely share one run.
     pub(super) fn schedule_address_selection(&mut self, now: Instant) {
@@ -43,6 +73,7 @@ impl Network {
         self.selection_due = None;
         self.pending_records.clear();
         self.exhausted_subnets.clear();
+        self.source_needs.clear();
         let needed = self
             .service_sync
             .as_ref()
@@ -67,7 +98,13 @@ impl Network {
                 Some(needed) => {
                     let own = self.published_address(&key, &subnet, vni);
                     sources.extend(own.map(|ip| (subnet, ip)));
-                    if own.is_none() && needed.contains(&subnet) {
+                    if own.is_some() || needed.contains(&subnet) {
+                        let current = own.or_else(|| self.held_address(&key, &subnet, vni));
+                        self.source_needs.insert(subnet, current);
+                    }
+                    let is_replaced = matches!(self.lease(&subnet), Some(SourceLease::Address(ip)) if own != Some(ip));
+                    if (own.is_none() && needed.contains(&subnet)) || (own.is_some() && is_replaced)
+                    {
                         self.request_address(key, subnet, vni, now);
                     }
                 }
@@ -102,19 +139,43 @@ impl Network {
             || services.is_some_and(|services| services.has_address(ip))
     }
 
+    /// Returns the answer for a subnet, `None` while there is none.
+    fn lease(&self, subnet: &IpNet) -> Option<SourceLease> {
+        match &self.source_leases {
+            Some(leases) => leases.get(subnet).copied(),
+            None => Some(SourceLease::Unmanaged),
+        }
+    }
+
+    /// Returns the address that the balancer has in the kernel, if it is free. Existing connections come from it.
+    fn held_address(&self, key: &Key, subnet: &IpNet, vni: Vni) -> Option<IpAddr> {
+        let held = self
+            .service_sync
+            .as_ref()?
+            .last_known
+            .config
+            .sources
+            .get(subnet);
+        held.copied().filter(|ip| !self.is_taken(key, *ip, vni))
+    }
+
     fn request_address(&mut self, key: Key, subnet: IpNet, vni: Vni, now: Instant) {
-        let held = self.service_sync.as_ref();
-        let held =
-            held.and_then(|service_sync| service_sync.last_known.config.sources.get(&subnet));
         let is_free = |ip: &IpAddr| !self.is_taken(&key, *ip, vni);
-        // Existing connections come from the address that the kernel has: keep it if possible.
-        let kept = held.copied().filter(is_free);
+        let kept = self.held_address(&key, &subnet, vni);
         if kept.is_none() && self.is_settling() && now < self.selection_from {
             self.selection_due = Some(self.selection_from);
             return;
         }
-        let chosen =
-            kept.or_else(|| source::choose_address(&self.node, &subnet, |ip| !is_free(&ip)));
+        let chosen = match self.lease(&subnet) {
+            Some(SourceLease::Address(ip)) if is_free(&ip) => Some(ip),
+            // Another lease follows.
+            Some(SourceLease::Address(_)) => return,
+            None if kept.is_none() => return,
+            Some(SourceLease::Exhausted) | None => kept,
+            Some(SourceLease::Unmanaged) => {
+                kept.or_else(|| source::choose_address(&self.node, &subnet, |ip| !is_free(&ip)))
+            }
+        };
         let Some(endpoint) = chosen.and_then(|ip| IpNet::new(ip, subnet.prefix_len()).ok()) else {
             warn!(network = %self.id, %subnet, "no free address for the balancer of this host");
             self.selection_due = Some(now + EXHAUSTED_RETRY_DELAY);
@@ -132,4 +193,13 @@ impl Network {
             record: Some(record),
         });
     }
+}
+
+/// Returns the answers for the subnets of one network.
+pub(super) fn leases_in(
+    leases: &SourceLeases,
+    network: &NetworkId,
+) -> BTreeMap<IpNet, SourceLease> {
+    let own = leases.iter().filter(|((of, _), _)| of == network);
+    own.map(|((_, subnet), lease)| (*subnet, *lease)).collect()
 }

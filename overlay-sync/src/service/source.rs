@@ -1,13 +1,16 @@
 //! Selects the address of a host's balancer in a subnet.
 //!
-//! No address management assigns it. Each host takes an address at the upper end of the subnet, which address managers
+//! In a defined network the host leases it like the address of a container ([`SourceLease`]).
+//!
+//! In other networks no address management assigns it. Each host takes an address at the upper end of the subnet, which address managers
 //! usually assign last, and publishes it as the record of an endpoint. If two hosts select the same address, the older
 //! record wins, and if an endpoint gets it, the endpoint wins. The loser selects another address.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use networkdb::{Key, NodeName};
+use networkdb::{Key, NetworkId, NodeName};
 use sha2::{Digest as _, Sha256};
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
@@ -18,6 +21,24 @@ const PREFIX: &str = "lb-";
 
 /// Highest number of addresses that are tried.
 const TRIES_MAX: u128 = 4_096;
+
+/// Subnets in which the balancer needs an address, with the one that it uses.
+pub type SourceNeeds = BTreeMap<(NetworkId, IpNet), Option<IpAddr>>;
+
+/// Answers to [`SourceNeeds`]. The balancer waits for a missing one, and keeps its address in the meantime.
+pub type SourceLeases = BTreeMap<(NetworkId, IpNet), SourceLease>;
+
+/// Answer of the address management for one subnet.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum SourceLease {
+    /// The balancer has this address.
+    Address(IpAddr),
+    /// No address is free.
+    Exhausted,
+    /// The balancer selects an address itself.
+    Unmanaged,
+}
 
 /// Returns the key of the record that publishes a host's balancer address in a subnet.
 #[must_use]

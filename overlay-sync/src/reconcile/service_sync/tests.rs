@@ -18,6 +18,7 @@ use crate::network::NetworkConfig;
 use crate::reconcile::{Clock, Reconciler, Record, RecordKey, Settings, Timing};
 use crate::record::{EndpointRecord, PeerRecord};
 use crate::service::plan::ServiceOp;
+use crate::service::source::SourceLease;
 use crate::service::table::ServiceClaim;
 use crate::service::{BalancerConfig, Frontend, Target, VirtualService};
 
@@ -180,6 +181,43 @@ fn service_gets_a_source_address_and_follows_its_records() {
     assert_eq!(rig.weights(), [(target(11), 1)].into());
     let ended = ServiceOp::EndConnections(Frontend::Address(ip(200)), target(12));
     assert_eq!(rig.balancer.take_applied().last(), Some(&ended));
+}
+
+#[test]
+fn balancer_waits_for_its_lease_and_follows_it() {
+    let mut rig = Rig::start();
+    rig.reconciler.set_source_leases([].into());
+    rig.set(11, 1, false, 1);
+    rig.second();
+    let sources = |rig: &Rig| Vec::from_iter(rig.balancer.held(&rig.network).sources.into_values());
+    let subnet = (rig.network.clone(), "10.0.1.0/24".parse().unwrap());
+    assert!(sources(&rig).is_empty());
+    assert_eq!(
+        rig.reconciler.source_needs(),
+        [(subnet.clone(), None)].into()
+    );
+    let mut answer = |lease: Option<SourceLease>| {
+        let leases = lease.map(|lease| (subnet.clone(), lease));
+        rig.reconciler
+            .set_source_leases(leases.into_iter().collect());
+        rig.second();
+        let reason = rig.reconciler.services().remove(0).reason;
+        (sources(&rig), reason.is_some())
+    };
+    assert_eq!(answer(Some(SourceLease::Exhausted)), (vec![], true));
+    assert_eq!(
+        answer(Some(SourceLease::Address(ip(3)))),
+        (vec![ip(3)], false)
+    );
+    assert_eq!(answer(None), (vec![ip(3)], false));
+    assert_eq!(
+        answer(Some(SourceLease::Address(ip(4)))),
+        (vec![ip(4)], false)
+    );
+    assert_eq!(
+        rig.reconciler.source_needs(),
+        [(subnet, Some(ip(4)))].into()
+    );
 }
 
 #[test]
