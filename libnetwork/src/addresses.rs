@@ -6,9 +6,9 @@
 //! | offset | use |
 //! |---|---|
 //! | 0 and the last one | none: network address and broadcast address |
-//! | 1 | gateway, the same on every host |
-//! | last sixteenth | VIPs of services |
-//! | all others | containers, in blocks that hosts lease |
+//! | 1 | the default gateway, the same on every host |
+//! | last sixteenth | first choice for VIPs of services. A container has a single lease there |
+//! | all others | blocks that hosts lease |
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -92,14 +92,14 @@ impl Subnets {
         1 << bits.min(OFFSET_BITS_MAX)
     }
 
-    /// Returns the offsets of VIPs. A subnet with fewer than 32 addresses has none.
+    /// Returns the offsets that VIPs get first, and that no block covers. A subnet with fewer than 32 addresses has none.
     #[must_use]
     pub fn vips(self) -> Range<u32> {
         let (size, end) = (self.size(), self.size() - 1);
         (size - size / 16).min(end)..end
     }
 
-    /// Returns the offsets of containers.
+    /// Returns the offsets between the default gateway and [`Subnets::vips`].
     #[must_use]
     pub fn containers(self) -> Range<u32> {
         2..self.vips().start

@@ -393,6 +393,11 @@ impl Networks {
     }
 }
 
+/// Returns true for a subnet that [`Networks::default_subnet`] can return.
+pub(crate) fn is_default_subnet(subnet: IpNet) -> bool {
+    matches!(subnet, IpNet::V4(subnet) if subnet.prefix_len() == SUBNET_PREFIX && subnet.addr().octets()[0] == 10)
+}
+
 /// Refuses to remove a network while hosts are attached to it, failed ones included, or services are defined in it.
 pub fn check_removal<'a>(
     hosts: impl IntoIterator<Item = &'a NodeId>,

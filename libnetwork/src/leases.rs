@@ -102,6 +102,41 @@ pub fn answer(
     Ok(overlapping.flat_map(listed_bytes).collect())
 }
 
+/// Does the same as [`answer`] in a network with `vips`. A VIP counts like the single lease of an unknown host.
+pub(crate) fn answer_with_vips(
+    request: &Lease,
+    (leases, vips): (&[Lease], &BTreeMap<u32, String>),
+    me: &NodeId,
+    endpoints: &BTreeMap<u32, bool>,
+) -> Result<Vec<u8>, String> {
+    let mut vips = vips.range(request.block.offsets());
+    if request.block.is_single()
+        && let Some((_, service)) = vips.next()
+    {
+        return Err(format!("service {service} has the address as its VIP"));
+    }
+    let mut bytes = answer(request, leases, me, endpoints).map_err(|taken| taken.to_string())?;
+    let singles: BTreeSet<u32> = listed(&bytes).map(|(offset, _)| offset).collect();
+    for (offset, _) in vips.filter(|(offset, _)| !singles.contains(offset)) {
+        bytes.extend(offset.to_le_bytes().into_iter().chain(0_u64.to_le_bytes()));
+    }
+    Ok(bytes)
+}
+
+/// Returns the host that keeps a new service from having an offset as its VIP: one with a single lease, or a `failed` one with
+/// a block. The owner of any other block answers for its endpoints itself.
+pub(crate) fn vip_holder<'a>(
+    offset: u32,
+    leases: &'a [Lease],
+    failed: &BTreeSet<NodeId>,
+) -> Option<&'a NodeId> {
+    let mut around = leases
+        .iter()
+        .filter(|it| it.block.offsets().contains(&offset));
+    let lease = around.find(|lease| lease.block.is_single() || failed.contains(&lease.host))?;
+    Some(&lease.host)
+}
+
 /// Decides whether a host has the lease that it requested, after all live members have accepted it with these `answers`.
 ///
 /// Returns the addresses of a requested block that other hosts have leased, but that are missing in `leases`. This host does
@@ -262,6 +297,28 @@ pub(crate) mod tests {
         assert_eq!(refused, Err(Taken { owner }));
         let granted = check_grant(&request, &[], &answers(&lease(1, 2, 8, 8)));
         assert_eq!(granted, Ok(BTreeSet::new()));
+    }
+
+    #[test]
+    fn vip_is_not_leased_singly_and_is_excluded_from_a_block() {
+        let vips = [(10, "web".to_owned())].into();
+        let answer = |request| answer_with_vips(request, (&[], &vips), &host(2), &BTreeMap::new());
+        let (taken, free, block) = (lease(9, 3, 10, 1), lease(9, 3, 11, 1), lease(9, 3, 8, 8));
+        assert_eq!(
+            answer(&taken).unwrap_err(),
+            "service web has the address as its VIP"
+        );
+        assert_eq!(answer(&free), Ok(Vec::new()));
+        let answers = [(host(2), answer(&block).unwrap())].into();
+        assert_eq!(check_grant(&block, &[], &answers), Ok([10].into()));
+    }
+
+    #[test]
+    fn service_gets_no_address_that_a_host_may_use_without_being_asked() {
+        let known = [lease(1, 1, 8, 8), lease(2, 2, 17, 1)];
+        assert_eq!(vip_holder(17, &known, &BTreeSet::new()), Some(&host(2)));
+        assert_eq!(vip_holder(9, &known, &BTreeSet::new()), None);
+        assert_eq!(vip_holder(9, &known, &[host(1)].into()), Some(&host(1)));
     }
 
     proptest! {

@@ -9,6 +9,7 @@
 //! * [`sandbox`]: a network namespace for a program, with its own host name and files in `/etc`.
 //! * [`cluster`]: the definitions and addresses of a running cluster, with I/O.
 //! * [`definitions`]: networks that outlive the host that created them; their names, VNIs and subnets.
+//! * [`hosts`]: the versions of all hosts, and the gate for features that old ones would violate.
 //! * [`dns`]: the names of containers.
 //! * [`services`]: names with a virtual IP (VIP) in a network.
 //! * [`addresses`]: the layout of a subnet. Hosts lease *blocks* of it.
@@ -18,7 +19,9 @@
 //! * [`resolvconf`]: the name servers of a host, and the `resolv.conf` of a container.
 
 pub mod addresses;
+mod allocation;
 pub mod cluster;
+mod compat;
 pub mod controller;
 pub mod definitions;
 pub mod dns;
@@ -26,6 +29,8 @@ pub mod drivers;
 mod endpoint;
 pub mod engine;
 mod fault;
+pub mod hosts;
+mod layout;
 pub mod leases;
 pub mod overlaps;
 pub mod plugin;

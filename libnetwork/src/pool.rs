@@ -1,7 +1,6 @@
-//! Addresses of a network from the point of view of one host: which one a container gets, and when the host needs or
+//! Leases and endpoints of a network from the point of view of one host: which addresses it can give out, and when it
 //! releases a lease.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -62,9 +61,25 @@ pub enum FixedAddressError {
     /// It is not in the subnets of the network.
     #[error("{0} is not in a subnet of the network")]
     Outside(IpAddr),
-    /// It is the address of the gateway, of the network or of a broadcast, or one of those for VIPs.
-    #[error("{0} is reserved for the gateway and for services")]
+    /// It is the address of the gateway, of the network or of a broadcast.
+    #[error("{0} is reserved: it is the gateway, the network address or the broadcast address")]
     Reserved(IpAddr),
+    /// It is an auxiliary address of the network.
+    #[error("{ip} is reserved: it is the auxiliary address {name:?} of the network")]
+    Auxiliary {
+        /// The address.
+        ip: IpAddr,
+        /// Its name.
+        name: String,
+    },
+    /// A service has it.
+    #[error("service {} has the VIP {ip}", .service.escape_debug())]
+    Vip {
+        /// The address.
+        ip: IpAddr,
+        /// Name of the service.
+        service: String,
+    },
     /// An endpoint has it.
     #[error("host {owner} has the address {ip}")]
     InUse {
@@ -76,90 +91,13 @@ pub enum FixedAddressError {
 }
 
 impl Pool<'_> {
-    /// Returns a free address of the granted blocks: the one that was released longest ago, or never used.
-    ///
-    /// `released` has the time at which each address was released. `None` means that the host needs a lease first.
-    #[must_use]
-    pub fn assign(&self, released: &BTreeMap<u32, Duration>) -> Option<u32> {
-        let free = self.free().into_iter();
-        free.min_by_key(|offset| released.get(offset))
-    }
-
-    /// Returns how the host gets a certain address for a container.
-    pub fn assign_fixed(&self, ip: IpAddr) -> Result<FixedAddress, FixedAddressError> {
-        let offset = self.subnets.offset_of(ip);
-        let offset = offset.ok_or(FixedAddressError::Outside(ip))?;
-        if !self.subnets.containers().contains(&offset) {
-            return Err(FixedAddressError::Reserved(ip));
-        }
-        let single = Block::single(offset);
-        let is_own = self.endpoints.contains_key(&offset).then_some(self.me);
-        let mut leases = self.leases_of_others();
-        let leased = leases.find(|lease| lease.block == single);
-        let used = self.others.get(&offset).and_then(BTreeSet::first);
-        let owner = is_own.or(leased.map(|lease| &lease.host)).or(used);
-        match owner {
-            Some(owner) => Err(FixedAddressError::InUse {
-                ip,
-                owner: owner.clone(),
-            }),
-            None if self.free().contains(&offset) => Ok(FixedAddress::Own(offset)),
-            None => Ok(FixedAddress::Request(single)),
-        }
-    }
-
-    /// Returns true if less than half a block is free. The host then requests the next one, before it needs it.
-    #[must_use]
-    pub fn needs_block(&self) -> bool {
-        !self.endpoints.is_empty() && !self.has_reserve(self.free().len())
-    }
-
-    /// Returns the block that the host requests next, `None` if there is no free one.
-    ///
-    /// Each block belongs to one of the known `hosts`, failed ones included. A host takes its own blocks first. So two
-    /// halves of a cluster seldom take the same one. `tried` has the blocks that were rejected.
-    #[must_use]
-    pub fn next_block(&self, hosts: &BTreeSet<NodeId>, tried: &BTreeSet<Block>) -> Option<Block> {
-        let leased = self.indices(|_| true);
-        let blocks = self.subnets.blocks();
-        let free = blocks.filter(|block| {
-            let index = self.index(block.offsets().start);
-            !leased.contains(&index) && !tried.contains(block)
-        });
-        free.min_by_key(|block| {
-            let preference = |host| preference(block.offsets().start, host);
-            let mine = preference(self.me);
-            let is_foreign = hosts.iter().any(|host| preference(host) > mine);
-            (is_foreign, Reverse(mine))
-        })
-    }
-
-    /// Returns the single address that the host requests for a container after it found no free block, `None` if there is
-    /// none.
-    ///
-    /// Addresses within the blocks of hosts that are not `live` are left out, because their owners would have to accept.
-    #[must_use]
-    pub fn next_single(&self, live: &BTreeSet<NodeId>, tried: &BTreeSet<Block>) -> Option<Block> {
-        let closed = self.indices(|lease| lease.host == *self.me || !live.contains(&lease.host));
-        let leases = self.leases.iter().map(|lease| lease.block);
-        let singles: BTreeSet<Block> = leases.filter(|block| block.is_single()).collect();
-        let free = self.subnets.containers().filter(|offset| {
-            let single = Block::single(*offset);
-            !closed.contains(&self.index(*offset))
-                && !singles.contains(&single)
-                && !tried.contains(&single)
-                && !self.endpoints.contains_key(offset)
-                && !self.others.contains_key(offset)
-        });
-        free.max_by_key(|offset| preference(*offset, self.me))
-            .map(Block::single)
-    }
-
     /// Returns a lease that the host deletes, `None` if it needs all: a single lease without an endpoint, or a block that
     /// was unused for [`UNUSED_TIME`] and is not needed as a reserve. Without endpoints it needs no reserve.
-    #[must_use]
-    pub fn next_release(&self, released: &BTreeMap<u32, Duration>) -> Option<Block> {
-        let free = self.free();
+    pub(crate) fn unneeded_lease(
+        &self,
+        free: &BTreeSet<u32>,
+        released: &BTreeMap<u32, Duration>,
+    ) -> Option<Block> {
         let is_unneeded = |(block, grant): &(&Block, &Grant)| {
             let offsets = block.offsets();
             if self.endpoints.range(offsets.clone()).next().is_some() {
@@ -207,17 +145,17 @@ impl Pool<'_> {
     }
 
     /// Returns true if so many free addresses last until the host has another block.
-    fn has_reserve(&self, free: usize) -> bool {
+    pub(crate) fn has_reserve(&self, free: usize) -> bool {
         free >= self.subnets.block_length() as usize / 2
     }
 
     /// Returns the number of the block that an offset is in.
-    fn index(&self, offset: u32) -> u32 {
+    pub(crate) fn index(&self, offset: u32) -> u32 {
         offset / self.subnets.block_length()
     }
 
     /// Returns the numbers of the blocks for which there is a lease of this kind.
-    fn indices(&self, is_included: impl Fn(&Lease) -> bool) -> BTreeSet<u32> {
+    pub(crate) fn indices(&self, is_included: impl Fn(&Lease) -> bool) -> BTreeSet<u32> {
         let leases = self.leases.iter().filter(|lease| !lease.block.is_single());
         leases
             .filter(|lease| is_included(lease))
@@ -228,7 +166,7 @@ impl Pool<'_> {
 }
 
 /// Returns a hash of an offset and a host. The host with the highest one has the first right to a block.
-fn preference(offset: u32, host: &NodeId) -> u64 {
+pub(crate) fn preference(offset: u32, host: &NodeId) -> u64 {
     // The finalizer of SplitMix64. The tag of a host is a hash itself.
     let mut hash = host.tag().0 ^ u64::from(offset).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -89,7 +89,7 @@ impl ServiceDefinition {
     }
 }
 
-/// Returns the VIP of a new service for which the creator gave none, `None` if no VIP is left.
+/// Returns a VIP in the last sixteenth of the subnet, `None` if none is left. It knows neither options nor containers.
 #[must_use]
 pub fn default_vip(name: &Name, subnets: Subnets, used: &BTreeSet<IpAddr>) -> Option<IpAddr> {
     let vips = subnets.vips();
@@ -101,18 +101,12 @@ pub fn default_vip(name: &Name, subnets: Subnets, used: &BTreeSet<IpAddr>) -> Op
 }
 
 /// Returns the services of a network that get another VIP, with that VIP, because a service with a lower name has theirs.
-/// This can happen during a partition. Only the live node with the lowest id calls this.
+/// This can happen during a partition. The VIPs are those of [`default_vip`].
 #[must_use]
 pub fn move_vips(services: &[ServiceDefinition], subnets: Subnets) -> Vec<ServiceDefinition> {
     let mut used: BTreeSet<IpAddr> = services.iter().filter_map(|service| service.vip).collect();
-    let mut sorted: Vec<&ServiceDefinition> = services.iter().collect();
-    sorted.sort_by_key(|service| &service.name);
-    let mut kept = BTreeSet::new();
     let mut moved = Vec::new();
-    for service in sorted {
-        if service.vip.is_none_or(|vip| kept.insert(vip)) {
-            continue;
-        }
+    for service in with_shared_vip(services) {
         if let Some(vip) = default_vip(&service.name, subnets, &used) {
             used.insert(vip);
             moved.push(ServiceDefinition {
@@ -122,6 +116,15 @@ pub fn move_vips(services: &[ServiceDefinition], subnets: Subnets) -> Vec<Servic
         }
     }
     moved
+}
+
+/// Returns the services of a network whose VIP a service with a lower name has, too.
+pub(crate) fn with_shared_vip(services: &[ServiceDefinition]) -> Vec<&ServiceDefinition> {
+    let mut sorted: Vec<&ServiceDefinition> = services.iter().collect();
+    sorted.sort_by_key(|service| &service.name);
+    let mut kept = BTreeSet::new();
+    sorted.retain(|service| service.vip.is_some_and(|vip| !kept.insert(vip)));
+    sorted
 }
 
 #[cfg(test)]

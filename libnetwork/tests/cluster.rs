@@ -241,7 +241,7 @@ async fn services_that_got_one_vip_during_a_partition_are_separated() -> Result<
 }
 
 #[tokio::test(start_paused = true)]
-async fn vip_is_in_the_range_of_its_network() -> Result<()> {
+async fn vip_is_any_usable_address_of_its_network() -> Result<()> {
     let cluster = Cluster::new(6);
     let host = Host::start(&cluster, "one").await?;
     let subnets = vec!["192.168.0.0/24".to_owned()].try_into()?;
@@ -250,12 +250,13 @@ async fn vip_is_in_the_range_of_its_network() -> Result<()> {
         ..network("app")
     };
     host.definitions.create_network(&new).await?;
-    let web = service("app", "web", VipRequest::Fixed([192, 168, 0, 7].into()));
+    let web = service("app", "web", VipRequest::Fixed([192, 168, 1, 7].into()));
     let refused = host.definitions.create_service(&web).await;
-    let refused = refused.err().context("this is a container's")?.to_string();
-    let expected = "192.168.0.7 cannot be the VIP of a service: the VIPs of its network begin at 192.168.0.240 and end at \
-                    192.168.0.254";
+    let refused = refused.err().context("this is outside")?.to_string();
+    let expected = "192.168.1.7 is not in a subnet of the network";
     ensure!(refused == expected, "{refused}");
+    let db = service("app", "db", VipRequest::Fixed([192, 168, 0, 7].into()));
+    host.definitions.create_service(&db).await?;
     let without = service("app", "web", VipRequest::None);
     let created = host.definitions.create_service(&without).await?;
     ensure!(created.definition.vip.is_none());

@@ -5,15 +5,17 @@
 //! host does by itself. The rules are in [`definitions`](crate::definitions) and [`services`](crate::services).
 
 mod decoded;
+mod hosts;
 pub mod leases;
 mod networks;
 mod services;
 mod upkeep;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
-use networkdb::internal::engine::{ConsentError, Decision};
+use networkdb::internal::engine::{ConsentError, Decision, RecordRef, Store};
 use networkdb::{
     Closed, Db, Entry, NetworkError, NetworkId, Raw, Table, TableName, TableOptions, WriteError,
 };
@@ -21,11 +23,14 @@ use overlay_sync::network::NetworkConfigError;
 use tokio::time::sleep;
 
 use self::decoded::Decoded;
+pub use self::hosts::hosts;
 pub(crate) use self::networks::routes;
 pub use self::networks::{NetworkSettings, NewNetwork};
 pub use self::services::{NewService, ServiceSettings, VipRequest};
 use crate::definitions::{Conflict, InUse, Name, NetworkDefinition, Networks, OptionsError};
+use crate::hosts::UpgradeNeeded;
 use crate::overlaps::REQUEST_TIME_MAX;
+use crate::pool::FixedAddressError;
 use crate::services::{ServiceConflict, ServiceDefinition};
 
 /// Network that all hosts are attached to. It has no containers.
@@ -34,6 +39,9 @@ pub const CLUSTER: &str = overlay_sync::driver::CLUSTER_NETWORK;
 /// Tables of [`CLUSTER`].
 const NETWORKS: &str = "networks";
 const SERVICES: &str = "services";
+
+/// Table in which a network has its own definition.
+const COPY_TABLE: &str = "definition";
 
 /// Number of times that a host proposes a definition while others create conflicting ones.
 const ATTEMPTS_MAX: u32 = 5;
@@ -50,6 +58,10 @@ pub struct Definitions {
     networks: Table<Raw>,
     services: Table<Raw>,
     decoded: Decoded,
+    /// Version in the record of this host.
+    version: Arc<str>,
+    /// Networks that this host was attached to when it started.
+    resumed: Arc<[NetworkId]>,
 }
 
 /// A definition that was created, or that existed.
@@ -91,9 +103,15 @@ pub enum CreateError {
     /// The options do not fit the subnets of the network.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// The requested VIP is not in the range of the network's VIPs.
+    /// No service of the network can have the requested VIP.
     #[error("{0}")]
     Vip(String),
+    /// An endpoint has the requested VIP.
+    #[error(transparent)]
+    VipInUse(FixedAddressError),
+    /// Old hosts would give the requested VIP to a container.
+    #[error(transparent)]
+    Upgrade(#[from] UpgradeNeeded),
     /// The host has to choose a value, and all are in use.
     #[error("no {0} is free")]
     Exhausted(&'static str),
@@ -153,13 +171,16 @@ impl Definitions {
             decide(new.map(|new| others.conflict(&new)))
         };
         networks.set_consent_rule(rule).await?;
-        let rule = |new: &Entry<Vec<u8>>, others: &[Entry<Vec<u8>>]| {
+        let (store, me) = (Arc::clone(node.store()), node.id().clone());
+        let rule = move |new: &Entry<Vec<u8>>, others: &[Entry<Vec<u8>>]| {
             let new = ServiceDefinition::decode(&new.key, &new.value);
             decide(new.map(|new| {
                 let prefix = format!("{}/", new.network);
                 let others = others.iter();
                 let others = others.filter(|other| other.key.as_str().starts_with(&prefix));
-                new.conflict(&others.filter_map(service_in).collect::<Vec<_>>())
+                let conflict = new.conflict(&others.filter_map(service_in).collect::<Vec<_>>());
+                let conflict = conflict.map(|conflict| conflict.to_string());
+                conflict.or_else(|| Some(leases::vip_conflict(&store, &me, &new)?.to_string()))
             }))
         };
         services.set_consent_rule(rule).await?;
@@ -169,6 +190,8 @@ impl Definitions {
             services,
             decoded,
             cluster: cluster(),
+            version: hosts::LIBRARY_VERSION.into(),
+            resumed: node.networks().into(),
         })
     }
 
@@ -181,15 +204,16 @@ impl Definitions {
         }
     }
 
-    /// Creates a definition with the consent of all live hosts. `propose` returns it from what this host knows.
+    /// Creates a definition with the consent of all live hosts. `propose` returns it from what this host knows, and
+    /// gets the number of the attempt.
     async fn create<T>(
         &self,
         table: &Table<Raw>,
-        propose: impl Fn() -> Result<Proposal<T>, CreateError>,
+        propose: impl Fn(u32) -> Result<Proposal<T>, CreateError>,
     ) -> Result<Created<T>, CreateError> {
         let mut attempt = 1;
         loop {
-            let (definition, key, value) = match propose()? {
+            let (definition, key, value) = match propose(attempt)? {
                 Proposal::New(definition, key, value) => (definition, key, value),
                 Proposal::Exists(definition, key) => {
                     self.await_creation(table, &key).await;
@@ -255,9 +279,29 @@ fn cluster() -> NetworkId {
 
 /// Returns a table of [`CLUSTER`]. All hosts store it, and entries end only when they are deleted.
 fn table(node: &NetworkDb, name: &str) -> Table<Raw> {
+    node.typed_table(&cluster(), &table_name(name))
+}
+
+fn table_name(name: &str) -> TableName {
     let options = TableOptions::default().stored().cluster_owned();
-    let name = TableName::with_options(name, options).expect("a short name");
-    node.typed_table(&cluster(), &name)
+    TableName::with_options(name, options).expect("a short name")
+}
+
+/// Calls `each` with the records of a table of [`CLUSTER`] whose keys begin with `prefix`, those of failed hosts included.
+fn each_record(
+    store: &Store,
+    table: &TableName,
+    prefix: &str,
+    mut each: impl FnMut(&RecordRef<'_>, &[u8]),
+) {
+    let tables = store.network(&cluster());
+    if let Some(table) = tables.and_then(|tables| tables.table(table)) {
+        table.walk_prefix(prefix, |record| {
+            if let Some(value) = record.value().or(record.hidden_value()) {
+                each(record, value);
+            }
+        });
+    }
 }
 
 /// Decodes the record of a network. Ignores invalid ones.

@@ -126,7 +126,7 @@ impl Definitions {
     /// Creates a network with options, like [`Definitions::create_network`].
     ///
     /// An existing network is returned with the options that it has, which can be others. Hosts of release 86a5d80 ignore
-    /// the options, and do not make this call fail.
+    /// the options, and do not make this call fail: [`Definitions::require`] finds them.
     pub async fn create_network_with(
         &self,
         new: &NewNetwork,
@@ -134,7 +134,7 @@ impl Definitions {
     ) -> Result<Created<NetworkDefinition>, CreateError> {
         self.attach().await?;
         let occupied = self.occupied().await?;
-        let propose = || new.propose(options, &self.known_networks(), &occupied);
+        let propose = |_| new.propose(options, &self.known_networks(), &occupied);
         self.create(&self.networks, propose).await
     }
 

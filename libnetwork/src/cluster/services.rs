@@ -1,18 +1,21 @@
 //! Calls that create, change and remove services.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use networkdb::{NetworkError, NetworkId, WriteError};
 use overlay_sync::record::PortConfig;
 
+use super::leases::{Known, reach};
 use super::{
     ChangeError, CreateError, Created, Definitions, Proposal, Undefined, network_in, service_in,
     services_in,
 };
-use crate::addresses::Subnets;
+use crate::allocation::{Allocation, Reach};
 use crate::definitions::{Name, NetworkDefinition};
-use crate::services::{ServiceDefinition, default_vip};
+use crate::hosts::Capability;
+use crate::pool::FixedAddressError;
+use crate::services::ServiceDefinition;
 
 /// A service to create.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -56,54 +59,44 @@ impl VipRequest {
         }
     }
 
-    /// Returns the VIP of a new service. `used` has those of the others.
+    /// Returns the VIP of a new service.
     fn choose(
         self,
         name: &Name,
-        subnets: Subnets,
-        used: &BTreeSet<IpAddr>,
+        allocation: Allocation<'_>,
+        (attempt, reach): (u32, &Reach),
     ) -> Result<Option<IpAddr>, CreateError> {
         match self {
             Self::None => Ok(None),
             Self::Any => {
-                let vip = default_vip(name, subnets, used);
-                vip.map(Some).ok_or(CreateError::Exhausted("VIP"))
+                let offset = allocation.next_vip(name, attempt, reach);
+                let vip = offset.and_then(|it| allocation.layout.subnets.addresses(it).next());
+                Ok(Some(vip.ok_or(CreateError::Exhausted("VIP"))?.addr()))
             }
-            Self::Fixed(vip) => {
-                let vips = subnets.vips();
-                let offset = subnets.offset_of(vip);
-                if offset.is_some_and(|offset| vips.contains(&offset)) {
-                    return Ok(Some(vip));
-                }
-                let ends = [vips.start, vips.end - 1].map(|offset| {
-                    let addresses = subnets.addresses(offset);
-                    let addresses = addresses.map(|it| it.addr().to_string());
-                    addresses.collect::<Vec<_>>().join(" and ")
-                });
-                let [first, last] = ends;
-                Err(CreateError::Vip(format!(
-                    "{vip} cannot be the VIP of a service: the VIPs of its network begin at {first} and end at {last}"
-                )))
-            }
+            Self::Fixed(vip) => match allocation.unused_offset(vip) {
+                Ok(_) => Ok(Some(vip)),
+                Err(error @ FixedAddressError::InUse { .. }) => Err(CreateError::VipInUse(error)),
+                Err(error) => Err(CreateError::Vip(error.to_string())),
+            },
         }
     }
 }
 
 impl NewService {
-    /// Chooses what was not given. `known` has the services of the network.
+    /// Returns the service with the VIP that `choose` returns, unless it exists. `known` has the services of the network.
     fn propose(
         &self,
         network: &NetworkDefinition,
         known: &[ServiceDefinition],
+        choose: impl FnOnce() -> Result<Option<IpAddr>, CreateError>,
     ) -> Result<Proposal<ServiceDefinition>, CreateError> {
         let existing = known.iter().find(|service| service.name == self.name);
         if let Some(existing) = existing.filter(|service| self.vip.is_met_by(service.vip)) {
             return Ok(Proposal::Exists(existing.clone(), existing.key()));
         }
-        let used = known.iter().filter_map(|service| service.vip).collect();
         let ServiceSettings { aliases, ports } = self.settings.clone();
         let service = ServiceDefinition {
-            vip: self.vip.choose(&self.name, network.subnets, &used)?,
+            vip: choose()?,
             network: network.id(),
             name: self.name.clone(),
             aliases,
@@ -135,9 +128,29 @@ impl Definitions {
         new: &NewService,
     ) -> Result<Created<ServiceDefinition>, CreateError> {
         self.attach().await?;
-        let propose = || {
+        let (_, network) = self.network_record(&new.network)?;
+        // Hosts of release 86a5d80 give all other addresses to containers.
+        let is_unusual = |vip| {
+            let offset = network.subnets.offset_of(vip);
+            offset.is_some_and(|offset| !network.subnets.vips().contains(&offset))
+        };
+        let upgraded = match new.vip {
+            VipRequest::Fixed(vip) if is_unusual(vip) => {
+                self.require(Capability::Addresses).await?
+            }
+            VipRequest::Fixed(_) | VipRequest::Any | VipRequest::None => Ok(()),
+        };
+        let reach = reach(&self.node).await?;
+        let propose = |attempt| {
             let (_, network) = self.network_record(&new.network)?;
-            new.propose(&network, &self.services_of(&network.id()))
+            new.propose(&network, &self.services_of(&network.id()), || {
+                let known = Known::of(&self.node, &network);
+                let vip = new
+                    .vip
+                    .choose(&new.name, known.allocation(), (attempt, &reach))?;
+                upgraded.clone()?;
+                Ok(vip)
+            })
         };
         self.create(&self.services, propose).await
     }

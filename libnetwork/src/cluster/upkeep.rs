@@ -1,41 +1,57 @@
 //! Keeps the definitions that a host uses.
 //!
-//! * It is attached to [`CLUSTER`](super::CLUSTER).
+//! * It is attached to [`CLUSTER`](super::CLUSTER), and publishes its own record there.
 //! * It writes the definition of a network again while it is attached to it. Another host may have removed the definition
 //!   because it did not know of this one. Each network therefore has a copy of its definition in a table of its own.
-//! * If services got the same VIP during a partition, the live host with the lowest id moves all but one.
+//! * If services got the same VIP during a partition, the live host with the lowest id moves all but one. If a service got
+//!   the address of a container, the host of the container moves the service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use networkdb::internal::engine::Digest;
-use networkdb::{Closed, NetworkError, NetworkId, Raw, Table, TableName, TableOptions, WriteError};
+use networkdb::{Closed, NetworkError, NetworkId, Raw, Table, WriteError};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
 
-use super::{ChangeError, Definitions};
+use super::leases::{Known, container_addresses, reach};
+use super::{COPY_TABLE, ChangeError, Definitions, service_in, table_name};
 use crate::definitions::NetworkDefinition;
-use crate::services::{ServiceDefinition, move_vips};
+use crate::services::{ServiceDefinition, with_shared_vip};
 
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Table in which a network has its own definition.
-const COPY_TABLE: &str = "definition";
+/// Number of checks between two searches for stale records of hosts.
+const STALE_CHECKS: u64 = 10;
+
+/// Time after its start in which a host leaves the networks that only its stored state says it uses.
+const RESUME_TIME: Duration = Duration::from_secs(20);
+
+/// Result of the last search for VIPs that were given out twice.
+#[derive(Debug, Default)]
+struct CheckedVips {
+    /// Digest of all definitions and leases.
+    digest: Option<Digest>,
+    /// Services with the address of a container of this host.
+    disputed: Vec<ServiceDefinition>,
+}
 
 impl Definitions {
-    /// Keeps the definitions that are in use. Ends when the node stops.
+    /// Publishes the record of this host, and keeps the definitions that are in use. Ends when the node stops.
     pub async fn maintain(self) {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut checked = None;
-        loop {
+        let (mut checked, mut stale) = (CheckedVips::default(), Vec::new());
+        let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
+        for check in 1_u64.. {
             tick.tick().await;
-            match self.node.status().await {
+            let status = match self.node.status().await {
                 Ok(status) if status.has_left => continue,
-                Ok(_) => {}
+                Ok(status) => status,
                 Err(Closed) => return,
-            }
+            };
+            resumed.retain(|network| status.uptime < RESUME_TIME && self.node.is_attached(network));
             match self.attach().await {
                 Ok(()) => {}
                 Err(NetworkError::Closed) => return,
@@ -44,7 +60,18 @@ impl Definitions {
                     continue;
                 }
             }
-            if let Err(error) = self.keep_used_networks().await {
+            if let Err(error) = self.publish_host(status).await {
+                debug!(%error, "could not publish the record of this host; trying again");
+            }
+            if check.is_multiple_of(STALE_CHECKS) {
+                match self.delete_stale_hosts(&stale).await {
+                    Ok(found) => stale = found,
+                    Err(error) => {
+                        debug!(%error, "could not delete the record of a host; trying again")
+                    }
+                }
+            }
+            if let Err(error) = self.keep_used_networks(&resumed).await {
                 debug!(%error, "could not keep a definition; trying again");
             }
             if let Err(error) = self.separate_vips(&mut checked).await {
@@ -77,20 +104,20 @@ impl Definitions {
 
     /// Returns the table in which a network has its own definition.
     fn copies(&self, network: &NetworkId) -> Table<Raw> {
-        let options = TableOptions::default().stored().cluster_owned();
-        let name = TableName::with_options(COPY_TABLE, options).expect("a short name");
-        self.node.typed_table(network, &name)
+        self.node.typed_table(network, &table_name(COPY_TABLE))
     }
 
     /// Copies the definitions of the networks that this host is attached to, and writes those again that were removed.
-    async fn keep_used_networks(&self) -> Result<(), WriteError> {
+    ///
+    /// It may not use the `resumed` ones: after a restored backup, it is attached to networks that it has left since.
+    async fn keep_used_networks(&self, resumed: &BTreeSet<NetworkId>) -> Result<(), WriteError> {
         for network in self.node.networks() {
             let (key, copies) = (network.as_str(), self.copies(&network));
             let (Ok(defined), Ok(copy)) = (self.networks.get(key), copies.get(key)) else {
                 continue;
             };
             match (defined, copy) {
-                (None, Some(copy)) => {
+                (None, Some(copy)) if !resumed.contains(&network) => {
                     info!(%network, "network defined again, because this host uses it");
                     self.networks.put(key, &copy.value).await?;
                 }
@@ -99,42 +126,67 @@ impl Definitions {
                 {
                     copies.put(key, &defined.value).await?;
                 }
-                (Some(_), _) | (None, None) => {}
+                (Some(_) | None, _) => {}
             }
         }
         Ok(())
     }
 
-    /// Moves services that share a VIP, if this is the live host with the lowest id. `checked` is the digest of the services
-    /// at the last call without an error.
-    async fn separate_vips(&self, checked: &mut Option<Digest>) -> Result<(), WriteError> {
+    /// Moves services whose VIP another service has, or a container of this host. `checked` is the state of the last call.
+    async fn separate_vips(&self, checked: &mut CheckedVips) -> Result<(), WriteError> {
         let digest = self.node.digest(&self.cluster);
-        let peers = self.node.peers(&self.cluster);
-        let is_first = peers.first().is_some_and(|peer| peer.id == *self.node.id());
-        if !is_first || digest == *checked {
+        if digest == checked.digest && checked.disputed.is_empty() {
             return Ok(());
         }
+        let peers = self.node.peers(&self.cluster);
+        let is_first = peers.first().is_some_and(|peer| peer.id == *self.node.id());
         let mut services: BTreeMap<_, Vec<ServiceDefinition>> = BTreeMap::new();
         for service in self.known_services() {
             let of_network = services.entry(service.network.clone()).or_default();
             of_network.push(service);
         }
-        for (network, services) in services {
-            let vips: BTreeSet<_> = services.iter().filter_map(|service| service.vip).collect();
-            let with_vip = services.iter().filter(|service| service.vip.is_some());
-            if vips.len() == with_vip.count() {
-                continue;
+        let mut disputed = Vec::new();
+        for (network, services) in &services {
+            for service in with_shared_vip(services).into_iter().filter(|_| is_first) {
+                self.move_vip(service).await?;
             }
-            let Ok((_, network)) = self.network_record(network.as_str()) else {
-                continue;
-            };
-            for moved in move_vips(&services, network.subnets) {
-                let (network, name, vip) = (&network.name, &moved.name, moved.vip);
-                info!(%network, service = %name, ?vip, "service moved to another VIP, because two had the same");
-                self.services.put(&moved.key(), &moved.encode()).await?;
-            }
+            let used = container_addresses(&self.node, network);
+            let is_used = |it: &&ServiceDefinition| it.vip.is_some_and(|vip| used.contains(&vip));
+            disputed.extend(services.iter().filter(is_used).cloned());
         }
-        *checked = digest;
+        // A container that has just got the address gives way, and a service that is being created is rejected.
+        for service in disputed.iter().filter(|it| checked.disputed.contains(it)) {
+            self.await_creation(&self.services, &service.key()).await;
+            self.move_vip(service).await?;
+        }
+        *checked = CheckedVips { digest, disputed };
+        Ok(())
+    }
+
+    /// Gives another VIP to a service, unless it has changed or no address is free.
+    async fn move_vip(&self, service: &ServiceDefinition) -> Result<(), WriteError> {
+        let mut reach = reach(&self.node).await.map_err(|_| WriteError::Closed)?;
+        // No host is asked, so the blocks of all others are closed.
+        reach.live.retain(|host| host == self.node.id());
+        let record = self.services.get(&service.key()).ok().flatten();
+        let record = record.filter(|record| service_in(record).as_ref() == Some(service));
+        let (Some(record), Ok((_, network))) =
+            (record, self.network_record(service.network.as_str()))
+        else {
+            return Ok(());
+        };
+        let known = Known::of(&self.node, &network);
+        let offset = known.allocation().next_vip(&service.name, 1, &reach);
+        let Some(vip) = offset.and_then(|offset| network.subnets.addresses(offset).next()) else {
+            return Ok(());
+        };
+        let (network, name, vip) = (&network.name, &service.name, vip.addr());
+        info!(%network, service = %name, %vip, "service moved to another VIP, because its address was given out twice");
+        let moved = ServiceDefinition {
+            vip: Some(vip),
+            ..service.clone()
+        };
+        self.services.update_if(&record, &moved.encode()).await?;
         Ok(())
     }
 }

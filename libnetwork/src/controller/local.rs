@@ -14,6 +14,7 @@ use crate::addresses::{Subnets, overlap};
 use crate::cluster::leases::{AssignError, disk};
 use crate::definitions::Name;
 use crate::drivers::{Driver, Network};
+use crate::layout::Layout;
 use crate::pool::FixedAddressError;
 
 /// Default subnets are in this range, and have this prefix length. Networks of the cluster are in 10.0.0.0/8.
@@ -138,19 +139,11 @@ impl LocalNetworks {
             };
         };
         let id = &network.id;
-        let fixed = |ip: IpAddr| {
-            let offset = subnets
-                .offset_of(ip)
-                .ok_or(FixedAddressError::Outside(ip))?;
-            let is_usable = subnets.containers().contains(&offset);
-            is_usable
-                .then_some(offset)
-                .ok_or(FixedAddressError::Reserved(ip))
-        };
-        let wanted = ip.map(fixed).transpose()?;
+        let layout = Layout::plain(subnets);
+        let wanted = ip.map(|ip| layout.offset_of(ip)).transpose()?;
         loop {
             let used: BTreeSet<u32> = self.offsets(id).map(|(offset, _)| offset).collect();
-            let free = || subnets.containers().find(|offset| !used.contains(offset));
+            let free = || layout.automatic().find(|offset| !used.contains(offset));
             let offset = wanted.or_else(free).ok_or(AssignError::Exhausted)?;
             match self
                 .addresses

@@ -128,6 +128,20 @@ impl NetworkOptions {
         })
     }
 
+    /// Returns true if the options change which addresses are given out. Hosts of release 86a5d80 ignore that.
+    #[must_use]
+    pub fn restricts_addresses(&self, subnets: Subnets) -> bool {
+        !self.has_addresses_of(&Self::default(), subnets)
+    }
+
+    /// Returns true if other options give out the same addresses, and have the same gateways and auxiliary addresses.
+    #[must_use]
+    pub fn has_addresses_of(&self, other: &Self, subnets: Subnets) -> bool {
+        self.range(subnets) == other.range(subnets)
+            && self.reserved == other.reserved
+            && self.gateways_of(subnets).eq(other.gateways_of(subnets))
+    }
+
     /// Returns the offsets that are in all ranges.
     pub(crate) fn range(&self, subnets: Subnets) -> Range<u32> {
         let mut common = 0..subnets.size();
@@ -188,6 +202,15 @@ pub(crate) mod tests {
             "range=10.0.5.0/24 router=10.0.0.1",
         ] {
             assert_eq!(options(flags).check(subnets), Ok(()), "{flags}");
+        }
+    }
+
+    #[test]
+    fn options_that_repeat_the_defaults_restrict_nothing() {
+        let restricts = |flags| options(flags).restricts_addresses(subnets(&["10.0.0.0/24"]));
+        assert!(!restricts("range=10.0.0.0/24 gateway=10.0.0.1"));
+        for flags in ["range=10.0.0.0/25", "gateway=10.0.0.2", "a=10.0.0.2"] {
+            assert!(restricts(flags), "{flags}");
         }
     }
 

@@ -57,6 +57,7 @@ impl Overlay {
         path: &DataPath,
     ) -> Result<Self, Closed> {
         let lost = addresses.watch_disconnected().await?;
+        tokio::spawn(addresses.clone().serve_balancer(path.clone()));
         Ok(Self {
             joined: db.typed_table(&disk::network_of(db.id()), &disk::table("joined")),
             db: db.clone(),

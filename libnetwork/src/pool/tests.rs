@@ -7,8 +7,8 @@ const NEVER: BTreeMap<u32, Duration> = BTreeMap::new();
 /// Knowledge of host 1, for a [`Pool`].
 pub(crate) struct TestPool {
     pub now: Duration,
-    me: NodeId,
-    subnets: Subnets,
+    pub me: NodeId,
+    pub subnets: Subnets,
     pub leases: Vec<Lease>,
     pub granted: BTreeMap<Block, Grant>,
     pub endpoints: BTreeMap<u32, bool>,
@@ -97,11 +97,11 @@ fn fixed_address_is_assigned_or_requested() {
         ("10.0.1.8", "10.0.1.8 is not in a subnet of the network"),
         (
             "10.0.0.1",
-            "10.0.0.1 is reserved for the gateway and for services",
+            "10.0.0.1 is reserved: it is the gateway, the network address or the broadcast address",
         ),
         (
             "10.0.0.240",
-            "10.0.0.240 is reserved for the gateway and for services",
+            "10.0.0.240 is reserved: it is the gateway, the network address or the broadcast address",
         ),
         ("10.0.0.9", "host n1 has the address 10.0.0.9"),
         ("10.0.0.17", "host n2 has the address 10.0.0.17"),

@@ -4,6 +4,7 @@
 //! an agent that starts finds it like its other entries. The name of the network has the tag of the node's key. A host that
 //! has lost its disk therefore begins without leases.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -11,14 +12,15 @@ use ipnet::IpNet;
 use networkdb::internal::engine::{Lookup, Store};
 use networkdb::internal::{LamportTime, NetworkDb};
 use networkdb::{Codec as _, Key, NetworkId, NodeId, NodeName, Table, TableName, TableOptions};
-use networkdb::{NameError, WriteError};
+use networkdb::{Entry, NameError, WriteError};
 use overlay_sync::driver::HOST_NETWORK_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::Place;
 use crate::addresses::{Block, Subnets};
+use crate::allocation::History;
 use crate::leases::Lease;
-use crate::pool::Grant;
+use crate::pool::{Grant, UNUSED_TIME};
 
 /// Key of the only entry in the table `contact`.
 const LAST: &str = "last";
@@ -61,12 +63,14 @@ enum Use {
 pub(super) struct Disk {
     me: NodeId,
     network: NetworkId,
-    /// Subnets of the networks in which the host has leases.
+    /// Subnets of the networks in which the host has leases, or remembers released addresses.
     subnets: Table<Subnets>,
     /// Granted leases, under the keys of their records.
     grants: Table<Grant>,
     /// Uses of addresses. Keys: `NETWORK/OFFSET`.
     uses: Table<Use>,
+    /// Addresses whose last use was not as the automatic address of a container. Keys: `NETWORK/OFFSET`.
+    fixed: Table<()>,
     /// Keys: `NETWORK/ENDPOINT`.
     disconnected: Table<Disconnected>,
     /// Last time at which another host had all leases of this one.
@@ -88,6 +92,19 @@ fn use_key(network: &NetworkId, offset: u32) -> String {
     format!("{network}/{offset}")
 }
 
+/// Returns the entries of a table with the keys `NETWORK/OFFSET`.
+fn by_offset<C: networkdb::Codec>(
+    table: &Table<C>,
+    network: &NetworkId,
+) -> impl Iterator<Item = (u32, Entry<C::Value>)> {
+    let entries = table.prefix(&format!("{network}/"));
+    entries.filter_map(move |entry| {
+        let (of, offset) = entry.key.as_str().rsplit_once('/')?;
+        let offset = offset.parse().ok()?;
+        (of == network.as_str()).then_some((offset, entry))
+    })
+}
+
 /// Returns true if an endpoint of this host has an address.
 pub(super) fn has_endpoint(store: &Store, me: &NodeId, network: &NetworkId, offset: u32) -> bool {
     let Ok(key) = Key::new(use_key(network, offset)) else {
@@ -107,6 +124,7 @@ impl Disk {
             subnets: db.typed_table(&network, &table("subnets")),
             grants: db.typed_table(&network, &table("grants")),
             uses: db.typed_table(&network, &table("addresses")),
+            fixed: db.typed_table(&network, &table("fixed")),
             disconnected: db.typed_table(&network, &table("disconnected")),
             contact: db.typed_table(&network, &table("contact")),
             network,
@@ -177,28 +195,58 @@ impl Disk {
 
     /// Forgets a network in which this host has no leases, and the addresses that it has used there.
     pub(super) async fn forget_network(&self, network: &NetworkId) -> Result<(), WriteError> {
-        for offset in self.released(network).into_keys() {
-            delete(&self.uses, &use_key(network, offset)).await?;
+        for offset in self.history(network).released.into_keys() {
+            self.forget_use(network, offset).await?;
         }
         delete(&self.subnets, network.as_str()).await
+    }
+
+    /// Forgets the addresses that were released long ago, except the last one.
+    pub(super) async fn shorten_history(
+        &self,
+        network: &NetworkId,
+        now: Duration,
+    ) -> Result<(), WriteError> {
+        let History {
+            released,
+            order,
+            fixed,
+        } = self.history(network);
+        let last = order.iter().find(|offset| !fixed.contains(offset));
+        for (offset, time) in released {
+            if Some(&offset) != last && now.abs_diff(time) >= UNUSED_TIME {
+                self.forget_use(network, offset).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn forget_use(&self, network: &NetworkId, offset: u32) -> Result<(), WriteError> {
+        self.set_fixed(network, offset, false).await?;
+        delete(&self.uses.unsynced(), &use_key(network, offset)).await
+    }
+
+    /// Records whether an address is fixed. This only changes the order of later addresses, so it does not wait for the disk.
+    pub(super) async fn set_fixed(
+        &self,
+        network: &NetworkId,
+        offset: u32,
+        is_fixed: bool,
+    ) -> Result<(), WriteError> {
+        let (fixed, key) = (self.fixed.unsynced(), use_key(network, offset));
+        match is_fixed {
+            true => fixed.put(&key, &()).await.map(drop),
+            false => delete(&fixed, &key).await,
+        }
     }
 
     fn grant_key(&self, network: &NetworkId, block: Block) -> Result<Key, NameError> {
         Lease::key(network, block, &self.me)
     }
 
-    fn uses(&self, network: &NetworkId) -> impl Iterator<Item = (u32, Use)> {
-        let entries = self.uses.prefix(&format!("{network}/"));
-        entries.filter_map(move |entry| {
-            let (of, offset) = entry.key.as_str().rsplit_once('/')?;
-            let offset = offset.parse().ok()?;
-            (of == network.as_str()).then_some((offset, entry.value))
-        })
-    }
-
     /// Returns the endpoints in a network, by the offset of their addresses.
     pub(super) fn endpoints(&self, network: &NetworkId) -> BTreeMap<u32, Key> {
-        let endpoints = self.uses(network).filter_map(|(offset, of)| match of {
+        let endpoints = by_offset(&self.uses, network).filter_map(|(offset, of)| match of.value {
             Use::Endpoint(endpoint) => Some((offset, endpoint)),
             Use::Released(_) => None,
         });
@@ -220,13 +268,19 @@ impl Disk {
         all
     }
 
-    /// Returns when the addresses without an endpoint were released.
-    pub(super) fn released(&self, network: &NetworkId) -> BTreeMap<u32, Duration> {
-        let released = self.uses(network).filter_map(|(offset, of)| match of {
+    /// Returns the earlier uses of addresses. Table times give their order, because the wall clock can be set back.
+    pub(super) fn history(&self, network: &NetworkId) -> History {
+        let mut uses: Vec<_> = by_offset(&self.uses, network).collect();
+        uses.sort_by_cached_key(|(_, entry)| Reverse(entry.full_version().time));
+        let released = uses.iter().filter_map(|(offset, entry)| match entry.value {
             Use::Endpoint(_) => None,
-            Use::Released(time) => Some((offset, time)),
+            Use::Released(time) => Some((*offset, time)),
         });
-        released.collect()
+        History {
+            released: released.collect(),
+            order: uses.iter().map(|(offset, _)| *offset).collect(),
+            fixed: by_offset(&self.fixed, network).map(|it| it.0).collect(),
+        }
     }
 
     /// Returns the offset of an endpoint's address.

@@ -1,11 +1,13 @@
 //! Addresses of this host's containers, in agreement with all other hosts.
 //!
 //! [`Addresses`] does what the rules in [`leases`](crate::leases), [`pool`](crate::pool) and [`overlaps`](crate::overlaps)
-//! decide. Leases are in a stored table of the network [`CLUSTER`], so every host knows all of them. The addresses that this
+//! decide. Leases are in a stored table of the network [`CLUSTER`](super::CLUSTER), so every host knows all of them. The addresses that this
 //! host has given out are on its own disk only (`disk`).
 //!
 //! | file | content |
 //! |---|---|
+//! | `known` | the host reads leases, endpoints and VIPs, and answers the requests of others |
+//! | `balancer` | the balancer of the host gets its addresses like a container |
 //! | `requests` | a container gets an address, if necessary after a request to the other hosts |
 //! | `upkeep` | the host requests the next block, releases what it does not need, and resolves conflicts |
 //!
@@ -15,33 +17,33 @@
 //! and the grant of a block is deleted before its addresses are checked. So at least one side sees the other one and gives
 //! way.
 
+mod balancer;
 pub(crate) mod disk;
+mod known;
 mod requests;
 mod upkeep;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use ipnet::IpNet;
-use networkdb::internal::engine::{ConsentRule, Decision, RecordRef, Store};
-use networkdb::internal::{NetworkDb, Version};
+use networkdb::internal::NetworkDb;
 use networkdb::{
-    Closed, Key, NetworkError, NetworkId, NodeId, NodeName, Raw, Table, TableName, TableOptions,
-    Watch, WriteError,
+    Closed, Key, NetworkError, NetworkId, NodeName, Raw, Table, TableName, TableOptions, Watch,
+    WriteError,
 };
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::service::source::is_balancer;
 use tokio::sync::{Mutex, mpsc};
 
 use self::disk::Disk;
 pub use self::disk::{Assigned, Disconnected};
+use self::known::consent_rule;
+pub use self::known::unprotected;
+pub(super) use self::known::{Known, container_addresses, failed_owners, reach, vip_conflict};
 pub use self::requests::AssignError;
 use self::upkeep::Upkeep;
-use super::CLUSTER;
-use crate::addresses::{Block, Subnets};
-use crate::leases::{Lease, answer};
-use crate::pool::{Grant, Pool};
+use super::{cluster, each_record, hosts};
+use crate::addresses::Subnets;
 
 /// Table of the leases. Every host writes its own ones.
 const TABLE: &str = "leases";
@@ -98,6 +100,9 @@ impl Addresses {
 
     /// Gives an address to an endpoint: a free one, or `ip`. Returns it with the prefix length of each subnet.
     ///
+    /// A free one obeys the [options](crate::definitions::NetworkOptions) in the definition of the network. The one that this
+    /// host has released last comes first. `ip` can be any unused address.
+    ///
     /// An endpoint that has an address keeps it. When this returns, the address is on the disk of this host. Do not call it
     /// twice at the same time for one endpoint.
     pub async fn assign(
@@ -141,7 +146,9 @@ impl Addresses {
     /// Returns the endpoints of this host that have an address, sorted by network.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Assigned> {
-        self.host.disk.all_endpoints()
+        let mut endpoints = self.host.disk.all_endpoints();
+        endpoints.retain(|assigned| !self.host.is_balancer(&assigned.endpoint));
+        endpoints
     }
 
     fn notify_upkeep(&self, network: &NetworkId) {
@@ -160,30 +167,40 @@ pub fn disconnected(db: &NetworkDb) -> Vec<Disconnected> {
         .collect()
 }
 
-/// Ends the leases of failed hosts with a name, which will not return. Returns their number.
+/// Ends the leases and the records of failed hosts with a name, which will not return. Returns the number of leases.
 ///
-/// Otherwise they end a day after the failure. Does nothing if this node is not attached to [`CLUSTER`].
+/// Otherwise they end a day after the failure. Does nothing if this node is not attached to [`CLUSTER`](super::CLUSTER).
 pub async fn end_leases(db: &NetworkDb, host: &NodeName) -> Result<usize, WriteError> {
+    delete_hidden(db, &hosts::table(), host).await?;
+    delete_hidden(db, &table(), host).await
+}
+
+/// Deletes the entries that failed hosts with a name have in a table. Returns their number.
+async fn delete_hidden(
+    db: &NetworkDb,
+    table: &TableName,
+    host: &NodeName,
+) -> Result<usize, WriteError> {
     let mut hidden = Vec::new();
-    each_lease_record(db.store(), "", |record| {
+    each_record(db.store(), table, "", |record, _| {
         let owner = &record.owner().node;
         if record.hidden_value().is_some() && owner.name() == host && owner != db.id() {
             hidden.push(record.key().to_owned());
         }
     });
-    let leases = db.typed_table::<Raw>(&cluster(), &table());
-    let mut ended = 0;
+    let entries = db.typed_table::<Raw>(&cluster(), table);
+    let mut deleted = 0;
     for key in hidden {
         // Only a visible entry can be deleted, so this node becomes the owner first.
-        match leases.create(&key, &Vec::new()).await {
+        match entries.unsynced().create(&key, &Vec::new()).await {
             Ok(_) => {}
             Err(WriteError::Exists { .. }) => continue,
             Err(error) => return Err(error),
         }
-        leases.delete(&key).await?;
-        ended += 1;
+        entries.delete(&key).await?;
+        deleted += 1;
     }
-    Ok(ended)
+    Ok(deleted)
 }
 
 /// A network with its subnets.
@@ -201,33 +218,6 @@ struct Host {
     disk: Disk,
     /// Held while the leases of this host change.
     requests: Mutex<()>,
-}
-
-/// What this host knows about the addresses of a network at one moment.
-#[derive(Debug)]
-struct Known<'a> {
-    now: Duration,
-    me: &'a NodeId,
-    subnets: Subnets,
-    leases: Vec<Lease>,
-    granted: BTreeMap<Block, Grant>,
-    endpoints: BTreeMap<u32, bool>,
-    others: BTreeMap<u32, BTreeSet<NodeId>>,
-    released: BTreeMap<u32, Duration>,
-}
-
-impl Known<'_> {
-    fn pool(&self) -> Pool<'_> {
-        Pool {
-            now: self.now,
-            me: self.me,
-            subnets: self.subnets,
-            leases: &self.leases,
-            granted: &self.granted,
-            endpoints: &self.endpoints,
-            others: &self.others,
-        }
-    }
 }
 
 impl Host {
@@ -252,107 +242,18 @@ impl Host {
         Ok(())
     }
 
-    /// Reads what this host knows about a network. Grants whose record was deleted by another host do not count.
     fn known(&self, place: Place<'_>) -> Known<'_> {
-        let (me, mut others) = (self.db.id(), self.running(place));
-        let leases = leases_in(self.db.store(), place.network);
-        let mut granted = self.disk.grants(place.network);
-        let own = leases.iter().filter(|lease| lease.host == *me);
-        let own: BTreeSet<Block> = own.map(|lease| lease.block).collect();
-        granted.retain(|block, _| own.contains(block));
-        let (mut endpoints, released) = (BTreeMap::new(), self.disk.released(place.network));
-        for offset in self.disk.endpoints(place.network).into_keys() {
-            // Records of this host at other addresses are those of its load balancer.
-            let is_running = others
-                .get_mut(&offset)
-                .is_some_and(|hosts| hosts.remove(me));
-            endpoints.insert(offset, is_running);
-        }
-        others.retain(|_, hosts| !hosts.is_empty());
-        Known {
-            now: self.db.unix_time(),
-            me,
-            subnets: place.subnets,
-            leases,
-            granted,
-            endpoints,
-            others,
-            released,
-        }
+        Known::read(&self.db, &self.disk, place)
     }
 
-    /// Returns the hosts with a running container for each address, from the records of the network.
-    fn running(&self, place: Place<'_>) -> BTreeMap<u32, BTreeSet<NodeId>> {
-        let mut running: BTreeMap<u32, BTreeSet<NodeId>> = BTreeMap::new();
-        let table = TableName::new(PEER_TABLE).expect("a short name");
-        self.db.walk(place.network, &table, |_, value, owner| {
-            let record = PeerRecord::decode(value).ok();
-            let offset = record.map(|record| place.subnets.offset_of(record.endpoint.addr()));
-            if let Some(offset) = offset.flatten() {
-                running.entry(offset).or_default().insert(owner.clone());
-            }
-        });
-        running
+    /// Returns true for the endpoint that holds an address of this host's balancer.
+    fn is_balancer(&self, endpoint: &Key) -> bool {
+        is_balancer(self.db.id().name(), endpoint.as_str())
     }
-}
-
-/// Returns the network that all hosts are attached to.
-fn cluster() -> NetworkId {
-    NetworkId::new(CLUSTER).expect("a short name")
 }
 
 /// Returns the name of the table of all leases.
 fn table() -> TableName {
     let options = TableOptions::default().stored();
     TableName::with_options(TABLE, options).expect("a short name")
-}
-
-/// Calls `each` with the record of each lease whose key begins with `prefix`, those of failed hosts included.
-fn each_lease_record(store: &Store, prefix: &str, mut each: impl FnMut(&RecordRef<'_>)) {
-    let tables = store.network(&cluster());
-    if let Some(leases) = tables.and_then(|tables| tables.table(&table())) {
-        leases.walk_prefix(prefix, |record| {
-            if record.value().or(record.hidden_value()).is_some() {
-                each(record);
-            }
-        });
-    }
-}
-
-/// Returns the leases in a network, those of failed hosts included.
-fn leases_in(store: &Store, network: &NetworkId) -> Vec<Lease> {
-    let mut leases = Vec::new();
-    each_lease_record(store, &format!("{network}/"), |record| {
-        if let Ok(key) = Key::new(record.key()) {
-            leases.extend(lease_in(network, &key, &record.version()));
-        }
-    });
-    leases
-}
-
-/// Returns the lease of a record, `None` if it is invalid or in another network.
-fn lease_in(network: &NetworkId, key: &Key, version: &Version) -> Option<Lease> {
-    let (of, lease) = Lease::parse(key, &version.owner, version.time)?;
-    (of == *network).then_some(lease)
-}
-
-/// Returns the rule by which this host answers requests. It does not keep the node running.
-fn consent_rule(db: &NetworkDb) -> ConsentRule {
-    let (store, me) = (Arc::clone(db.store()), db.id().clone());
-    ConsentRule::new(move |new| {
-        let lease = Lease::parse(&new.key, &new.version.owner, new.version.time);
-        let Some((network, request)) = lease else {
-            return Decision::Reject("the entry is no lease of its writer".to_owned());
-        };
-        let offset = request.block.offsets().start;
-        let has_endpoint = disk::has_endpoint(&store, &me, &network, offset);
-        let endpoints = has_endpoint.then_some((offset, true)).into_iter().collect();
-        let prefix = format!("{network}/");
-        let others = new.others_with(&prefix);
-        let leases = others.filter_map(|(key, _, version)| lease_in(&network, &key, &version));
-        match answer(&request, &leases.collect::<Vec<_>>(), &me, &endpoints) {
-            Ok(answer) => Decision::Accept(answer),
-            Err(taken) => Decision::Reject(taken.to_string()),
-        }
-    })
 }

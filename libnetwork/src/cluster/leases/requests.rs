@@ -2,20 +2,29 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::pin::pin;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use networkdb::internal::LamportTime;
 use networkdb::internal::engine::{ConsentError, MemberState};
-use networkdb::{Key, NameError, NodeId, WriteError};
+use networkdb::{Closed, Key, NameError, NodeId, WriteError};
+use tokio::time::sleep;
 use tracing::debug;
 
-use super::{Host, Place, cluster, leases_in};
+use super::known::{Known, leases_in, reach};
+use super::{Host, Place, end_leases, hosts};
 use crate::addresses::Block;
+use crate::allocation::{Allocation, Reach};
+use crate::hosts::{Capability, UpgradeNeeded};
 use crate::leases::{Lease, check_grant};
-use crate::pool::{FixedAddress, FixedAddressError, Grant, Pool};
+use crate::pool::{FixedAddress, FixedAddressError, Grant};
 
 /// Number of leases that the host requests in a row while others reject them.
 const REJECTED_MAX: usize = 16;
+
+/// Pauses before a fixed address is requested again. The end of another host's lease arrives within them.
+const FIXED_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
 
 /// Why an endpoint did not get an address. It has none, except after [`WriteError::NotStored`].
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +42,9 @@ pub enum AssignError {
     /// No address of the network is free.
     #[error("no address of the network is free")]
     Exhausted,
+    /// Old hosts would not respect the requested address, or any that is left.
+    #[error(transparent)]
+    Upgrade(#[from] UpgradeNeeded),
     /// The other hosts have not answered a request.
     #[error("no address could be requested: {0}")]
     Request(#[source] ConsentError),
@@ -52,6 +64,12 @@ impl From<ConsentError> for AssignError {
             | ConsentError::Busy { .. }
             | _) => Self::Request(error),
         }
+    }
+}
+
+impl From<Closed> for AssignError {
+    fn from(_: Closed) -> Self {
+        Self::Write(WriteError::Closed)
     }
 }
 
@@ -83,26 +101,28 @@ impl Host {
             Some(ip) => self.assign_fixed(place, endpoint, ip).await?,
             None => self.assign_any(place, endpoint).await?,
         };
-        let disk = &self.disk;
+        let (disk, is_fixed) = (&self.disk, ip.is_some() || self.is_balancer(endpoint));
+        disk.set_fixed(place.network, offset, is_fixed).await?;
         disk.forget_disconnected(place.network, endpoint).await?;
         Ok(offset)
     }
 
     async fn assign_any(&self, place: Place<'_>, endpoint: &Key) -> Result<u32, AssignError> {
+        if let Some(offset) = self.assign_preferred(place, endpoint).await? {
+            return Ok(offset);
+        }
         loop {
-            if let Some(offset) = self.assign_own(place, endpoint).await? {
-                return Ok(offset);
+            while let Some(offset) = self.next_own(place, endpoint) {
+                if self.give_out(place, offset, endpoint).await? {
+                    return Ok(offset);
+                }
             }
             let _requests = self.requests.lock().await;
             // Another caller may have got a block in the meantime.
-            if self.free_offset(place).is_some() || self.request_block(place).await? {
+            if self.next_own(place, endpoint).is_some() || self.request_block(place).await? {
                 continue;
             }
-            let live = self.db.peers(&cluster()).into_iter();
-            let live: BTreeSet<NodeId> = live.map(|peer| peer.id).collect();
-            let next = |pool: Pool<'_>, tried: &BTreeSet<Block>| pool.next_single(&live, tried);
-            let single = self.request_first(place, next).await?;
-            let offset = single.ok_or(AssignError::Exhausted)?.offsets().start;
+            let offset = self.request_single(place).await?.offsets().start;
             let disk = &self.disk;
             if disk.set_endpoint(place.network, offset, endpoint).await? {
                 return Ok(offset);
@@ -110,26 +130,102 @@ impl Host {
         }
     }
 
+    /// Gives the address that was released last to an endpoint, or the lowest one. Returns `None` if there is no such preference,
+    /// or if the other hosts do not agree in time. The own blocks then have an address.
+    async fn assign_preferred(
+        &self,
+        place: Place<'_>,
+        endpoint: &Key,
+    ) -> Result<Option<u32>, AssignError> {
+        let Some(patience) = self.known_for(place, endpoint).allocation().patience() else {
+            return Ok(None);
+        };
+        let mut deadline = pin!(sleep(patience));
+        let _requests = tokio::select! {
+            biased;
+            lock = self.requests.lock() => lock,
+            () = &mut deadline => return Ok(None),
+        };
+        let (reach, mut tried) = (reach(&self.db).await?, BTreeSet::new());
+        let mut rejected = BTreeSet::new();
+        while rejected.len() < REJECTED_MAX && !deadline.is_elapsed() {
+            let known = self.known_for(place, endpoint);
+            let single = match known.allocation().next_preferred(&reach, &tried) {
+                None => break,
+                Some(FixedAddress::Own(offset)) => {
+                    match self.give_out(place, offset, endpoint).await? {
+                        true => return Ok(Some(offset)),
+                        false => continue,
+                    }
+                }
+                Some(FixedAddress::Request(single)) => single,
+            };
+            let leased = tokio::select! {
+                biased;
+                leased = self.hold_lease(place, single) => leased,
+                () = &mut deadline => {
+                    self.delete_lease(place, single).await?;
+                    break;
+                }
+            };
+            let (disk, offset) = (&self.disk, single.offsets().start);
+            match leased {
+                Ok(()) if disk.set_endpoint(place.network, offset, endpoint).await? => {
+                    return Ok(Some(offset));
+                }
+                Err(AssignError::Taken(_)) if rejected.insert(single) => {
+                    sleep(known.allocation().pause(single)).await;
+                }
+                Ok(()) | Err(AssignError::Taken(_)) => drop(tried.insert(single)),
+                Err(AssignError::Request(_)) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Gives a certain address to an endpoint. Another host may have released it a moment ago, so a refusal is checked again.
     async fn assign_fixed(
         &self,
         place: Place<'_>,
         endpoint: &Key,
         ip: IpAddr,
     ) -> Result<u32, AssignError> {
+        for pause in FIXED_PAUSES {
+            match self.try_fixed(place, endpoint, ip).await {
+                Err(AssignError::Fixed(FixedAddressError::InUse { owner, .. }))
+                    if owner != *self.db.id() => {}
+                Err(AssignError::Taken(_)) => {}
+                assigned => return assigned,
+            }
+            self.end_leases_of_predecessors(place, ip).await?;
+            sleep(pause).await;
+        }
+        self.try_fixed(place, endpoint, ip).await
+    }
+
+    async fn try_fixed(
+        &self,
+        place: Place<'_>,
+        endpoint: &Key,
+        ip: IpAddr,
+    ) -> Result<u32, AssignError> {
         loop {
-            match self.known(place).pool().assign_fixed(ip)? {
+            let known = self.known_for(place, endpoint);
+            match known.allocation().fixed(ip)? {
                 FixedAddress::Own(offset) => {
                     if self.give_out(place, offset, endpoint).await? {
                         return Ok(offset);
                     }
                 }
                 FixedAddress::Request(single) => {
-                    let _requests = self.requests.lock().await;
-                    // The last endpoint with the address may have been deleted a moment ago.
-                    if !self.known(place).granted.contains_key(&single) {
-                        self.request_lease(place, single).await?;
-                    }
                     let (disk, offset) = (&self.disk, single.offsets().start);
+                    // The balancer requests only the address that it uses already.
+                    if known.layout.needs_upgrade(offset) && !self.is_balancer(endpoint) {
+                        hosts::require(&self.db, Capability::Addresses).await??;
+                    }
+                    let _requests = self.requests.lock().await;
+                    self.hold_lease(place, single).await?;
                     if disk.set_endpoint(place.network, offset, endpoint).await? {
                         return Ok(offset);
                     }
@@ -138,24 +234,48 @@ impl Host {
         }
     }
 
-    /// Returns a free address of the own blocks.
-    fn free_offset(&self, place: Place<'_>) -> Option<u32> {
-        let known = self.known(place);
-        known.pool().assign(&known.released)
-    }
-
-    /// Gives an address of the own blocks to an endpoint. Returns `None` if none is free.
-    async fn assign_own(
+    /// Ends the leases that this host had before it lost its state, if one of them has an address.
+    async fn end_leases_of_predecessors(
         &self,
         place: Place<'_>,
-        endpoint: &Key,
-    ) -> Result<Option<u32>, WriteError> {
-        while let Some(offset) = self.free_offset(place) {
-            if self.give_out(place, offset, endpoint).await? {
-                return Ok(Some(offset));
+        ip: IpAddr,
+    ) -> Result<(), AssignError> {
+        let (members, offset) = (self.db.members().await?, place.subnets.offset_of(ip));
+        let has_address =
+            |it: &Lease| offset.is_some_and(|offset| it.block.offsets().contains(&offset));
+        for lease in leases_in(self.db.store(), place.network)
+            .into_iter()
+            .filter(has_address)
+        {
+            let member = members.iter().find(|member| member.id == lease.host);
+            if lease.host.name() == self.db.id().name()
+                || member.is_some_and(|member| hosts::is_predecessor(&self.db, member))
+            {
+                end_leases(&self.db, lease.host.name()).await?;
             }
         }
-        Ok(None)
+        Ok(())
+    }
+
+    /// Reads a network for an endpoint. The balancer does not return to the address of a container, and its own record is not
+    /// in its way.
+    fn known_for(&self, place: Place<'_>, endpoint: &Key) -> Known<'_> {
+        let mut known = self.known(place);
+        if self.is_balancer(endpoint) {
+            let released = std::mem::take(&mut known.history.order);
+            known.history.fixed.extend(released);
+            let own = self.published_offset(place, endpoint);
+            let only_me = BTreeSet::from([self.db.id().clone()]);
+            known
+                .others
+                .retain(|offset, hosts| Some(*offset) != own || *hosts != only_me);
+        }
+        known
+    }
+
+    /// Returns a free address of the own blocks.
+    fn next_own(&self, place: Place<'_>, endpoint: &Key) -> Option<u32> {
+        self.known_for(place, endpoint).allocation().next_own()
     }
 
     /// Gives a certain address of the own blocks to an endpoint. Returns false if it is no longer free.
@@ -169,23 +289,43 @@ impl Host {
         if !disk.set_endpoint(place.network, offset, endpoint).await? {
             return Ok(false);
         }
-        // Another host may have got a lease for the address, or this one may have released the block.
+        // Another host may have got a lease for the address or made it a VIP, or this one may have released the block.
         let mut known = self.known(place);
         known.endpoints.remove(&offset);
-        if known.pool().free().contains(&offset) {
+        if known.allocation().free().contains(&offset) {
             return Ok(true);
         }
         disk.release(place.network, offset, known.now).await?;
         Ok(false)
     }
 
+    /// Requests any single address. The caller holds the lock `requests`.
+    async fn request_single(&self, place: Place<'_>) -> Result<Block, AssignError> {
+        let mut reach = reach(&self.db).await?;
+        loop {
+            let next = |it: Allocation<'_>, tried: &BTreeSet<Block>| it.next_single(&reach, tried);
+            if let Some(single) = self.request_first(place, next).await? {
+                return Ok(single);
+            }
+            let known = self.known(place);
+            let next = |reach: &Reach| known.allocation().next_single(reach, &BTreeSet::new());
+            let is_gated = next(&reach).is_none() && {
+                reach.is_upgraded = true;
+                next(&reach).is_some()
+            };
+            if !is_gated {
+                return Err(AssignError::Exhausted);
+            }
+            hosts::require(&self.db, Capability::Addresses).await??;
+        }
+    }
+
     /// Requests the next block. Returns false if there is none. The caller holds the lock `requests`.
     pub(super) async fn request_block(&self, place: Place<'_>) -> Result<bool, AssignError> {
-        let members = self.db.members().await.map_err(|_| WriteError::Closed)?;
-        let members = members.into_iter();
+        let members = self.db.members().await?.into_iter();
         let hosts = members.filter(|member| member.state != MemberState::Left);
         let hosts: BTreeSet<NodeId> = hosts.map(|member| member.id).collect();
-        let next = |pool: Pool<'_>, tried: &BTreeSet<Block>| pool.next_block(&hosts, tried);
+        let next = |it: Allocation<'_>, tried: &BTreeSet<Block>| it.next_block(&hosts, tried);
         Ok(self.request_first(place, next).await?.is_some())
     }
 
@@ -193,13 +333,13 @@ impl Host {
     async fn request_first(
         &self,
         place: Place<'_>,
-        next: impl Fn(Pool<'_>, &BTreeSet<Block>) -> Option<Block>,
+        next: impl Fn(Allocation<'_>, &BTreeSet<Block>) -> Option<Block>,
     ) -> Result<Option<Block>, AssignError> {
         let mut tried = BTreeSet::new();
         while tried.len() < REJECTED_MAX
-            && let Some(block) = next(self.known(place).pool(), &tried)
+            && let Some(block) = next(self.known(place).allocation(), &tried)
         {
-            match self.request_lease(place, block).await {
+            match self.hold_lease(place, block).await {
                 Ok(()) => return Ok(Some(block)),
                 Err(AssignError::Taken(reason)) => {
                     debug!(network = %place.network, ?block, reason, "lease rejected");
@@ -209,6 +349,14 @@ impl Host {
             }
         }
         Ok(None)
+    }
+
+    /// Requests a lease unless this host has it: the last endpoint with its address may have been deleted a moment ago.
+    async fn hold_lease(&self, place: Place<'_>, block: Block) -> Result<(), AssignError> {
+        match self.known(place).granted.contains_key(&block) {
+            true => Ok(()),
+            false => self.request_lease(place, block).await,
+        }
     }
 
     /// Requests a lease from all live hosts.

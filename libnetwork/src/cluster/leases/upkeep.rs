@@ -12,7 +12,8 @@ use tokio::sync::mpsc;
 use tokio::time::interval;
 use tracing::{debug, info, warn};
 
-use super::{Disconnected, Host, Place, cluster, each_lease_record, end_leases};
+use super::known::definition;
+use super::{Disconnected, Host, Place, cluster, each_record, end_leases, table};
 use crate::addresses::Block;
 use crate::leases::Lease;
 use crate::overlaps::{Changes, REQUEST_TIME_MAX};
@@ -92,16 +93,21 @@ impl Upkeep {
             return Ok(());
         };
         let place = Place { network, subnets };
-        while let Some(block) = {
-            let known = host.known(place);
-            known.pool().next_release(&known.released)
-        } {
+        while let Some(block) = host.known(place).allocation().next_release() {
             host.delete_lease(place, block).await?;
         }
         if host.disk.grants(network).is_empty() {
-            return host.disk.forget_network(network).await;
+            return match definition(host.db.store(), network) {
+                // The last container may return.
+                Some(_) => {
+                    host.disk
+                        .shorten_history(network, host.db.unix_time())
+                        .await
+                }
+                None => host.disk.forget_network(network).await,
+            };
         }
-        if host.known(place).pool().needs_block()
+        if host.known(place).allocation().needs_block()
             && let Err(error) = host.request_block(place).await
         {
             debug!(%network, %error, "no block in reserve; trying again");
@@ -185,7 +191,7 @@ impl Host {
     fn unknown_leases(&self) -> Vec<Key> {
         let (networks, me) = (self.disk.networks(), self.db.id());
         let mut unknown = Vec::new();
-        each_lease_record(self.db.store(), "", |record| {
+        each_record(self.db.store(), &table(), "", |record, _| {
             let (key, version) = (Key::new(record.key()), record.version());
             if let Ok(key) = key
                 && let Some((network, lease)) = Lease::parse(&key, &version.owner, version.time)
@@ -224,7 +230,11 @@ impl Host {
     }
 
     /// Ends a lease. An endpoint that has got an address of it at this moment keeps the address.
-    async fn delete_lease(&self, place: Place<'_>, block: Block) -> Result<(), WriteError> {
+    pub(super) async fn delete_lease(
+        &self,
+        place: Place<'_>,
+        block: Block,
+    ) -> Result<(), WriteError> {
         self.disk.delete_grant(place.network, block).await?;
         let missing = self.known(place).pool().missing_leases();
         for single in &missing {
@@ -260,7 +270,10 @@ impl Host {
             addresses,
             keeper: keeper.parse()?,
         };
-        self.disk.add_disconnected(&lost).await?;
+        // The balancer gets another address by itself.
+        if !self.is_balancer(&lost.endpoint) {
+            self.disk.add_disconnected(&lost).await?;
+        }
         for table in [PEER_TABLE, ENDPOINT_TABLE] {
             let table = TableName::new(table)?;
             let records = self.db.typed_table::<Raw>(network, &table);

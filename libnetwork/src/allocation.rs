@@ -1,0 +1,290 @@
+//! The one rule by which containers, services and balancers get their addresses.
+//!
+//! An address is *taken* if an endpoint, a single lease or a service has it. Automatic addresses are those of the
+//! [`Layout`]. A container gets the first of these:
+//!
+//! 1. The automatic address that this host has released last. So a restarted container keeps its address.
+//! 2. In a sequential network while all hosts are up, the lowest free address, as on Docker's bridge.
+//! 3. An address of the host's own blocks. This needs no message, and is safe in a partition.
+//! 4. An address of a new block, or a single one.
+//!
+//! Implements `docs/internals/protocol.md`, section "Leases".
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use networkdb::NodeId;
+
+use crate::addresses::Block;
+use crate::definitions::Name;
+use crate::layout::Layout;
+use crate::pool::{FixedAddress, FixedAddressError, Pool, preference};
+
+/// A container that is restarted requests its address within this time after the release.
+const RESTART_TIME: Duration = Duration::from_secs(60);
+
+/// Longest wait for the address of a restarted container. It includes the detection of a failed host.
+const RESTART_WAIT: Duration = Duration::from_millis(4_700);
+
+/// Longest wait for any other preferred address. No host is declared down within it, so a grant proves that all hosts agree.
+const PREFERRED_WAIT: Duration = Duration::from_millis(1_500);
+
+/// Longest pause after a rejection, in milliseconds.
+const PAUSE_MILLIS_MAX: u64 = 40;
+
+/// Number of addresses at the start of a range that containers get in order. Each needs a lease of its own.
+const SEQUENTIAL_MAX: usize = 256;
+
+/// Limit on the free addresses among which a host chooses by a hash.
+const CANDIDATES_MAX: usize = 4_096;
+
+/// Earlier uses of this host's addresses.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct History {
+    /// Times at which addresses were released.
+    pub(crate) released: BTreeMap<u32, Duration>,
+    /// Offsets that the host has assigned or released, the latest first.
+    pub(crate) order: Vec<u32>,
+    /// Offsets that were last assigned as a fixed address, or to the balancer.
+    pub(crate) fixed: BTreeSet<u32>,
+}
+
+/// State of the cluster, as this host sees it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reach {
+    /// Hosts that answer requests.
+    pub(crate) live: BTreeSet<NodeId>,
+    /// No host is down, so there is no partition.
+    pub(crate) are_all_up: bool,
+    /// All hosts follow this rule.
+    pub(crate) is_upgraded: bool,
+}
+
+/// All that decides about the addresses of a network on this host.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Allocation<'a> {
+    pub(crate) pool: Pool<'a>,
+    pub(crate) layout: &'a Layout,
+    /// VIPs, with the names of their services.
+    pub(crate) vips: &'a BTreeMap<u32, String>,
+    pub(crate) history: &'a History,
+}
+
+impl Allocation<'_> {
+    /// Returns the addresses that the host can give out without asking, automatic or not.
+    pub(crate) fn free(&self) -> BTreeSet<u32> {
+        let mut free = self.pool.free();
+        free.retain(|offset| self.layout.is_usable(*offset) && !self.vips.contains_key(offset));
+        free
+    }
+
+    /// Returns an automatic address of the granted blocks: the one that was released last, else the lowest. Addresses that
+    /// were fixed come last, because their containers may return.
+    pub(crate) fn next_own(&self) -> Option<u32> {
+        let free = self.free_automatic();
+        let is_fixed = |offset: &u32| self.history.fixed.contains(offset);
+        let mut released = self.history.order.iter().copied();
+        let released = released.find(|offset| free.contains(offset) && !is_fixed(offset));
+        released.or_else(|| free.into_iter().min_by_key(is_fixed))
+    }
+
+    /// Returns the longest wait for [`Allocation::next_preferred`], `None` if [`Allocation::next_own`] is as good.
+    pub(crate) fn patience(&self) -> Option<Duration> {
+        let is_untaken = self.untaken();
+        match self.returning().find(|(offset, _)| is_untaken(*offset)) {
+            Some((offset, _)) if self.next_own() == Some(offset) => None,
+            Some((_, true)) => Some(RESTART_WAIT),
+            Some((_, false)) => Some(PREFERRED_WAIT),
+            None => self.layout.is_sequential.then_some(PREFERRED_WAIT),
+        }
+    }
+
+    /// Returns the address that a container gets in preference to those of the own blocks. `tried` has rejected ones.
+    pub(crate) fn next_preferred(
+        &self,
+        reach: &Reach,
+        tried: &BTreeSet<Block>,
+    ) -> Option<FixedAddress> {
+        let (free, can_request) = (self.free(), self.requestable(reach));
+        let is_open = |offset: &u32| {
+            let is_allowed = reach.is_upgraded || !self.layout.needs_upgrade(*offset);
+            let is_new = !tried.contains(&Block::single(*offset));
+            is_allowed && is_new && (free.contains(offset) || can_request(*offset))
+        };
+        let returning = self.returning();
+        let returning = returning.filter(|(_, is_restart)| *is_restart || reach.are_all_up);
+        let returning = returning.map(|(offset, _)| offset).find(is_open);
+        let lowest = || self.layout.automatic().take(SEQUENTIAL_MAX).find(is_open);
+        let is_sequential = self.layout.is_sequential && reach.are_all_up;
+        let offset = returning.or_else(|| is_sequential.then(lowest)?)?;
+        Some(match free.contains(&offset) {
+            true => FixedAddress::Own(offset),
+            false => FixedAddress::Request(Block::single(offset)),
+        })
+    }
+
+    /// Returns the pause after a preferred address was rejected. Hosts that request the same one reject each other, so the
+    /// pause differs between them, and one of them is first.
+    pub(crate) fn pause(&self, single: Block) -> Duration {
+        Duration::from_millis(
+            1 + preference(single.offsets().start, self.pool.me) % PAUSE_MILLIS_MAX,
+        )
+    }
+
+    /// Returns how the host gets a certain address for a container.
+    pub(crate) fn fixed(&self, ip: IpAddr) -> Result<FixedAddress, FixedAddressError> {
+        let offset = self.unused_offset(ip)?;
+        match self.vips.get(&offset).cloned() {
+            Some(service) => Err(FixedAddressError::Vip { ip, service }),
+            None if self.free().contains(&offset) => Ok(FixedAddress::Own(offset)),
+            None => Ok(FixedAddress::Request(Block::single(offset))),
+        }
+    }
+
+    /// Returns true if less than half a block is free. The host then requests the next one, before it needs it.
+    pub(crate) fn needs_block(&self) -> bool {
+        !self.pool.endpoints.is_empty() && !self.pool.has_reserve(self.free_automatic().len())
+    }
+
+    /// Returns the block that the host requests next, `None` if no free one has a free address.
+    ///
+    /// Each block belongs to one of the known `hosts`, failed ones included. A host takes its own blocks first. So two
+    /// halves of a cluster seldom take the same one. `tried` has the blocks that were rejected.
+    pub(crate) fn next_block(
+        &self,
+        hosts: &BTreeSet<NodeId>,
+        tried: &BTreeSet<Block>,
+    ) -> Option<Block> {
+        let (leased, is_untaken) = (self.pool.indices(|_| true), self.untaken());
+        let is_free = |offset| offset > 1 && self.layout.is_usable(offset) && is_untaken(offset);
+        let free = self.layout.blocks().filter(|block| {
+            let index = self.pool.index(block.offsets().start);
+            !leased.contains(&index) && !tried.contains(block) && block.offsets().any(is_free)
+        });
+        free.min_by_key(|block| {
+            let preference = |host| preference(block.offsets().start, host);
+            let mine = preference(self.pool.me);
+            let is_foreign = hosts.iter().any(|host| preference(host) > mine);
+            (is_foreign, Reverse(mine))
+        })
+    }
+
+    /// Returns the single address that the host requests after it found no free block, `None` if there is none. The last
+    /// sixteenth of the subnet comes last.
+    pub(crate) fn next_single(&self, reach: &Reach, tried: &BTreeSet<Block>) -> Option<Block> {
+        let can_request = self.requestable(reach);
+        let free = self.layout.automatic().filter(|offset| {
+            let is_allowed = reach.is_upgraded || !self.layout.needs_upgrade(*offset);
+            is_allowed && can_request(*offset) && !tried.contains(&Block::single(*offset))
+        });
+        let containers = self.layout.subnets.containers();
+        let rank = |offset: &u32| {
+            (
+                containers.contains(offset),
+                preference(*offset, self.pool.me),
+            )
+        };
+        free.take(CANDIDATES_MAX)
+            .max_by_key(rank)
+            .map(Block::single)
+    }
+
+    /// Returns a lease that the host deletes, `None` if it needs all.
+    pub(crate) fn next_release(&self) -> Option<Block> {
+        let (free, released) = (self.free_automatic(), &self.history.released);
+        self.pool.unneeded_lease(&free, released)
+    }
+
+    /// Returns the VIP of a service for which the creator gave none. `attempt` counts from 1 while hosts reject the service.
+    ///
+    /// A sequential network has its VIPs among the lowest free addresses. Others have them in the last sixteenth, where no host
+    /// leases blocks. Hosts of release 86a5d80 keep only that part free, so it is used whatever the range is.
+    pub(crate) fn next_vip(&self, name: &Name, attempt: u32, reach: &Reach) -> Option<u32> {
+        let (layout, is_untaken) = (self.layout, self.untaken());
+        let vips = layout.subnets.vips();
+        let last = || {
+            let numbers = name.candidates(vips.end - vips.start);
+            let offsets = numbers.map(|number| vips.start + number);
+            offsets.filter(|offset| layout.is_usable(*offset) && is_untaken(*offset))
+        };
+        let in_last = || last().find(|offset| layout.is_automatic(*offset));
+        if !reach.is_upgraded {
+            return in_last().or_else(|| last().next());
+        }
+        let among_lowest = |count: usize, closed: BTreeSet<u32>| {
+            let is_open = |it: &u32| is_untaken(*it) && !closed.contains(&self.pool.index(*it));
+            let free: Vec<u32> = layout.automatic().filter(is_open).take(count).collect();
+            let chosen = name.candidates(u32::try_from(free.len()).ok()?).next()?;
+            free.get(chosen as usize).copied()
+        };
+        // Only the owner of a block knows the addresses of its stopped containers.
+        let outside_blocks = |count| among_lowest(count, self.pool.indices(|_| true));
+        let usual = match (layout.is_sequential, reach.are_all_up) {
+            (true, true) => outside_blocks(8_usize.saturating_pow(attempt - 1).min(CANDIDATES_MAX)),
+            (true, false) => outside_blocks(SEQUENTIAL_MAX),
+            (false, _) => in_last().or_else(|| outside_blocks(CANDIDATES_MAX)),
+        };
+        let failed = || self.pool.indices(|lease| !reach.live.contains(&lease.host));
+        // Each attempt chooses another one.
+        let count = 2_usize.saturating_pow(attempt - 1).min(CANDIDATES_MAX);
+        usual.or_else(|| among_lowest(count, failed()))
+    }
+
+    /// Returns the offset of an address that no endpoint and no single lease has, as far as this host knows.
+    pub(crate) fn unused_offset(&self, ip: IpAddr) -> Result<u32, FixedAddressError> {
+        let (offset, pool) = (self.layout.offset_of(ip)?, &self.pool);
+        let is_own = pool.endpoints.contains_key(&offset).then_some(pool.me);
+        let mut leases = pool.leases_of_others();
+        let leased = leases.find(|lease| lease.block == Block::single(offset));
+        let used = pool.others.get(&offset).and_then(BTreeSet::first);
+        match is_own.or(leased.map(|lease| &lease.host)).or(used).cloned() {
+            Some(owner) => Err(FixedAddressError::InUse { ip, owner }),
+            None => Ok(offset),
+        }
+    }
+
+    fn free_automatic(&self) -> BTreeSet<u32> {
+        let mut free = self.free();
+        free.retain(|offset| self.layout.is_automatic(*offset));
+        free
+    }
+
+    /// Returns the released addresses that their containers may want back, the latest first, and true for those of a restart.
+    /// An older one counts only if the host has not assigned or released another one since.
+    fn returning(&self) -> impl Iterator<Item = (u32, bool)> {
+        let order = self.history.order.iter();
+        let order = order.filter(|offset| !self.history.fixed.contains(offset));
+        order.enumerate().filter_map(|(position, offset)| {
+            let released = self.history.released.get(offset)?;
+            let is_restart = self.pool.now.abs_diff(*released) < RESTART_TIME;
+            let counts = (is_restart || position == 0) && self.layout.is_automatic(*offset);
+            counts.then_some((*offset, is_restart))
+        })
+    }
+
+    /// Returns a function that is true for offsets that are not taken.
+    fn untaken(&self) -> impl Fn(u32) -> bool {
+        let leases = self.pool.leases_of_others().map(|lease| lease.block);
+        let singles: BTreeSet<Block> = leases.filter(|block| block.is_single()).collect();
+        move |offset| {
+            !singles.contains(&Block::single(offset))
+                && !self.pool.endpoints.contains_key(&offset)
+                && !self.pool.others.contains_key(&offset)
+                && !self.vips.contains_key(&offset)
+        }
+    }
+
+    /// Returns a function that is true for offsets for which the host can get a single lease. Addresses within the blocks of
+    /// hosts that are not live are left out, because their owners would have to accept.
+    fn requestable(&self, reach: &Reach) -> impl Fn(u32) -> bool {
+        let (pool, is_untaken) = (&self.pool, self.untaken());
+        let closed = pool.indices(|it| it.host == *pool.me || !reach.live.contains(&it.host));
+        // No block has the offset 1 among its addresses.
+        move |offset| is_untaken(offset) && (offset == 1 || !closed.contains(&pool.index(offset)))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,151 @@
+//! Publishes the record of this host, and reads those of the others. The rules are in [`hosts`](crate::hosts).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use networkdb::internal::engine::{MemberState, MemberStatus};
+use networkdb::internal::{NetworkDb, node::NodeStatus};
+use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError};
+use tokio::time::sleep;
+
+use super::leases::failed_owners;
+use super::{Definitions, cluster, each_record};
+use crate::hosts::{Capability, Host, HostRecord, Hosts, UpgradeNeeded};
+
+/// Version in the record of a program that sets none.
+pub(super) const LIBRARY_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// A host that has just started or was declared down publishes its record within this many pauses.
+const PUBLISH_PAUSES: u32 = 15;
+/// Pause between two looks at the records.
+const PAUSE: Duration = Duration::from_millis(100);
+
+impl Definitions {
+    /// Sets the version that [`Definitions::maintain`] publishes for this host. Default: that of this crate.
+    #[must_use]
+    pub fn with_version(mut self, version: &str) -> Self {
+        self.version = version.into();
+        self
+    }
+
+    /// Returns the hosts of the cluster.
+    pub async fn hosts(&self) -> Result<Hosts, Closed> {
+        read(&self.node, &self.version).await
+    }
+
+    /// Refuses a feature unless all hosts have a capability. Waits up to 1.5 s for the records of hosts that are up.
+    pub async fn require(
+        &self,
+        capability: Capability,
+    ) -> Result<Result<(), UpgradeNeeded>, Closed> {
+        require(&self.node, capability).await
+    }
+
+    /// Writes the record of this host, unless the table has it.
+    pub(super) async fn publish_host(&self, status: NodeStatus) -> Result<(), WriteError> {
+        let record = HostRecord::new(status.hostname, self.version.to_string(), status.epoch);
+        let value = serde_json::to_vec(&record).expect("texts and numbers are JSON");
+        let (me, records) = (self.node.id(), records(&self.node));
+        let stored = records.get(&key(me)).ok().flatten();
+        if stored.is_none_or(|stored| stored.value != value || stored.owner != *me) {
+            records.unsynced().put(&key(me), &value).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the records that live hosts have left stale since the last call, which returned `before`. A host that does not
+    /// know the epoch of a downgraded one would trust its record.
+    pub(super) async fn delete_stale_hosts(
+        &self,
+        before: &[(NodeId, HostRecord)],
+    ) -> Result<Vec<(NodeId, HostRecord)>, WriteError> {
+        let mut known = known_records(&self.node);
+        let members = self.node.members().await.map_err(|_| WriteError::Closed)?;
+        let live = members.iter().filter(|it| it.state == MemberState::Alive);
+        let stale = live.filter_map(|member| {
+            let record = known.remove(&member.id).filter(|it| it.is_stale(member))?;
+            Some((member.id.clone(), record))
+        });
+        let stale: Vec<(NodeId, HostRecord)> = stale.collect();
+        for (host, _) in stale.iter().filter(|stale| before.contains(stale)) {
+            records(&self.node).delete(&key(host)).await?;
+        }
+        Ok(stale)
+    }
+}
+
+/// Returns the hosts that a node knows.
+pub async fn hosts(db: &NetworkDb) -> Result<Hosts, Closed> {
+    read(db, LIBRARY_VERSION).await
+}
+
+/// Same as [`Definitions::require`].
+pub(super) async fn require(
+    db: &NetworkDb,
+    capability: Capability,
+) -> Result<Result<(), UpgradeNeeded>, Closed> {
+    for _ in 0..PUBLISH_PAUSES {
+        match hosts(db).await?.require(capability) {
+            Err(needed) if needed.hosts.iter().all(|host| host.is_up) => sleep(PAUSE).await,
+            decided => return Ok(decided),
+        }
+    }
+    Ok(hosts(db).await?.require(capability))
+}
+
+/// Returns true if a member is this host before it lost its state: it is not up, and has the address of this node.
+pub(super) fn is_predecessor(db: &NetworkDb, member: &MemberStatus) -> bool {
+    let is_up = matches!(member.state, MemberState::Alive | MemberState::Suspect);
+    !is_up && member.id != *db.id() && member.addr == Some(db.advertised_addr())
+}
+
+/// Returns the name of the table of all records. Every host writes its own one.
+pub(super) fn table() -> TableName {
+    let options = TableOptions::default().stored();
+    TableName::with_options("hosts", options).expect("a short name")
+}
+
+/// Returns the hosts. This one has `version` until it has published its record.
+async fn read(db: &NetworkDb, version: &str) -> Result<Hosts, Closed> {
+    let (members, mut records) = (db.members().await?, known_records(db));
+    let members: BTreeMap<&NodeId, &MemberStatus> = members.iter().map(|it| (&it.id, it)).collect();
+    // A node that is not attached has no definitions and no addresses. A restarted node knows failed hosts by their entries only.
+    let mut ids = BTreeSet::from_iter(db.attached_nodes(&cluster()).await?);
+    ids.extend(failed_owners(db.store()));
+    ids.extend(records.keys().cloned());
+    if let Some(me) = members.get(db.id())
+        && records.get(&me.id).is_none_or(|record| record.is_stale(me))
+    {
+        let record = HostRecord::new(db.status().await?.hostname, version.to_owned(), me.epoch);
+        records.insert(me.id.clone(), record);
+    }
+    let hosts = ids.into_iter().filter_map(|id| {
+        let (member, record) = (members.get(&id).copied(), records.remove(&id));
+        let is_gone = |it: &MemberStatus| it.state == MemberState::Left || is_predecessor(db, it);
+        (!member.is_some_and(is_gone)).then(|| Host::new(id, member, record))
+    });
+    Ok(hosts.collect())
+}
+
+fn records(db: &NetworkDb) -> Table<Raw> {
+    db.typed_table(&cluster(), &table())
+}
+
+/// Returns the key of a host's record: the tag of its node's key.
+fn key(host: &NodeId) -> String {
+    host.tag().to_string()
+}
+
+/// Returns the records, those of failed hosts included. Ignores invalid ones, and those that another host has written.
+fn known_records(db: &NetworkDb) -> BTreeMap<NodeId, HostRecord> {
+    let mut records = BTreeMap::new();
+    each_record(db.store(), &table(), "", |record, value| {
+        let owner = &record.owner().node;
+        if record.key() == key(owner)
+            && let Ok(decoded) = serde_json::from_slice(value)
+        {
+            records.insert(owner.clone(), decoded);
+        }
+    });
+    records
+}

@@ -1,0 +1,137 @@
+//! Leases the addresses of this host's balancer.
+//!
+//! The balancer has one endpoint for each subnet, under the key of its record. So it gets its addresses by the rule of
+//! containers, and no container or service can get them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use networkdb::{Key, NetworkId, Raw, TableName};
+use overlay_sync::DataPath;
+use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::service::source::{SourceLease, SourceLeases, SourceNeeds, record_key};
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::known::definition;
+use super::{Addresses, AssignError, Host, Place};
+
+/// Interval between two checks while the balancer has or needs an address.
+const PERIOD: Duration = Duration::from_secs(2);
+
+impl Addresses {
+    /// Leases the addresses that the balancer of a data path needs in defined networks. Ends with the data path.
+    pub async fn serve_balancer(self, path: DataPath) {
+        let mut changes = path.watch_source_needs();
+        let mut unneeded = BTreeSet::new();
+        loop {
+            let needs = changes.borrow_and_update().clone();
+            let leases = self.lease_for_balancer(&needs).await;
+            if path.set_source_leases(leases).await.is_err() {
+                return;
+            }
+            let changed = match needs.is_empty() && self.balancer_endpoints().is_empty() {
+                true => Ok(changes.changed().await),
+                false => timeout(PERIOD, changes.changed()).await,
+            };
+            match changed {
+                Ok(Ok(())) => unneeded.clear(),
+                Ok(Err(_)) => return,
+                // A data path that has just started does not know its needs yet.
+                Err(_) => unneeded = self.release_for_balancer(&needs, &unneeded).await,
+            }
+        }
+    }
+
+    /// Gives addresses to the balancer. Subnets are missing in the result while the other hosts do not answer.
+    pub async fn lease_for_balancer(&self, needs: &SourceNeeds) -> SourceLeases {
+        let mut leases = BTreeMap::new();
+        for ((network, subnet), current) in needs {
+            let lease = match self.lease_source(network, subnet, *current).await {
+                Ok(lease) => lease,
+                Err(AssignError::Exhausted | AssignError::Upgrade(_)) => SourceLease::Exhausted,
+                Err(error) => {
+                    debug!(%network, %subnet, %error, "no address for the balancer; trying again");
+                    continue;
+                }
+            };
+            leases.insert((network.clone(), *subnet), lease);
+        }
+        leases
+    }
+
+    /// Returns the address of the balancer in a subnet. It keeps the `current` one if it can, because connections use that.
+    async fn lease_source(
+        &self,
+        network: &NetworkId,
+        subnet: &IpNet,
+        current: Option<IpAddr>,
+    ) -> Result<SourceLease, AssignError> {
+        let host = &self.host;
+        let Some(subnets) = definition(host.db.store(), network).map(|it| it.subnets) else {
+            return Ok(SourceLease::Unmanaged);
+        };
+        // No container and no service has such an offset.
+        if current.is_some_and(|ip| subnets.offset_of(ip).is_none()) {
+            return Ok(SourceLease::Unmanaged);
+        }
+        let endpoint = record_key(host.db.id().name(), subnet);
+        let mut wanted = current;
+        if let Some(offset) = host.disk.offset_of(network, &endpoint) {
+            wanted = None;
+            let known = host.known(Place { network, subnets });
+            // Old hosts and other programs use addresses without a lease.
+            if known.vips.contains_key(&offset) || known.others.contains_key(&offset) {
+                self.release(network, &endpoint).await?;
+            }
+        }
+        let assigned = match self.assign(network, subnets, &endpoint, wanted).await {
+            Err(AssignError::Fixed(_) | AssignError::Taken(_)) => {
+                self.assign(network, subnets, &endpoint, None).await?
+            }
+            assigned => assigned?,
+        };
+        let mut addresses = assigned.iter().map(IpNet::addr);
+        let address = addresses.find(|ip| subnet.contains(ip));
+        Ok(address.map_or(SourceLease::Unmanaged, SourceLease::Address))
+    }
+
+    /// Releases the addresses that the balancer has not needed since the last call, which returned `before`.
+    async fn release_for_balancer(
+        &self,
+        needs: &SourceNeeds,
+        before: &BTreeSet<(NetworkId, Key)>,
+    ) -> BTreeSet<(NetworkId, Key)> {
+        let mut unneeded = self.balancer_endpoints();
+        for (network, subnet) in needs.keys() {
+            unneeded.remove(&(
+                network.clone(),
+                record_key(self.host.db.id().name(), subnet),
+            ));
+        }
+        for (network, endpoint) in unneeded.intersection(before) {
+            if let Err(error) = self.release(network, endpoint).await {
+                debug!(%network, %error, "could not release the address of the balancer; trying again");
+            }
+        }
+        unneeded
+    }
+
+    fn balancer_endpoints(&self) -> BTreeSet<(NetworkId, Key)> {
+        let endpoints = self.host.disk.all_endpoints().into_iter();
+        let own = endpoints.filter(|it| self.host.is_balancer(&it.endpoint));
+        own.map(|it| (it.network, it.endpoint)).collect()
+    }
+}
+
+impl Host {
+    /// Returns the offset in the record of an endpoint.
+    pub(super) fn published_offset(&self, place: Place<'_>, endpoint: &Key) -> Option<u32> {
+        let table = TableName::new(PEER_TABLE).expect("a short name");
+        let records = self.db.typed_table::<Raw>(place.network, &table);
+        let record = PeerRecord::decode(&records.get(endpoint.as_str()).ok()??.value).ok()?;
+        place.subnets.offset_of(record.endpoint.addr())
+    }
+}

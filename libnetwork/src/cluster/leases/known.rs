@@ -1,0 +1,291 @@
+//! Reads what this host knows about the addresses of a network, and answers the requests of other hosts from that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use networkdb::internal::engine::{ConsentRule, Decision, Lookup, Store};
+use networkdb::internal::{NetworkDb, Version};
+use networkdb::{Closed, Key, NetworkId, NodeId, TableName};
+use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
+use overlay_sync::service::source::is_balancer;
+use serde::Deserialize;
+
+use super::disk::{self, Disk};
+use super::{Place, table};
+use crate::addresses::{Block, Subnets};
+use crate::allocation::{Allocation, History, Reach};
+use crate::cluster::{COPY_TABLE, NETWORKS, SERVICES, cluster, each_record, hosts, table_name};
+use crate::definitions::NetworkDefinition;
+use crate::hosts::Capability;
+use crate::layout::Layout;
+use crate::leases::{Lease, answer_with_vips, vip_holder};
+use crate::pool::{FixedAddressError, Grant, Pool};
+use crate::services::ServiceDefinition;
+
+/// What this host knows about the addresses of a network at one moment.
+#[derive(Debug)]
+pub(crate) struct Known<'a> {
+    pub(super) now: Duration,
+    me: &'a NodeId,
+    pub(super) layout: Layout,
+    pub(super) leases: Vec<Lease>,
+    pub(super) granted: BTreeMap<Block, Grant>,
+    pub(super) endpoints: BTreeMap<u32, bool>,
+    pub(super) others: BTreeMap<u32, BTreeSet<NodeId>>,
+    pub(super) vips: BTreeMap<u32, String>,
+    pub(super) history: History,
+}
+
+/// The part of a service's record that leases need.
+#[derive(Debug, Deserialize)]
+struct Vip {
+    name: String,
+    vip: IpAddr,
+}
+
+impl<'a> Known<'a> {
+    /// Reads a defined network.
+    pub(crate) fn of(db: &'a NetworkDb, definition: &NetworkDefinition) -> Self {
+        let (network, subnets) = (&definition.id(), definition.subnets);
+        Self::read(db, &Disk::new(db), Place { network, subnets })
+    }
+
+    /// Reads a network. Grants whose record was deleted by another host do not count.
+    pub(super) fn read(db: &'a NetworkDb, disk: &Disk, place: Place<'_>) -> Self {
+        let (me, mut others) = (db.id(), running(db, place));
+        let leases = leases_in(db.store(), place.network);
+        let mut granted = disk.grants(place.network);
+        let own = leases.iter().filter(|lease| lease.host == *me);
+        let own: BTreeSet<Block> = own.map(|lease| lease.block).collect();
+        granted.retain(|block, _| own.contains(block));
+        let mut endpoints = BTreeMap::new();
+        for offset in disk.endpoints(place.network).into_keys() {
+            // Other programs can write records of this host at other addresses.
+            let is_running = others
+                .get_mut(&offset)
+                .is_some_and(|hosts| hosts.remove(me));
+            endpoints.insert(offset, is_running);
+        }
+        others.retain(|_, hosts| !hosts.is_empty());
+        let defined = definition(db.store(), place.network);
+        let defined = defined.filter(|defined| defined.subnets == place.subnets);
+        let mut vips = served_vips(db, place);
+        vips.extend(defined_vips(db.store(), place.network, place.subnets));
+        Self {
+            now: db.unix_time(),
+            me,
+            layout: defined.map_or_else(|| Layout::plain(place.subnets), |it| Layout::of(&it)),
+            leases,
+            granted,
+            endpoints,
+            others,
+            vips,
+            history: disk.history(place.network),
+        }
+    }
+
+    pub(super) fn pool(&self) -> Pool<'_> {
+        Pool {
+            now: self.now,
+            me: self.me,
+            subnets: self.layout.subnets,
+            leases: &self.leases,
+            granted: &self.granted,
+            endpoints: &self.endpoints,
+            others: &self.others,
+        }
+    }
+
+    pub(crate) fn allocation(&self) -> Allocation<'_> {
+        Allocation {
+            pool: self.pool(),
+            layout: &self.layout,
+            vips: &self.vips,
+            history: &self.history,
+        }
+    }
+}
+
+/// Returns the state of the cluster.
+pub(crate) async fn reach(db: &NetworkDb) -> Result<Reach, Closed> {
+    let hosts = hosts(db).await?;
+    // Such a host is up, but lets requests time out.
+    let is_any_silent = !db.status().await?.silent.is_empty();
+    Ok(Reach {
+        live: db.peers(&cluster()).into_iter().map(|it| it.id).collect(),
+        are_all_up: !is_any_silent && hosts.iter().all(|host| host.is_up),
+        is_upgraded: hosts.require(Capability::Addresses).is_ok(),
+    })
+}
+
+/// Returns the addresses of this host's containers in a network.
+pub(crate) fn container_addresses(db: &NetworkDb, network: &NetworkId) -> BTreeSet<IpAddr> {
+    let disk = Disk::new(db);
+    let Some(subnets) = disk.subnets(network) else {
+        return BTreeSet::new();
+    };
+    let endpoints = disk.endpoints(network).into_iter();
+    let containers = endpoints.filter(|(_, key)| !is_balancer(db.id().name(), key.as_str()));
+    let addresses = containers.flat_map(|(offset, _)| subnets.addresses(offset));
+    addresses.map(|address| address.addr()).collect()
+}
+
+/// Returns the addresses of containers and services in a network that hosts of release 86a5d80 do not respect.
+#[must_use]
+pub fn unprotected(db: &NetworkDb, network: &NetworkDefinition) -> Vec<IpAddr> {
+    let (id, subnets) = (network.id(), network.subnets);
+    let leases = leases_in(db.store(), &id).into_iter();
+    let singles = leases.filter(|lease| lease.block.is_single());
+    let mut offsets: BTreeSet<u32> = singles.map(|it| it.block.offsets().start).collect();
+    offsets.retain(|offset| !subnets.containers().contains(offset));
+    // A balancer keeps the address that it had before the upgrade. It moves if a service gets that.
+    walk_peers(db, &id, |key, record, owner| {
+        if is_balancer(owner.name(), key)
+            && let Some(offset) = subnets.offset_of(record.endpoint.addr())
+        {
+            offsets.remove(&offset);
+        }
+    });
+    let vips = defined_vips(db.store(), &id, subnets).into_keys();
+    offsets.extend(vips.filter(|offset| !subnets.vips().contains(offset)));
+    let first = |offset| Some(subnets.addresses(offset).next()?.addr());
+    offsets.into_iter().filter_map(first).collect()
+}
+
+/// Returns the failed hosts that have leases.
+pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
+    let mut owners = BTreeSet::new();
+    each_record(store, &table(), "", |record, _| {
+        let owner = &record.owner().node;
+        if record.hidden_value().is_some() && !owners.contains(owner) {
+            owners.insert(owner.clone());
+        }
+    });
+    owners
+}
+
+/// Returns why this host rejects the VIP of a new service, `None` if no endpoint can have the address.
+pub(crate) fn vip_conflict(
+    store: &Store,
+    me: &NodeId,
+    service: &ServiceDefinition,
+) -> Option<FixedAddressError> {
+    let (network, ip) = (&service.network, service.vip?);
+    let offset = match Layout::of(&definition(store, network)?).offset_of(ip) {
+        Ok(offset) => offset,
+        Err(unusable) => return Some(unusable),
+    };
+    let is_own = disk::has_endpoint(store, me, network, offset).then_some(me);
+    let leases = leases_in(store, network);
+    let owner = is_own.or_else(|| vip_holder(offset, &leases, &failed_owners(store)));
+    let owner = owner?.clone();
+    Some(FixedAddressError::InUse { ip, owner })
+}
+
+/// Returns the leases in a network, those of failed hosts included.
+pub(super) fn leases_in(store: &Store, network: &NetworkId) -> Vec<Lease> {
+    let mut leases = Vec::new();
+    each_record(store, &table(), &format!("{network}/"), |record, _| {
+        if let Ok(key) = Key::new(record.key()) {
+            leases.extend(lease_in(network, &key, &record.version()));
+        }
+    });
+    leases
+}
+
+/// Returns the rule by which this host answers requests. It does not keep the node running.
+pub(super) fn consent_rule(db: &NetworkDb) -> ConsentRule {
+    let (store, me) = (Arc::clone(db.store()), db.id().clone());
+    ConsentRule::new(move |new| {
+        let lease = Lease::parse(&new.key, &new.version.owner, new.version.time);
+        let Some((network, request)) = lease else {
+            return Decision::Reject("the entry is no lease of its writer".to_owned());
+        };
+        let offset = request.block.offsets().start;
+        let has_endpoint = disk::has_endpoint(&store, &me, &network, offset);
+        let endpoints = has_endpoint.then_some((offset, true)).into_iter().collect();
+        let prefix = format!("{network}/");
+        let others = new.others_with(&prefix);
+        let leases = others.filter_map(|(key, _, version)| lease_in(&network, &key, &version));
+        let leases: Vec<Lease> = leases.collect();
+        let vips =
+            definition(&store, &network).map(|it| defined_vips(&store, &network, it.subnets));
+        match answer_with_vips(
+            &request,
+            (&leases, &vips.unwrap_or_default()),
+            &me,
+            &endpoints,
+        ) {
+            Ok(answer) => Decision::Accept(answer),
+            Err(reason) => Decision::Reject(reason),
+        }
+    })
+}
+
+/// Returns the definition of a network, `None` if it has none. The copy of an attached host counts, because the host restores
+/// a removed definition from it.
+pub(super) fn definition(store: &Store, network: &NetworkId) -> Option<NetworkDefinition> {
+    let key = Key::new(network.as_str()).ok()?;
+    let read = |of: &NetworkId, table| match store.lookup(of, &table_name(table), &key) {
+        Lookup::Visible { value, .. } => NetworkDefinition::decode(&key, &value).ok(),
+        Lookup::Deleted | Lookup::Hidden | Lookup::Absent => None,
+    };
+    read(&cluster(), NETWORKS).or_else(|| read(network, COPY_TABLE))
+}
+
+/// Returns the lease of a record, `None` if it is invalid or in another network.
+fn lease_in(network: &NetworkId, key: &Key, version: &Version) -> Option<Lease> {
+    let (of, lease) = Lease::parse(key, &version.owner, version.time)?;
+    (of == *network).then_some(lease)
+}
+
+/// Returns the VIPs of the services that are defined in a network, or are being created.
+fn defined_vips(store: &Store, network: &NetworkId, subnets: Subnets) -> BTreeMap<u32, String> {
+    let (mut vips, prefix) = (BTreeMap::new(), format!("{network}/"));
+    each_record(store, &table_name(SERVICES), &prefix, |_, value| {
+        if let Ok(Vip { name, vip }) = serde_json::from_slice(value) {
+            vips.extend(subnets.offset_of(vip).map(|offset| (offset, name)));
+        }
+    });
+    vips
+}
+
+/// Returns the VIPs in the records of a network's endpoints. Programs can write these without a definition.
+fn served_vips(db: &NetworkDb, place: Place<'_>) -> BTreeMap<u32, String> {
+    let mut vips = BTreeMap::new();
+    let table = TableName::new(ENDPOINT_TABLE).expect("a short name");
+    db.walk(place.network, &table, |_, value, _| {
+        if let Ok(record) = EndpointRecord::decode(value)
+            && let Some(offset) = record.virtual_ip.and_then(|it| place.subnets.offset_of(it))
+        {
+            vips.insert(offset, record.service_name);
+        }
+    });
+    vips
+}
+
+/// Returns the hosts with a running container or a balancer for each address, from the records of the network.
+fn running(db: &NetworkDb, place: Place<'_>) -> BTreeMap<u32, BTreeSet<NodeId>> {
+    let mut running: BTreeMap<u32, BTreeSet<NodeId>> = BTreeMap::new();
+    walk_peers(db, place.network, |_, record, owner| {
+        if let Some(offset) = place.subnets.offset_of(record.endpoint.addr()) {
+            running.entry(offset).or_default().insert(owner.clone());
+        }
+    });
+    running
+}
+
+fn walk_peers(
+    db: &NetworkDb,
+    network: &NetworkId,
+    mut each: impl FnMut(&str, PeerRecord, &NodeId),
+) {
+    let table = TableName::new(PEER_TABLE).expect("a short name");
+    db.walk(network, &table, |key, value, owner| {
+        if let Ok(record) = PeerRecord::decode(value) {
+            each(key, record, owner);
+        }
+    });
+}

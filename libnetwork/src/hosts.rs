@@ -1,0 +1,258 @@
+//! The hosts of a cluster with their versions, and the gate for new features.
+//!
+//! Each host publishes a record with its name, version and capabilities. A host without a valid record runs release 86a5d80,
+//! which has no capabilities. A feature that such a host would violate calls [`Hosts::require`] first.
+//!
+//! A record names the epoch of its host, which rises with each start. So it does not count after a downgrade, although the old
+//! program keeps it.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use networkdb::NodeId;
+use networkdb::internal::Epoch;
+use networkdb::internal::engine::{MemberState, MemberStatus};
+use serde::{Deserialize, Serialize};
+
+/// Version of a host without a record.
+pub const FIRST_VERSION: &str = "86a5d80";
+
+/// Limit on the hosts that an error names.
+const NAMED_MAX: usize = 10;
+
+/// A rule that all hosts must follow before a feature is safe.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[non_exhaustive]
+pub enum Capability {
+    /// The host obeys the [options](crate::definitions::NetworkOptions) of networks. It chooses the addresses of containers,
+    /// services and its balancer by one rule.
+    Addresses,
+}
+
+/// Value of the record of a host.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct HostRecord {
+    pub(crate) name: String,
+    pub(crate) version: String,
+    /// Names, so that those of later versions can be read.
+    pub(crate) capabilities: BTreeSet<String>,
+    /// Epoch of the host when it wrote the record.
+    pub(crate) epoch: Epoch,
+}
+
+/// A host of the cluster.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Host {
+    /// Its node.
+    pub id: NodeId,
+    /// Its last known address.
+    pub address: Option<IpAddr>,
+    /// True if it answers the failure detector.
+    pub is_up: bool,
+    /// Its host name, `None` if it has no record.
+    pub name: Option<String>,
+    /// Version of its program.
+    pub version: String,
+    /// Names of its capabilities.
+    pub capabilities: BTreeSet<String>,
+}
+
+/// All hosts that have not left and were not removed, sorted by id. Failed and stopped ones count, because they may return.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Hosts(Vec<Host>);
+
+/// Hosts lack a capability. Nothing changed.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[non_exhaustive]
+pub struct UpgradeNeeded {
+    /// The capability.
+    pub capability: Capability,
+    /// The hosts to upgrade.
+    pub hosts: Vec<Host>,
+}
+
+impl Capability {
+    /// Capabilities of this version.
+    const ALL: [Self; 1] = [Self::Addresses];
+
+    /// Returns the name that records have.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Addresses => "addresses",
+        }
+    }
+
+    /// Returns the harm that a host without the capability does.
+    fn harm(self) -> &'static str {
+        match self {
+            Self::Addresses => {
+                "older agents ignore address ranges and could give out an address twice"
+            }
+        }
+    }
+}
+
+impl HostRecord {
+    /// Returns the record of a host that runs this version.
+    pub(crate) fn new(name: String, version: String, epoch: Epoch) -> Self {
+        let capabilities = Capability::ALL.map(|capability| capability.name().to_owned());
+        Self {
+            name,
+            version,
+            capabilities: capabilities.into(),
+            epoch,
+        }
+    }
+
+    /// Returns true if the host has started again since it wrote the record, or was declared down.
+    pub(crate) fn is_stale(&self, member: &MemberStatus) -> bool {
+        self.epoch < member.epoch
+    }
+}
+
+impl Host {
+    /// Describes a host. `member` is `None` for one that failed before this host started.
+    pub(crate) fn new(
+        id: NodeId,
+        member: Option<&MemberStatus>,
+        record: Option<HostRecord>,
+    ) -> Self {
+        let record = record.filter(|record| member.is_none_or(|member| !record.is_stale(member)));
+        let (name, version, capabilities) = match record {
+            Some(record) => (Some(record.name), record.version, record.capabilities),
+            None => (None, FIRST_VERSION.to_owned(), BTreeSet::new()),
+        };
+        Self {
+            id,
+            address: member.and_then(|member| Some(member.addr?.ip())),
+            is_up: member.is_some_and(|member| member.state == MemberState::Alive),
+            name,
+            version,
+            capabilities,
+        }
+    }
+}
+
+impl Hosts {
+    /// Returns the hosts.
+    pub fn iter(&self) -> impl Iterator<Item = &Host> {
+        self.0.iter()
+    }
+
+    /// Refuses a feature unless all hosts have a capability.
+    pub fn require(&self, capability: Capability) -> Result<(), UpgradeNeeded> {
+        let lacks = |host: &&Host| !host.capabilities.contains(capability.name());
+        let hosts: Vec<Host> = self.iter().filter(lacks).cloned().collect();
+        match hosts.is_empty() {
+            true => Ok(()),
+            false => Err(UpgradeNeeded { capability, hosts }),
+        }
+    }
+}
+
+impl UpgradeNeeded {
+    /// Returns the hosts as a list for the operator, such as `n2 at 192.0.2.2, n3 (down)`.
+    #[must_use]
+    pub fn host_list(&self) -> String {
+        let named = self.hosts.iter().take(NAMED_MAX).map(Host::to_string);
+        let named = named.collect::<Vec<_>>().join(", ");
+        match self.hosts.len().saturating_sub(NAMED_MAX) {
+            0 => named,
+            more => format!("{named} and {more} more"),
+        }
+    }
+}
+
+impl FromIterator<Host> for Hosts {
+    fn from_iter<T: IntoIterator<Item = Host>>(hosts: T) -> Self {
+        let mut hosts: Vec<Host> = hosts.into_iter().collect();
+        hosts.sort_by(|one, other| one.id.cmp(&other.id));
+        Self(hosts)
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.id.as_str().escape_debug())?;
+        if let Some(address) = self.address {
+            write!(f, " at {address}")?;
+        }
+        if !self.is_up {
+            f.write_str(" (down)")?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for UpgradeNeeded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (hosts, harm) = (self.host_list(), self.capability.harm());
+        write!(f, "upgrade networkdb on {hosts} first: {harm}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::leases::tests::host;
+
+    /// Describes host `number`, which has an epoch if it is a member, and a record of an epoch.
+    fn described(number: u8, epoch: Option<u64>, written: Option<u64>) -> Host {
+        let member = epoch.map(|epoch| MemberStatus {
+            id: host(number.into()),
+            addr: Some(([192, 0, 2, number], 7_946).into()),
+            state: MemberState::Alive,
+            incarnation: None,
+            epoch: Epoch(epoch),
+            round_trip: None,
+            clock_ahead_ms: None,
+        });
+        let record = written.map(|epoch| HostRecord::new("h".into(), "2".into(), Epoch(epoch)));
+        Host::new(host(number.into()), member.as_ref(), record)
+    }
+
+    #[test]
+    fn hosts_without_a_current_record_are_named() {
+        let upgraded = [
+            described(1, Some(5), Some(5)),
+            // The record has arrived before the statement.
+            described(2, Some(5), Some(6)),
+            described(3, None, Some(5)),
+        ];
+        let hosts: Hosts = upgraded.clone().into_iter().collect();
+        assert_eq!(hosts.require(Capability::Addresses), Ok(()));
+        let old = [
+            described(6, None, None),
+            described(5, Some(6), Some(5)),
+            described(4, Some(5), None),
+        ];
+        assert!(old.iter().all(|host| host.version == FIRST_VERSION));
+        let hosts: Hosts = upgraded.into_iter().chain(old).collect();
+        let refused = hosts.require(Capability::Addresses).unwrap_err();
+        let start = "upgrade networkdb on n4 at 192.0.2.4, n5 at 192.0.2.5, n6 (down) first: ";
+        assert!(refused.to_string().starts_with(start), "{refused}");
+    }
+
+    #[test]
+    fn long_list_of_hosts_is_cut() {
+        let hosts: Hosts = (10..23)
+            .map(|number| described(number, None, None))
+            .collect();
+        let list = hosts
+            .require(Capability::Addresses)
+            .unwrap_err()
+            .host_list();
+        assert!(list.ends_with("n19 (down) and 3 more"), "{list}");
+    }
+
+    #[test]
+    fn record_of_a_later_version_is_read() {
+        let text = r#"{"name":"h","version":"9","capabilities":["addresses","x"],"epoch":7,"y":1}"#;
+        let record = serde_json::from_str(text).unwrap();
+        let hosts = Hosts(vec![Host::new(host(1), None, Some(record))]);
+        assert_eq!(hosts.require(Capability::Addresses), Ok(()));
+    }
+}

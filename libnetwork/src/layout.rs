@@ -1,0 +1,94 @@
+//! The addresses of a network that can be given out, from its subnets and options.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::Range;
+
+use crate::addresses::{Block, Subnets};
+use crate::definitions::{NetworkDefinition, NetworkOptions, is_default_subnet};
+use crate::pool::FixedAddressError;
+
+/// Use of the offsets of a network.
+#[derive(Clone, Debug)]
+pub(crate) struct Layout {
+    pub(crate) subnets: Subnets,
+    /// Offsets of the address ranges, or of the whole subnet.
+    range: Range<u32>,
+    has_range: bool,
+    /// Offsets of gateways, and of auxiliary addresses with their names.
+    reserved: BTreeMap<u32, Option<String>>,
+    /// Automatic addresses begin at the start of the range, because the operator may have planned fixed ones above them.
+    pub(crate) is_sequential: bool,
+}
+
+impl Layout {
+    /// Returns the layout of a network without a definition.
+    pub(crate) fn plain(subnets: Subnets) -> Self {
+        Self::new(subnets, &NetworkOptions::default(), false)
+    }
+
+    /// Returns the layout of a defined network. Docker allows fixed addresses only in subnets that the operator has chosen.
+    pub(crate) fn of(network: &NetworkDefinition) -> Self {
+        let (subnets, options) = (network.subnets, network.options());
+        let is_default = subnets.iter().next().is_some_and(is_default_subnet);
+        Self::new(subnets, &options, !is_default || !options.ranges.is_empty())
+    }
+
+    pub(crate) fn new(subnets: Subnets, options: &NetworkOptions, is_sequential: bool) -> Self {
+        let named = options.reserved.iter();
+        let named = named.map(|(name, ip)| (*ip, Some(name.clone())));
+        let gateways = options.gateways_of(subnets).map(|it| (it.addr(), None));
+        let reserved = named.chain(gateways);
+        let reserved = reserved.filter_map(|(ip, name)| Some((subnets.offset_of(ip)?, name)));
+        Self {
+            subnets,
+            range: options.range(subnets),
+            has_range: !options.ranges.is_empty(),
+            reserved: reserved.collect(),
+            is_sequential,
+        }
+    }
+
+    /// Returns the offset of a fixed address, or why nothing can have it. It may be outside the range.
+    pub(crate) fn offset_of(&self, ip: IpAddr) -> Result<u32, FixedAddressError> {
+        let offset = self.subnets.offset_of(ip);
+        let offset = offset.ok_or(FixedAddressError::Outside(ip))?;
+        match self.reserved.get(&offset).cloned().flatten() {
+            Some(name) => Err(FixedAddressError::Auxiliary { ip, name }),
+            None if self.is_usable(offset) => Ok(offset),
+            None => Err(FixedAddressError::Reserved(ip)),
+        }
+    }
+
+    /// Returns true if a container, a service or a balancer can have an offset.
+    pub(crate) fn is_usable(&self, offset: u32) -> bool {
+        (1..self.subnets.size() - 1).contains(&offset) && !self.reserved.contains_key(&offset)
+    }
+
+    /// Returns true if a host may choose an offset by itself.
+    pub(crate) fn is_automatic(&self, offset: u32) -> bool {
+        self.range.contains(&offset) && self.is_usable(offset)
+    }
+
+    /// Returns the offsets that a host may choose by itself, the lowest first.
+    pub(crate) fn automatic(&self) -> impl Iterator<Item = u32> {
+        self.range.clone().filter(|offset| self.is_usable(*offset))
+    }
+
+    /// Returns the blocks that are within the range.
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = Block> {
+        self.subnets.blocks().filter(|block| {
+            let offsets = block.offsets();
+            self.range.start <= offsets.start && offsets.end <= self.range.end
+        })
+    }
+
+    /// Returns true if a container can have an offset only when no host runs release 86a5d80. Such a host has its gateway at
+    /// the first offset, and chooses VIPs in the last sixteenth.
+    ///
+    /// A range there is used nevertheless, because that release starts the containers of such a network.
+    pub(crate) fn needs_upgrade(&self, offset: u32) -> bool {
+        let is_in_range = self.has_range && self.range.contains(&offset);
+        offset == 1 || (self.subnets.vips().contains(&offset) && !is_in_range)
+    }
+}

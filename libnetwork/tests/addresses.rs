@@ -1,0 +1,406 @@
+//! Addresses of containers, services and balancers in defined networks, on clusters in memory.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use libnetwork::NetworkDefinition;
+use libnetwork::cluster::leases::{Addresses, end_leases};
+use libnetwork::cluster::{
+    Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
+};
+use libnetwork::definitions::NetworkOptions;
+use libnetwork::hosts::Capability;
+use networkdb::Key;
+use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::test::{Cluster, eventually};
+use overlay_sync::service::source::SourceLease;
+use tokio::time::{sleep, timeout};
+
+/// Time after which a host that does not answer has failed.
+const DETECTION: Duration = Duration::from_secs(6);
+
+/// Time after which all hosts have a write.
+const WRITTEN: Duration = Duration::from_secs(1);
+
+/// A running agent. Its calls are about the network `app`.
+struct Host {
+    db: NetworkDb,
+    definitions: Definitions,
+    addresses: Addresses,
+}
+
+impl Host {
+    /// Starts an agent that publishes no record, like one of release 86a5d80.
+    async fn old(db: impl Into<networkdb::Db>) -> Result<Self> {
+        let db = db.into().into_node();
+        let definitions = Definitions::open(&db).await?.with_version("test");
+        let addresses = Addresses::start(&db).await?;
+        Ok(Self {
+            db,
+            definitions,
+            addresses,
+        })
+    }
+
+    async fn new(db: impl Into<networkdb::Db>) -> Result<Self> {
+        let host = Self::old(db).await?;
+        tokio::spawn(host.definitions.clone().maintain());
+        sleep(WRITTEN).await;
+        Ok(host)
+    }
+
+    async fn create(&self, subnet: &str, options: &NetworkOptions) -> Result<()> {
+        let new = NewNetwork {
+            name: "app".to_owned().try_into()?,
+            vni: None,
+            subnets: Some(vec![subnet.to_owned()].try_into()?),
+            settings: NetworkSettings::default(),
+        };
+        self.definitions.create_network_with(&new, options).await?;
+        Ok(())
+    }
+
+    async fn app(&self) -> Result<NetworkDefinition> {
+        Ok(self.definitions.network("app").await?)
+    }
+
+    /// Starts a container, and returns its address.
+    async fn run(&self, endpoint: &str, ip: Option<&str>) -> Result<String> {
+        let (app, ip) = (self.app().await?, ip.map(str::parse).transpose()?);
+        let (id, key) = (app.id(), Key::new(endpoint)?);
+        let assigned = self.addresses.assign(&id, app.subnets, &key, ip).await?;
+        Ok(assigned[0].addr().to_string())
+    }
+
+    async fn release(&self, endpoint: &str) -> Result<()> {
+        let (id, key) = (self.app().await?.id(), Key::new(endpoint)?);
+        Ok(self.addresses.release(&id, &key).await?)
+    }
+
+    /// Creates a service, and returns its VIP.
+    async fn service(&self, name: &str, vip: Option<&str>) -> Result<String> {
+        let vip = vip.map(str::parse).transpose()?;
+        let new = NewService {
+            network: "app".to_owned(),
+            name: name.to_owned().try_into()?,
+            vip: vip.map_or(VipRequest::Any, VipRequest::Fixed),
+            settings: ServiceSettings::default(),
+        };
+        let created = self.definitions.create_service(&new).await?;
+        Ok(created.definition.vip.context("a VIP")?.to_string())
+    }
+
+    /// Returns the address of the balancer, which uses `current` so far.
+    async fn balancer(&self, current: Option<&str>) -> Result<String> {
+        let app = self.app().await?;
+        let subnet = (app.id(), app.subnets.iter().next().context("a subnet")?);
+        let needs = [(subnet.clone(), current.map(str::parse).transpose()?)].into();
+        match self.addresses.lease_for_balancer(&needs).await.get(&subnet) {
+            Some(SourceLease::Address(ip)) => Ok(ip.to_string()),
+            other => anyhow::bail!("{other:?}"),
+        }
+    }
+
+    /// Returns the hosts that lack the capability.
+    async fn old_hosts(&self) -> Result<Vec<String>> {
+        let refused = self.definitions.require(Capability::Addresses).await?.err();
+        let hosts = refused.into_iter().flat_map(|refused| refused.hosts);
+        Ok(hosts.map(|host| host.id.to_string()).collect())
+    }
+}
+
+/// Starts the hosts `a` and `b`, and creates the network.
+async fn pair(seed: u64, subnet: &str, options: &NetworkOptions) -> Result<(Cluster, Host, Host)> {
+    let cluster = Cluster::new(seed);
+    let a = Host::new(cluster.start("a").await).await?;
+    let b = Host::new(cluster.start("b").await).await?;
+    a.create(subnet, options).await?;
+    Ok((cluster, a, b))
+}
+
+async fn plain(seed: u64, subnet: &str) -> Result<(Cluster, Host, Host)> {
+    pair(seed, subnet, &NetworkOptions::default()).await
+}
+
+#[track_caller]
+fn refused(result: Result<String>, reason: &str) {
+    match result {
+        Ok(address) => panic!("{address} instead of: {reason}"),
+        Err(error) => assert!(error.to_string().contains(reason), "{error}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hosts_give_out_the_lowest_addresses_and_leave_the_others_to_fixed_ones() -> Result<()> {
+    let (_cluster, a, b) = plain(1, "172.28.0.0/24").await?;
+    for number in 2..10 {
+        let host = [&a, &b][number % 2];
+        let assigned = host.run(&format!("e{number}"), None).await?;
+        assert_eq!(assigned, format!("172.28.0.{number}"));
+    }
+    for ip in ["172.28.0.10", "172.28.0.240", "172.28.0.254"] {
+        assert_eq!(b.run(ip, Some(ip)).await?, ip);
+        refused(a.run("x", Some(ip)).await, "host b has the address");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn hosts_that_start_containers_at_the_same_time_stay_at_the_start() -> Result<()> {
+    let (_cluster, a, b) = plain(2, "172.28.0.0/24").await?;
+    let mut used = BTreeSet::new();
+    for number in 0..5 {
+        let name = format!("e{number}");
+        let (one, two) = tokio::join!(a.run(&name, None), b.run(&name, None));
+        used.extend([one?.parse::<IpAddr>()?, two?.parse()?]);
+    }
+    ensure!(
+        used.len() == 10 && used.last() < Some(&"172.28.0.13".parse()?),
+        "{used:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn range_gateway_and_auxiliary_addresses_are_obeyed() -> Result<()> {
+    let mut options = NetworkOptions::default();
+    options.ranges.push("172.28.5.0/30".parse()?);
+    options.gateways.push("172.28.5.1".parse()?);
+    options.reserved.insert("r".into(), "172.28.5.2".parse()?);
+    let (_cluster, a, b) = pair(3, "172.28.0.0/16", &options).await?;
+    assert_eq!(a.run("x", None).await?, "172.28.5.0");
+    assert_eq!(b.run("x", None).await?, "172.28.5.3");
+    refused(a.run("y", None).await, "no address of the network is free");
+    refused(a.service("web", None).await, "no VIP is free");
+    refused(a.run("y", Some("172.28.5.1")).await, "gateway");
+    refused(a.run("y", Some("172.28.5.2")).await, "auxiliary");
+    b.run("y", Some("172.28.0.1")).await?;
+    b.run("z", Some("172.28.255.254")).await?;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn fixed_address_of_the_smallest_subnet_moves_between_hosts_at_once() -> Result<()> {
+    let (_cluster, a, b) = plain(4, "172.28.0.0/30").await?;
+    for host in [&a, &b, &a] {
+        host.run("x", Some("172.28.0.2")).await?;
+        host.release("x").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_container_of_a_host_gets_its_address_back() -> Result<()> {
+    for subnet in ["172.28.0.0/29", "172.28.0.0/24", "10.7.0.0/20"] {
+        let (cluster, a, b) = plain(5, subnet).await?;
+        b.run("lower", None).await?;
+        let ip = a.run("first", None).await?;
+        b.release("lower").await?;
+        a.release("first").await?;
+        // All its leases end in the meantime.
+        sleep(Duration::from_secs(700)).await;
+        assert_eq!(a.run("second", None).await?, ip, "{subnet}");
+        cluster.crash("b").await;
+        a.release("second").await?;
+        sleep(WRITTEN).await;
+        assert_eq!(a.run("third", None).await?, ip, "{subnet}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_container_finds_its_fixed_address_free() -> Result<()> {
+    let (_cluster, a, _b) = plain(6, "172.28.0.0/24").await?;
+    a.run("dns", Some("172.28.0.254")).await?;
+    a.release("dns").await?;
+    assert_eq!(a.run("other", None).await?, "172.28.0.2");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_sides_of_a_partition_start_containers_with_different_addresses() -> Result<()> {
+    let (cluster, a, b) = plain(7, "172.28.0.0/24").await?;
+    for host in [&a, &b] {
+        host.run("first", None).await?;
+    }
+    sleep(WRITTEN).await;
+    cluster.cut("a", "b");
+    let mut used = BTreeSet::new();
+    for name in ["undetected", "suspected", "failed"] {
+        let both = async { tokio::join!(a.run(name, None), b.run(name, None)) };
+        let (one, two) = timeout(Duration::from_secs(2), both).await?;
+        ensure!(used.insert(one?) && used.insert(two?), "{used:?}");
+        sleep(DETECTION / 2).await;
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn containers_services_and_balancers_do_not_get_each_others_addresses() -> Result<()> {
+    let (_cluster, a, b) = plain(8, "172.28.0.0/29").await?;
+    let container = a.run("x", None).await?;
+    let vip = b.service("web", None).await?;
+    let balancer = a.balancer(Some(&vip)).await?;
+    assert_eq!(
+        [&container, &vip, &balancer],
+        ["172.28.0.2", "172.28.0.3", "172.28.0.4"]
+    );
+    assert_eq!(a.addresses.endpoints().len(), 1);
+    refused(a.run("y", Some(&vip)).await, "service web has the VIP");
+    for ip in [&container, &balancer] {
+        refused(b.run("y", Some(ip)).await, "host a has the address");
+        refused(b.service("db", Some(ip)).await, "host a has the address");
+    }
+    assert_eq!(b.balancer(Some("172.28.0.6")).await?, "172.28.0.6");
+    let last = "172.28.0.5";
+    let (one, two) = tokio::join!(a.run("y", Some(last)), b.service("db", Some(last)));
+    ensure!(one.is_ok() != two.is_ok(), "{one:?} {two:?}");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_does_not_get_the_address_of_a_stopped_container_in_a_block() -> Result<()> {
+    let (cluster, a, b) = plain(9, "10.7.0.0/20").await?;
+    let ip = a.run("x", None).await?;
+    refused(b.service("web", Some(&ip)).await, "host a has the address");
+    cluster.crash("a").await;
+    sleep(DETECTION).await;
+    refused(b.service("web", Some(&ip)).await, "host a has the address");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_that_got_the_address_of_a_container_during_a_partition_moves() -> Result<()> {
+    let (cluster, a, b) = plain(10, "172.28.0.0/24").await?;
+    cluster.cut("a", "b");
+    sleep(DETECTION).await;
+    let vip = a.service("web", None).await?;
+    b.run("x", Some(&vip)).await?;
+    cluster.heal("a", "b");
+    sleep(DETECTION * 5).await;
+    assert_ne!(a.service("web", None).await?, vip);
+    assert_eq!(b.run("x", None).await?, vip);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_an_old_host_would_violate_is_refused_until_it_is_upgraded() -> Result<()> {
+    let (cluster, a, _b) = plain(11, "172.28.0.0/27").await?;
+    let old = Host::old(cluster.start("old").await).await?;
+    let upgrade = "upgrade networkdb on old at ";
+    refused(a.run("x", Some("172.28.0.30")).await, upgrade);
+    refused(a.service("web", Some("172.28.0.7")).await, upgrade);
+    for number in 2..30 {
+        a.run(&format!("e{number}"), None).await?;
+    }
+    refused(a.run("x", None).await, upgrade);
+    tokio::spawn(old.definitions.clone().maintain());
+    assert_eq!(a.run("x", None).await?, "172.28.0.30");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_host_counts_with_its_version_until_it_is_removed() -> Result<()> {
+    let (cluster, a, b) = plain(12, "172.28.0.0/24").await?;
+    let old = Host::old(cluster.start("old").await).await?;
+    old.run("x", None).await?;
+    // A program that uses only the database is no host.
+    let _database = cluster.start("database").await;
+    sleep(WRITTEN).await;
+    for name in ["b", "old"] {
+        cluster.crash(name).await;
+    }
+    sleep(DETECTION).await;
+    assert_eq!(a.old_hosts().await?, ["old"]);
+    let a = Host::new(cluster.restart("a").await).await?;
+    let hosts = a.definitions.hosts().await?;
+    let versions = hosts
+        .iter()
+        .map(|it| (it.id.as_str(), &*it.version, it.is_up));
+    let expected = [
+        ("a", "test", true),
+        ("b", "test", false),
+        ("old", "86a5d80", false),
+    ];
+    assert_eq!(versions.collect::<Vec<_>>(), expected);
+    for host in [&old, &b] {
+        a.db.remove_failed(host.db.id().name(), false).await?;
+        end_leases(&a.db, host.db.id().name()).await?;
+    }
+    assert_eq!(a.definitions.hosts().await?.iter().count(), 1);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_outlives_a_restart_and_a_partition_but_no_downgrade() -> Result<()> {
+    let (cluster, a, _b) = plain(13, "172.28.0.0/24").await?;
+    let b = Host::new(cluster.restart("b").await).await?;
+    cluster.cut("a", "b");
+    sleep(DETECTION).await;
+    cluster.heal("a", "b");
+    eventually(|| a.db.cluster_peers().len() == 2).await;
+    ensure!(a.old_hosts().await?.is_empty());
+    b.run("x", None).await?;
+
+    let _b = Host::old(cluster.restart("b").await).await?;
+    assert_eq!(a.old_hosts().await?, ["b"]);
+    // After its own restart, a host does not know the epoch of a stopped one.
+    sleep(Duration::from_secs(30)).await;
+    cluster.crash("b").await;
+    let a = Host::new(cluster.restart("a").await).await?;
+    assert_eq!(a.old_hosts().await?, ["b"]);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_has_lost_its_state_takes_its_addresses_again() -> Result<()> {
+    for subnet in ["172.28.0.0/24", "10.7.0.0/20"] {
+        for loss in ["old backup", "new key", "new key and name"] {
+            let (cluster, a, b) = plain(14, subnet).await?;
+            let backup = cluster.disk("b");
+            let ips = [b.run("x", None).await?, b.run("y", None).await?];
+            sleep(WRITTEN).await;
+            cluster.crash("b").await;
+            let config = NodeConfig {
+                node_id: Some("c".parse()?),
+                join: vec![cluster.addr("a").to_string()],
+                ..NodeConfig::default()
+            };
+            let b = match loss {
+                "old backup" => Host::new(cluster.restore("b", backup).await).await?,
+                "new key" => Host::new(cluster.start("b").await).await?,
+                _ => Host::new(cluster.start_with("b", config).await?).await?,
+            };
+            for ip in &ips {
+                let taken = timeout(DETECTION, b.run(ip, Some(ip))).await;
+                taken.context(loss)?.context(loss)?;
+                refused(a.run("z", Some(ip)).await, "has the address");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_backup_defines_a_removed_network_again_only_if_the_host_stays() -> Result<()> {
+    for stays in [false, true] {
+        let (cluster, a, b) = plain(15, "172.28.0.0/24").await?;
+        let app = b.app().await?;
+        b.definitions.join(&app).await?;
+        sleep(WRITTEN).await;
+        let backup = cluster.disk("b");
+        b.db.leave_network(&app.id()).await?;
+        sleep(WRITTEN).await;
+        a.definitions.remove_network("app").await?;
+        let b = Host::new(cluster.restore("b", backup).await).await?;
+        sleep(Duration::from_secs(14)).await;
+        if !stays {
+            b.db.leave_network(&app.id()).await?;
+        }
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(a.app().await.is_ok(), stays);
+    }
+    Ok(())
+}
