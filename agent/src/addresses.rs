@@ -56,7 +56,7 @@ async fn list(State(host): State<HostEndpoints>) -> Result<Json<Addresses>, Prob
     params(EndpointPath), request_body = AddressRequest, responses(
     (status = 200, description = "The addresses of the endpoint.", body = Assigned),
     (status = 404, description = "The network is not defined, or this node is not attached to it.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Another endpoint has the address, no address is free, another network has the VNI, or this node has no state directory.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another endpoint has the address, no address is free, hosts need an upgrade for it, another network has the VNI, or this node has no state directory.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "No endpoint of the network can have the address.", body = Problem, content_type = "application/problem+json"),
@@ -123,13 +123,16 @@ async fn release(
 
 pub(crate) fn assign_problem(error: AssignError) -> Problem {
     match error {
-        AssignError::Fixed(FixedAddressError::Outside(_) | FixedAddressError::Reserved(_)) => {
-            Problem::unusable_address(error)
-        }
+        AssignError::Fixed(
+            FixedAddressError::Outside(_)
+            | FixedAddressError::Reserved(_)
+            | FixedAddressError::Auxiliary { .. },
+        ) => Problem::unusable_address(error),
         AssignError::Fixed(_)
         | AssignError::HasAddress(_)
         | AssignError::Taken(_)
         | AssignError::Exhausted => Problem::address_taken(error),
+        AssignError::Upgrade(error) => Problem::upgrade_needed(error),
         AssignError::Write(error) => error.into(),
         AssignError::Request(ConsentError::NotReady) => Problem::starting(error),
         AssignError::Request(_) | _ => Problem::no_consent(error),

@@ -4,6 +4,8 @@ pub mod addresses;
 pub mod definitions;
 pub mod endpoints;
 pub mod engines;
+pub mod hosts;
+pub mod networks;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -85,7 +87,7 @@ pub enum Kind {
     Differs,
     /// A network has no data path, because its layout is refused.
     Layout,
-    /// Two networks of the cluster have one name or one VNI.
+    /// Two networks of the cluster have one name or one VNI, or old hosts ignore the options of a network.
     Definition,
     /// The kernel differs from the tables and cannot be repaired.
     Kernel,
@@ -93,7 +95,7 @@ pub enum Kind {
     Tunnel,
     /// Large packets do not reach the containers of a host.
     Mtu,
-    /// Several endpoints have one address.
+    /// Several endpoints have one address, or an address is not protected against that.
     Address,
     /// The record of an endpoint cannot be used.
     Endpoint,

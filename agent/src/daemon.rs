@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use diagnostic::Extras;
-use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::{self, Addresses};
 use libnetwork::controller::HeldByShim;
 use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
@@ -86,7 +85,7 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
         Some(path) => Some(path.start(&db)?),
         None => None,
     };
-    let known = Definitions::open(&db).await?;
+    let known = definitions::open(&db).await?;
     if let Some(path) = &data_path {
         path.follow(&known);
     }

@@ -1,14 +1,20 @@
-//! `/v1/definitions`: the networks and services of the cluster.
+//! `/v1/definitions` and `/v1/hosts`: the networks, services and hosts of the cluster.
 
 use agent::api::definitions::{
-    self, EndpointMode, NetworkDefinition, NetworkDefinitions, NetworkSettings, NewNetwork,
-    NewService, ServiceDefinition, ServiceDefinitions, ServiceSettings,
+    self, EndpointMode, NetworkSettings, NewService, ServiceDefinition, ServiceDefinitions,
+    ServiceSettings,
 };
+use agent::api::hosts::Hosts;
+use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
 use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions, VipRequest};
+use libnetwork::definitions::NetworkOptions;
+use libnetwork::hosts::Capability;
+use networkdb::Closed;
+use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::ConsentError;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -44,6 +50,12 @@ struct Networks {
     host: HostEndpoints,
 }
 
+/// Opens the definitions. The record of this host gets the version of this program.
+pub(crate) async fn open(db: &NetworkDb) -> Result<Definitions, Closed> {
+    let definitions = Definitions::open(db).await?;
+    Ok(definitions.with_version(env!("NETWORKDB_VERSION")))
+}
+
 /// Returns all endpoints with their part of the document.
 pub(crate) fn endpoints(definitions: &Definitions, host: &HostEndpoints) -> OpenApiRouter {
     let networks = Networks {
@@ -56,6 +68,7 @@ pub(crate) fn endpoints(definitions: &Definitions, host: &HostEndpoints) -> Open
         .route_layer(from_fn(no_query))
         .with_state(networks);
     let services = OpenApiRouter::new()
+        .routes(routes!(list_hosts))
         .routes(routes!(list_services, create_service))
         .routes(routes!(get_service, change_service, remove_service))
         .route_layer(from_fn(no_query))
@@ -63,26 +76,34 @@ pub(crate) fn endpoints(definitions: &Definitions, host: &HostEndpoints) -> Open
     networks.merge(services)
 }
 
+/// Lists the hosts of the cluster, with their versions and capabilities.
+#[utoipa::path(get, path = "/v1/hosts", tag = "node", operation_id = "listHosts", responses(
+    (status = 200, description = "The hosts.", body = Hosts)
+))]
+async fn list_hosts(State(definitions): State<Definitions>) -> Result<Json<Hosts>, Problem> {
+    Ok(Json(definitions.hosts().await?.into()))
+}
+
 /// Lists the networks of the cluster and of this host.
 #[utoipa::path(get, path = "/v1/definitions/networks", tag = "definitions", operation_id = "listNetworkDefinitions", responses(
-    (status = 200, description = "The networks.", body = NetworkDefinitions)
+    (status = 200, description = "The networks.", body = NetworkList)
 ))]
-async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkDefinitions>, Problem> {
+async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkList>, Problem> {
     let networks = all.definitions.networks().await?;
     let networks = networks.iter().cloned().map(Into::into);
-    let networks = networks.chain(all.host.networks()).collect();
-    Ok(Json(NetworkDefinitions { networks }))
+    let of_host = all.host.networks().into_iter().map(Into::into);
+    Ok(Json(networks.chain(of_host).collect()))
 }
 
 /// Creates a network.
 ///
 /// With the driver `overlay`, all live hosts have to accept it, and know it afterwards. If there is a network with the name, the
-/// driver, and the VNI and the subnets if they are given, that is returned as it is.
+/// driver, and the VNI, the subnets and the address options if they are given, that is returned as it is.
 #[utoipa::path(post, path = "/v1/definitions/networks", tag = "definitions", operation_id = "createNetworkDefinition",
-    request_body = NewNetwork, responses(
-    (status = 200, description = "The network exists.", body = NetworkDefinition),
-    (status = 201, description = "The network was created.", body = NetworkDefinition),
-    (status = 409, description = "Another network has the name, the VNI or some of the addresses.", body = Problem, content_type = "application/problem+json"),
+    request_body = NetworkRequest, responses(
+    (status = 200, description = "The network exists.", body = NetworkDetails),
+    (status = 201, description = "The network was created.", body = NetworkDetails),
+    (status = 409, description = "Another network has the name, the VNI or some of the addresses; or hosts would ignore the address options.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
@@ -90,10 +111,16 @@ async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkDefini
 ))]
 async fn create_network(
     State(all): State<Networks>,
-    JsonBody(new): JsonBody<NewNetwork>,
-) -> Result<(StatusCode, Json<NetworkDefinition>), Problem> {
+    JsonBody(request): JsonBody<NetworkRequest>,
+) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
+    let (new, options) = request.into_parts();
+    let has_options = options != NetworkOptions::default();
+    if has_options {
+        check_options(&all.definitions, &new, &options).await?;
+    }
     if new.driver != definitions::overlay() {
-        return all.host.create_network(new).await;
+        let (status, Json(network)) = all.host.create_network(new).await?;
+        return Ok((status, Json(network.into())));
     }
     if !new.icc {
         return Err(Problem::shape(
@@ -128,22 +155,49 @@ async fn create_network(
         subnets: new.subnets,
         settings,
     };
-    let created = all.definitions.create_network(&new).await;
-    Ok(reply(created.map_err(create_problem)?))
+    let created = all.definitions.create_network_with(&new, &options).await;
+    let created = created.map_err(create_problem)?;
+    let (found, subnets) = (created.definition.options(), created.definition.subnets);
+    if has_options && !found.has_addresses_of(&options, subnets) {
+        let name = new.name;
+        let text =
+            format!("network {name} exists with other ranges, gateways or auxiliary addresses");
+        return Err(Problem::defined(text));
+    }
+    Ok(reply(created))
+}
+
+/// Refuses address options that a network cannot have, or that a host would ignore.
+async fn check_options(
+    cluster: &Definitions,
+    new: &definitions::NewNetwork,
+    options: &NetworkOptions,
+) -> Result<(), Problem> {
+    let refusal = |why| Problem::shape(format!("ranges, gateways and auxiliary addresses {why}"));
+    if new.driver != definitions::overlay() {
+        return Err(refusal("need the driver overlay"));
+    }
+    let subnets = new.subnets.ok_or_else(|| refusal("need a subnet"))?;
+    options.check(subnets).map_err(Problem::shape)?;
+    if options.restricts_addresses(subnets) {
+        let upgraded = cluster.require(Capability::Addresses).await?;
+        upgraded.map_err(Problem::upgrade_needed)?;
+    }
+    Ok(())
 }
 
 /// Returns a network of the cluster or of this host.
 #[utoipa::path(get, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "getNetworkDefinition",
     params(NetworkPath), responses(
-    (status = 200, description = "The network.", body = NetworkDefinition),
+    (status = 200, description = "The network.", body = NetworkDetails),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn get_network(
     State(all): State<Networks>,
     PathParams(path): PathParams<NetworkPath>,
-) -> Result<Json<NetworkDefinition>, Problem> {
+) -> Result<Json<NetworkDetails>, Problem> {
     if let Some(network) = all.host.network(&path.network) {
-        return Ok(Json(network));
+        return Ok(Json(network.into()));
     }
     let id = all.host.network_id(&path.network);
     let id = id.as_ref().map_or(path.network.as_str(), |id| id.as_str());
@@ -156,7 +210,7 @@ async fn get_network(
 /// To change the name, the VNI or the subnets, remove the network and create it again.
 #[utoipa::path(put, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "putNetworkDefinition",
     params(NetworkPath), request_body = NetworkSettings, responses(
-    (status = 200, description = "The changed network.", body = NetworkDefinition),
+    (status = 200, description = "The changed network.", body = NetworkDetails),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
@@ -167,7 +221,7 @@ async fn change_network(
     State(all): State<Networks>,
     PathParams(path): PathParams<NetworkPath>,
     JsonBody(settings): JsonBody<NetworkSettings>,
-) -> Result<Json<NetworkDefinition>, Problem> {
+) -> Result<Json<NetworkDetails>, Problem> {
     let settings = cluster::NetworkSettings {
         mtu: settings.mtu,
         internal: settings.internal,
@@ -224,7 +278,7 @@ async fn list_services(
     (status = 200, description = "The service exists.", body = ServiceDefinition),
     (status = 201, description = "The service was created.", body = ServiceDefinition),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Another service of the network has the name or the VIP.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another service of the network has the name or the VIP, an endpoint has the VIP, or hosts need an upgrade for it.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid, or the address cannot be a VIP of the network.", body = Problem, content_type = "application/problem+json"),
@@ -327,6 +381,8 @@ fn create_problem(error: CreateError) -> Problem {
         }
         CreateError::Consent(ConsentError::Write(error)) => error.into(),
         CreateError::Attach(error) => error.into(),
+        CreateError::VipInUse(error) => Problem::address_taken(error),
+        CreateError::Upgrade(error) => Problem::upgrade_needed(error),
         CreateError::Closed(error) => error.into(),
         CreateError::Network(_)
         | CreateError::Service(_)

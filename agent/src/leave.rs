@@ -13,6 +13,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use diagnostic::ClientError;
 use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
+use libnetwork::cluster::hosts;
 use libnetwork::cluster::leases::end_leases;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RemovalError;
@@ -141,9 +142,14 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     let removed = db.remove_failed(&member, query.force).await;
     removed.map_err(removal_problem)?;
+    // A host that failed before this node started is known by its entries only.
+    let is_host = hosts(&db)
+        .await?
+        .iter()
+        .any(|host| *host.id.name() == member);
     let ended = end_leases(&db, &member).await?;
     let members = db.members().await?;
-    if ended == 0 && members.iter().all(|known| *known.id.name() != member) {
+    if !is_host && ended == 0 && members.iter().all(|known| *known.id.name() != member) {
         let text =
             format!("no node {member} is known; `networkdb status` names the nodes that are down");
         return Err(Problem::unknown_member(text));

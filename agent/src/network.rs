@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use agent::api::definitions::{NetworkDefinition, NetworkDefinitions, NewNetwork};
+use agent::api::definitions::{NetworkDefinition, NewNetwork};
+use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
@@ -11,6 +12,7 @@ use libnetwork::Subnets;
 use serde::Serialize;
 
 use crate::args::{Args, CreateNetworkArgs, NetworkAction, OutputFormat};
+use crate::names::line;
 use crate::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
@@ -47,12 +49,9 @@ pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
 
 async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     let subnets = (!args.subnets.is_empty()).then(|| Subnets::new(args.subnets.iter().copied()));
-    let subnets = subnets.transpose().unwrap_or_else(|error| {
-        let text = format!("--subnet: {error}");
-        Args::command()
-            .error(ErrorKind::ValueValidation, text)
-            .exit()
-    });
+    let subnets = subnets
+        .transpose()
+        .unwrap_or_else(|error| exit_with_usage(format!("--subnet: {error}")));
     let new = NewNetwork {
         name: args.name.clone(),
         driver: args.driver.clone(),
@@ -63,18 +62,29 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
         icc: args.icc,
         labels: args.labels.iter().cloned().collect(),
     };
+    let mut new = NetworkRequest::from(new);
+    (new.ip_ranges, new.gateways) = (args.ip_ranges.clone(), args.gateways.clone());
+    for (name, ip) in &args.aux_addresses {
+        if new.aux_addresses.insert(name.clone(), *ip).is_some() {
+            exit_with_usage(format!("--aux-address: the name {name:?} is given twice"));
+        }
+    }
     let network = agent::call(client, &new.create()).await?;
     match args.output {
-        OutputFormat::Text => print_line(network.id.as_str()),
+        OutputFormat::Text => print_line(network.definition.id.as_str()),
         OutputFormat::Json => print_json(&network)?,
     }
     Ok(())
 }
 
+fn exit_with_usage(text: String) -> ! {
+    Args::command()
+        .error(ErrorKind::ValueValidation, text)
+        .exit()
+}
+
 async fn list(client: &Client, output: OutputFormat) -> Result<()> {
-    let networks = agent::call(client, &NetworkDefinitions::get())
-        .await?
-        .networks;
+    let networks = agent::call(client, &NetworkList::get()).await?.networks;
     if output == OutputFormat::Json {
         return print_json(&networks);
     }
@@ -83,7 +93,7 @@ async fn list(client: &Client, output: OutputFormat) -> Result<()> {
         [network.id.to_string(), name, driver, subnets(network)]
     };
     let mut rows = vec![["NETWORK ID", "NAME", "DRIVER", "SUBNETS"].map(str::to_owned)];
-    rows.extend(networks.iter().map(row));
+    rows.extend(networks.iter().map(|it| row(&it.definition)));
     let widths = [0, 1, 2].map(|column| {
         let widths = rows.iter().map(|row: &[String; 4]| row[column].len());
         widths.max().unwrap_or_default()
@@ -100,12 +110,13 @@ async fn list(client: &Client, output: OutputFormat) -> Result<()> {
 async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> Result<()> {
     let mut found = Vec::new();
     for network in networks {
-        found.push(agent::call(client, &NetworkDefinition::get(network)).await?);
+        found.push(agent::call(client, &NetworkDetails::get(network)).await?);
     }
     if output == OutputFormat::Json {
         return print_json(&found);
     }
-    for network in &found {
+    for details in &found {
+        let network = &details.definition;
         print_line(&format!("{}:", network.name));
         print_line(&format!("  id:       {}", network.id));
         print_line(&format!("  driver:   {}", network.driver));
@@ -113,6 +124,18 @@ async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> 
             print_line(&format!("  VNI:      {}", vni.number()));
         }
         print_line(&format!("  subnets:  {}", subnets(network)));
+        for range in &details.ip_ranges {
+            print_line(&format!("  IP range: {range}"));
+        }
+        for gateway in &details.gateways {
+            print_line(&format!("  gateway:  {gateway}"));
+        }
+        for (name, ip) in &details.aux_addresses {
+            print_line(&format!("  aux:      {}={ip}", line(name)));
+        }
+        for (name, value) in &details.driver_options {
+            print_line(&format!("  option:   {}={}", line(name), line(value)));
+        }
         if let Some(mtu) = network.mtu {
             print_line(&format!("  MTU:      {mtu}"));
         }

@@ -1,4 +1,4 @@
-//! Resources of `/v1/definitions`, and the requests for them.
+//! Resources of `/v1/definitions`, and the requests for them. [`networks`](super::networks) adds the options of networks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -89,7 +89,7 @@ pub fn overlay() -> String {
     "overlay".to_owned()
 }
 
-fn yes() -> bool {
+pub(super) fn yes() -> bool {
     true
 }
 

@@ -42,6 +42,15 @@ pub(crate) struct CreateNetworkArgs {
     /// Subnet, at most one of IPv4 and one of IPv6 [default: a free /20 of 10.0.0.0/8, or of 172.16.0.0/12 on one host]
     #[arg(long = "subnet", value_name = "CIDR")]
     pub(crate) subnets: Vec<IpNet>,
+    /// Part of a subnet from which containers and services get automatic addresses [default: the whole subnet]
+    #[arg(long = "ip-range", value_name = "CIDR", requires = "subnets", value_parser = range)]
+    pub(crate) ip_ranges: Vec<IpNet>,
+    /// Gateway of a subnet [default: its first address]
+    #[arg(long = "gateway", value_name = "IP", requires = "subnets")]
+    pub(crate) gateways: Vec<IpAddr>,
+    /// Address that no container and no service gets
+    #[arg(long = "aux-address", value_name = "NAME=IP", requires = "subnets", value_delimiter = ',', value_parser = aux_address)]
+    pub(crate) aux_addresses: Vec<(String, IpAddr)>,
     /// VXLAN network identifier [default: a free one]
     #[arg(long, value_parser = vni)]
     pub(crate) vni: Option<Vni>,
@@ -180,6 +189,17 @@ fn name(text: &str) -> Result<Name, NameError> {
 fn vni(text: &str) -> Result<Vni, String> {
     let vni = text.parse().ok().and_then(Vni::new);
     vni.ok_or_else(|| format!("expected a number from {} to {}", Vni::MIN, Vni::MAX))
+}
+
+fn range(text: &str) -> Result<IpNet, &'static str> {
+    let expected = "expected an address with a prefix length, as in 10.0.1.0/24";
+    text.parse().map_err(|_| expected)
+}
+
+fn aux_address(text: &str) -> Result<(String, IpAddr), &'static str> {
+    let parts = text.split_once('=').filter(|(name, _)| !name.is_empty());
+    let parsed = parts.and_then(|(name, ip)| Some((name.to_owned(), ip.parse().ok()?)));
+    parsed.ok_or("expected NAME=IP, as in router=10.0.1.5")
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

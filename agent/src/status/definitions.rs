@@ -1,16 +1,27 @@
-//! Findings about the networks, services and addresses of the cluster. They are consequences of partitions.
+//! Findings about the networks, services and addresses of the cluster. They are consequences of partitions and of old hosts.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use agent::api::Kind;
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
-use libnetwork::{Networks, ServiceDefinition};
+use libnetwork::hosts::UpgradeNeeded;
+use libnetwork::{NetworkDefinition, Networks, ServiceDefinition};
 
+use super::records::{Records, address};
 use super::tables::delete;
 use super::tracker::Cause;
 use crate::names::shown;
 
 /// Time for which a service may have no network. The records of both arrive one after the other.
 const ORPHAN_SECONDS: u64 = 5;
+
+/// Time within which a service moves to another VIP.
+const MOVE_SECONDS: u64 = 10;
+
+/// Time for which a host may lack its record. It publishes one after each start.
+const RECORD_SECONDS: u64 = 5;
 
 /// Finds networks that were defined in two parts of the cluster while these could not reach each other.
 pub(super) fn conflicts(networks: &Networks, causes: &mut Vec<Cause>) {
@@ -66,5 +77,66 @@ pub(super) fn lost_addresses(networks: &Networks, lost: &[Disconnected], causes:
         let remedy = format!("connect its container again, or {}", delete(&path));
         let subject = format!("{}/{}", lost.network, lost.endpoint);
         causes.push(Cause::new(Kind::Address, subject, text, remedy));
+    }
+}
+
+/// Finds options and addresses of a network that `old` hosts do not respect.
+pub(super) fn ignored_by_old_hosts(
+    network: &NetworkDefinition,
+    unprotected: &[IpAddr],
+    old: &UpgradeNeeded,
+    causes: &mut Vec<Cause>,
+) {
+    let (name, hosts) = (&network.name, old.host_list());
+    let cause = |kind, text| {
+        let subject = format!("{}/upgrade", network.id());
+        Cause::new(kind, subject, text, "upgrade networkdb on these hosts").after(RECORD_SECONDS)
+    };
+    if network.options().restricts_addresses(network.subnets) {
+        let text = format!(
+            "network {name} has an address range, a gateway or auxiliary addresses, which the old agents on {hosts} ignore"
+        );
+        causes.push(cause(Kind::Definition, text));
+    } else if let Some(first) = unprotected.first() {
+        let count = unprotected.len();
+        let text = format!(
+            "network {name}: the old agents on {hosts} can give out {count} of its addresses a second time, among them"
+        );
+        causes.push(cause(Kind::Address, text).with_value(first));
+    }
+}
+
+/// Finds endpoints with an auxiliary address, which an old host has given out, or with the VIP of a service that cannot move.
+pub(super) fn misplaced(
+    network: &NetworkDefinition,
+    services: &[ServiceDefinition],
+    records: &Records,
+    causes: &mut Vec<Cause>,
+) {
+    let (id, mut claims) = (network.id(), BTreeMap::new());
+    for (name, ip) in network.options().reserved {
+        claims.insert(ip, format!("the auxiliary address {}", shown(&name)));
+    }
+    for service in services.iter().filter(|service| service.network == id) {
+        claims.extend(
+            service
+                .vip
+                .map(|vip| (vip, format!("the VIP of service {}", service.name))),
+        );
+    }
+    for (key, peer) in &records.peers {
+        if let Some((ip, claim)) =
+            address(&peer.endpoint_ip).and_then(|ip| claims.get_key_value(&ip))
+        {
+            let text = format!(
+                "endpoint {} in network {} has {claim}",
+                shown(key),
+                network.name
+            );
+            let remedy =
+                "upgrade networkdb on its host if that is old, and create its container again";
+            let cause = Cause::new(Kind::Address, format!("{id}/{key}"), text, remedy);
+            causes.push(cause.with_value(ip).after(MOVE_SECONDS));
+        }
     }
 }

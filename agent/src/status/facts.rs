@@ -8,6 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use libnetwork::cluster::hosts;
+use networkdb::internal::Epoch;
 use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{
     Closed, JoinProgress, MemberState, MemberStatus, NetworkDb, NodeStatus, resolve,
@@ -123,7 +125,7 @@ pub(super) struct Reader {
     history: History,
     tables: TableFacts,
     /// The tables and members at the last walk.
-    walked: (Vec<Digest>, BTreeSet<NodeId>),
+    walked: (Vec<Digest>, Vec<(NodeId, MemberState, Epoch)>),
     walk_due: Option<Instant>,
     source: Option<DataPathSource>,
     data_path: DataPathFacts,
@@ -199,7 +201,7 @@ impl Reader {
         let tcp = self.tcp.as_mut().map(|tcp| tcp.update(&others));
         self.resolve_seeds(others.is_empty()).await;
         let data_path = self.read_data_path(is_full).await;
-        self.walk_tables(&members, is_full).await;
+        self.walk_tables(&members, is_full).await?;
         let mut syncs = Vec::new();
         for network in self.db.networks() {
             let progress = self.db.join_progress(&network).await;
@@ -256,29 +258,27 @@ impl Reader {
     }
 
     /// Walks the tables if they have changed.
-    async fn walk_tables(&mut self, members: &[MemberStatus], is_full: bool) {
-        let is_there =
-            |member: &&MemberStatus| !matches!(member.state, MemberState::Down | MemberState::Left);
-        let present = members.iter().filter(is_there).map(|it| it.id.clone());
-        let present: BTreeSet<NodeId> = present.collect();
+    async fn walk_tables(&mut self, members: &[MemberStatus], is_full: bool) -> Result<(), Closed> {
+        let states = members.iter().map(|it| (it.id.clone(), it.state, it.epoch));
         let networks = self.db.networks().into_iter();
         let digests = networks.filter_map(|network| self.db.digest(&network));
-        let walked = (digests.collect(), present);
+        let walked = (digests.collect(), states.collect());
         let start = now();
         let is_due = is_full || self.walk_due.is_none_or(|due| due <= start);
         if walked == self.walked || !is_due {
-            return;
+            return Ok(());
         }
-        let (db, present) = (self.db.clone(), walked.1.clone());
+        let (db, members, hosts) = (self.db.clone(), members.to_vec(), hosts(&self.db).await?);
         let reports = self.data_path.networks.iter();
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
-        let walk = move || tables::walk(&db, &present, &running);
+        let walk = move || tables::walk(&db, (&members, &hosts), &running);
         if let Ok(tables) = tokio::task::spawn_blocking(walk).await {
             self.tables = tables;
             self.walked = walked;
         }
         self.walk_due = next_check(start);
+        Ok(())
     }
 
     async fn read_data_path(&mut self, is_full: bool) -> Option<DataPathFacts> {

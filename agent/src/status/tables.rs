@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use agent::api::Kind;
 use diagnostic::UNRESERVED;
 use libnetwork::cluster::{self, leases};
-use networkdb::internal::node::NetworkDb;
+use libnetwork::hosts::{Capability, Hosts};
+use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
 use networkdb::{NetworkId, NodeId};
 use percent_encoding::utf8_percent_encode;
 
@@ -24,20 +25,21 @@ pub(super) struct TableFacts {
 
 /// Entries of one owner in a network.
 #[derive(Debug)]
-struct Owned {
-    entries: usize,
+pub(super) struct Owned {
+    pub(super) entries: usize,
     /// Table and key of one of them.
-    example: (String, String),
+    pub(super) example: (String, String),
 }
 
-/// Checks the contents of all tables. `present` are the members that are up, and `running` the networks with a data path, which
-/// reports the conflicts of its rows itself.
+/// Checks the contents of all tables. `running` are the networks with a data path, which reports the conflicts of its rows
+/// itself.
 pub(super) fn walk(
     db: &NetworkDb,
-    present: &BTreeSet<NodeId>,
+    (members, hosts): (&[MemberStatus], &Hosts),
     running: &BTreeSet<String>,
 ) -> TableFacts {
     let mut facts = TableFacts::default();
+    let (networks, services) = (cluster::networks(db), cluster::services(db));
     for network in db.networks() {
         let mut records = Records::default();
         let mut owners: BTreeMap<NodeId, Owned> = BTreeMap::new();
@@ -56,7 +58,11 @@ pub(super) fn walk(
                 records.take(table.as_str(), key, value);
             });
         }
-        absent_owners(db, &network, present, &owners, &mut facts.causes);
+        let attached = db.peers(&network).into_iter().map(|peer| peer.id).collect();
+        absent_owners(&network, (members, &attached), &owners, &mut facts.causes);
+        if let Some(network) = networks.find(network.as_str()) {
+            definitions::misplaced(network, &services, &records, &mut facts.causes);
+        }
         for (table, key) in &records.unreadable {
             let text = format!(
                 "network {}: {table}: the value of key {} is no record of this table",
@@ -73,9 +79,14 @@ pub(super) fn walk(
         let mut endpoints = records.endpoints.iter();
         facts.has_services |= endpoints.any(|(_, endpoint)| !endpoint.service_id.is_empty());
     }
-    let networks = cluster::networks(db);
+    if let Err(old) = hosts.require(Capability::Addresses) {
+        for network in networks.iter() {
+            let unprotected = leases::unprotected(db, network);
+            definitions::ignored_by_old_hosts(network, &unprotected, &old, &mut facts.causes);
+        }
+    }
     definitions::conflicts(&networks, &mut facts.causes);
-    definitions::orphans(&networks, &cluster::services(db), &mut facts.causes);
+    definitions::orphans(&networks, &services, &mut facts.causes);
     definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);
     facts
 }
@@ -107,20 +118,33 @@ fn url(path: &[&str]) -> String {
     format!("http://localhost/v1/{}", path.collect::<Vec<_>>().join("/"))
 }
 
-/// Finds entries of nodes that are not in the cluster or not attached to the network.
-fn absent_owners(
-    db: &NetworkDb,
+/// Finds entries of nodes that have left the cluster or are not attached to the network.
+///
+/// The entries of any other node that is not up are visible only while its host forwards packets. Its containers need them.
+pub(super) fn absent_owners(
     network: &NetworkId,
-    present: &BTreeSet<NodeId>,
+    (members, attached): (&[MemberStatus], &BTreeSet<NodeId>),
     owners: &BTreeMap<NodeId, Owned>,
     causes: &mut Vec<Cause>,
 ) {
-    let attached: BTreeSet<NodeId> = db.peers(network).into_iter().map(|peer| peer.id).collect();
     for (owner, Owned { entries, example }) in owners {
-        let reason = match (present.contains(owner), attached.contains(owner)) {
-            (false, _) => "is no member of the cluster",
-            (true, false) => "is not attached to the network",
-            (true, true) => continue,
+        let member = members.iter().find(|member| member.id == *owner);
+        let reason = match member.map(|member| member.state) {
+            Some(MemberState::Left) => "is no member of the cluster",
+            // The finding `down` names it.
+            Some(MemberState::Down | MemberState::Heard) => continue,
+            Some(MemberState::Alive | MemberState::Suspect) if attached.contains(owner) => continue,
+            Some(MemberState::Alive | MemberState::Suspect) => "is not attached to the network",
+            // It stopped before this node started.
+            None => {
+                let text = format!(
+                    "{} is down: its containers run, but no agent",
+                    shown(owner.as_str())
+                );
+                let remedy = "on its host, run: networkdb up";
+                causes.push(Cause::new(Kind::Down, owner, text, remedy).after(15));
+                continue;
+            }
         };
         let text = format!(
             "network {}: {entries} entries are of {}, which {reason}; one is {}/{}",

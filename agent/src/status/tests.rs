@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use libnetwork::cluster::leases::Disconnected;
+use libnetwork::cluster::leases::{Addresses, Disconnected};
+use libnetwork::cluster::{Definitions, NetworkSettings, NewNetwork};
+use libnetwork::definitions::NetworkOptions;
 use libnetwork::{NetworkDefinition, Networks, ServiceDefinition};
 use networkdb::internal::node::{MemberState, MemberStatus, NodeStatus, RefusedNode};
 use networkdb::internal::{Epoch, NodeTag};
@@ -17,7 +19,8 @@ use tokio::time::sleep;
 use networkdb::internal::NetworkDb;
 
 use super::facts::DataPathFacts;
-use super::tables::TableFacts;
+use super::records::Records;
+use super::tables::{Owned, TableFacts};
 use super::tcp::TcpAnswer;
 use super::*;
 use crate::shim::{Health, Trouble};
@@ -331,6 +334,52 @@ fn service_without_a_network_and_lost_addresses_are_found() {
 }
 
 #[test]
+fn entries_of_a_stopped_member_are_not_offered_for_deletion() {
+    let found = |state: Option<MemberState>| {
+        let owner = member("n2", 2);
+        let example = ("overlay_peer_table".to_owned(), "c3".to_owned());
+        let owners = [(
+            owner.id.clone(),
+            Owned {
+                entries: 2,
+                example,
+            },
+        )]
+        .into();
+        let members = Vec::from_iter(state.map(|state| MemberStatus { state, ..owner }));
+        let (network, mut causes) = (NetworkId::new("net").unwrap(), Vec::new());
+        tables::absent_owners(&network, (&members, &[].into()), &owners, &mut causes);
+        Vec::from_iter(causes.iter().map(|it| it.finding.to_string()))
+    };
+    check(&found(Some(MemberState::Down)), &[]);
+    check(&found(None), &[r#"down: "n2" is down: its containers run"#]);
+    for state in [MemberState::Left, MemberState::Alive] {
+        check(&found(Some(state)), &[r#"owner: network "net": 2 entries"#]);
+    }
+}
+
+#[test]
+fn endpoints_with_an_auxiliary_address_or_a_vip_are_found() {
+    let network = json!({"name": "app", "vni": 5_000, "subnets": ["10.0.1.0/24"], "options": {"reserved": {"router": "10.0.1.5"}}});
+    let network: NetworkDefinition = serde_json::from_value(network).unwrap();
+    let service = json!({"network": network.id(), "name": "web", "vip": "10.0.1.7"});
+    let services = [serde_json::from_value(service).unwrap()];
+    let (mut records, mut causes) = (Records::default(), Vec::new());
+    for last in 5..=7 {
+        let value = format!("\x0a\x0b10.0.1.{last}/24");
+        records.take("overlay_peer_table", &format!("e{last}"), value.as_bytes());
+    }
+    definitions::misplaced(&network, &services, &records, &mut causes);
+    check(
+        &Vec::from_iter(causes.iter().map(|it| it.finding.to_string())),
+        &[
+            r#"address: endpoint "e5" in network app has the auxiliary address "router" 10.0.1.5"#,
+            r#"address: endpoint "e7" in network app has the VIP of service web 10.0.1.7"#,
+        ],
+    );
+}
+
+#[test]
 fn member_without_answers_is_found() {
     let found = found(|facts| facts.node.silent = vec![facts.members[1].id.clone()]);
     let expected = r#"silent: "n2" is up but does not answer requests"#;
@@ -430,6 +479,50 @@ async fn host_that_is_down_is_found_until_it_returns() {
     let kinds: Vec<(&str, Kind)> = found.iter().map(|it| (&*it.0, it.1.kind)).collect();
     assert_eq!(kinds, [("a", Kind::Down), ("b", Kind::Down)]);
     rig.restart("c").await;
+    rig.findings(8).await;
+    assert_eq!(rig.findings(1).await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_an_old_host_ignores_is_found_until_it_is_upgraded() {
+    let mut rig = Rig::new(2);
+    let db = rig.cluster.start("new").await.into_node();
+    rig.watch("new", db.clone());
+    let definitions = Definitions::open(&db).await.unwrap();
+    tokio::spawn(definitions.clone().maintain());
+    let addresses = Addresses::start(&db).await.unwrap();
+    let network = |name: &str, subnet: &str| NewNetwork {
+        name: name.to_owned().try_into().unwrap(),
+        vni: None,
+        subnets: Some(vec![subnet.to_owned()].try_into().unwrap()),
+        settings: NetworkSettings::default(),
+    };
+    let mail = network("mail", "10.1.0.0/24");
+    let mail = definitions.create_network(&mail).await.unwrap().definition;
+    let (id, key, ip) = (
+        mail.id(),
+        Key::new("dns").unwrap(),
+        "10.1.0.254".parse().ok(),
+    );
+    addresses.assign(&id, mail.subnets, &key, ip).await.unwrap();
+    assert_eq!(rig.findings(8).await, []);
+
+    // Without `maintain` it publishes no record.
+    let db = rig.cluster.start("old").await.into_node();
+    let old = Definitions::open(&db).await.unwrap();
+    old.networks().await.unwrap();
+    let (ranged, mut options) = (network("ranged", "10.2.0.0/24"), NetworkOptions::default());
+    options.ranges.push("10.2.0.0/25".parse().unwrap());
+    let created = definitions.create_network_with(&ranged, &options).await;
+    created.unwrap();
+    rig.findings(8).await;
+    let found = Vec::from_iter(rig.findings(1).await.iter().map(|it| it.1.to_string()));
+    let expected = [
+        "definition: network ranged has an address range, a gateway or auxiliary addresses, which the old agents on old at ",
+        "address: network mail: the old agents on old at ",
+    ];
+    check(&found, &expected);
+    tokio::spawn(old.maintain());
     rig.findings(8).await;
     assert_eq!(rig.findings(1).await, []);
 }

@@ -108,6 +108,8 @@ impl Problem {
         defined, CONFLICT, "defined", "Another definition is in the way";
         /// Hosts or services use the network.
         network_in_use, CONFLICT, "network-in-use", "Hosts or services use the network";
+        /// Hosts run a version that would violate the request.
+        upgrade_needed, CONFLICT, "upgrade-needed", "Hosts need an upgrade first";
         /// The node to remove, or its host, is up.
         member_up, CONFLICT, "member-up", "The node is not dead";
         /// An id or an address belongs to another endpoint.

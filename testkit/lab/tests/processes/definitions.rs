@@ -7,6 +7,7 @@ use agent::api::definitions::{
     NetworkDefinition, NetworkDefinitions, NetworkSettings, NewNetwork, NewService,
     ServiceDefinition,
 };
+use agent::api::hosts::Hosts;
 use anyhow::{Context as _, Result, ensure};
 use diagnostic::Call;
 use lab::e2e::agent::Agent;
@@ -165,5 +166,84 @@ fn networks_are_managed_on_the_command_line() -> Result<()> {
         code == Some(2) && usage.contains("one subnet of each address family"),
         "{usage}"
     );
+    Ok(())
+}
+
+#[test]
+fn address_options_are_set_and_shown_on_the_command_line() -> Result<()> {
+    let agent = Agent::start::<&str>("n1", &[])?;
+    let run = |line: &str| -> Result<(Option<i32>, String)> {
+        let mut command = Command::new(binary()?);
+        command.arg("network").args(line.split(' '));
+        let output = command
+            .arg(format!("--agent={}", agent.diagnostic))
+            .output()?;
+        let text = [output.stdout, output.stderr].concat();
+        Ok((output.status.code(), String::from_utf8(text)?))
+    };
+    let create = "create app --subnet 10.9.0.0/24 --ip-range 10.9.0.128/25 --gateway 10.9.0.254 --aux-address a=10.9.0.130,b=10.9.0.5";
+    let created = run(create)?;
+    ensure!(
+        created.0 == Some(0) && run(create)? == created,
+        "{created:?}"
+    );
+    let (_, shown) = run("inspect app")?;
+    let lines = "IP range: 10.9.0.128/25\n  gateway:  10.9.0.254\n  aux:      a=10.9.0.130\n  aux:      b=10.9.0.5\n";
+    ensure!(shown.contains(lines), "{shown}");
+    let shown: Value = serde_json::from_str(&run("inspect app -o json")?.1)?;
+    ensure!(shown[0]["ip_ranges"] == json!(["10.9.0.128/25"]), "{shown}");
+    for (flags, code, reason) in [
+        (
+            "app --subnet 10.9.0.0/24 --gateway 10.9.0.2",
+            1,
+            "exists with other",
+        ),
+        (
+            "x --subnet 10.8.0.0/24 --ip-range 10.7.0.0/25",
+            1,
+            "not within a subnet",
+        ),
+        (
+            "x --subnet 10.8.0.0/24 --gateway 10.8.0.2 -d bridge",
+            1,
+            "driver overlay",
+        ),
+        ("host", 1, "the name host is reserved"),
+        ("x --ip-range 10.8.0.0/25", 2, "--subnet"),
+        (
+            "x --subnet 10.8.0.0/24 --ip-range 10.8.0.0",
+            2,
+            "prefix length",
+        ),
+        (
+            "x --subnet 10.8.0.0/24 --aux-address 10.8.0.5",
+            2,
+            "NAME=IP",
+        ),
+        (
+            "x --subnet 10.8.0.0/24 --aux-address a=10.8.0.5,a=10.8.0.6",
+            2,
+            "twice",
+        ),
+    ] {
+        let refused = run(&format!("create {flags}"))?;
+        ensure!(
+            refused.0 == Some(code) && refused.1.contains(reason),
+            "{refused:?}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn hosts_publish_their_versions() -> Result<()> {
+    let agents = Agent::start_chain::<&str>(2, &[])?;
+    let version = String::from_utf8(Command::new(binary()?).arg("--version").output()?.stdout)?;
+    until("the records of both hosts", SOON, || {
+        let mut hosts = call(&agents[0], &Hosts::get())?.hosts;
+        hosts.retain(|it| it.name.is_some() && it.capabilities.contains("addresses"));
+        hosts.retain(|it| it.up && version.trim_end().ends_with(&format!(" {}", it.version)));
+        Ok(hosts.len() == 2)
+    })?;
     Ok(())
 }

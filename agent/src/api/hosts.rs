@@ -1,0 +1,65 @@
+//! Resources of `/v1/hosts`, and the requests for them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use diagnostic::Call;
+use libnetwork::hosts;
+use networkdb::NodeName;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The hosts of the cluster.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Hosts {
+    /// The hosts, sorted by the id of their node. Failed and stopped ones are included.
+    pub hosts: Vec<Host>,
+}
+
+/// A host of the cluster.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Host {
+    /// The id of its node.
+    #[schema(value_type = String)]
+    pub node: NodeName,
+    /// Its host name; absent if it has published no record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub name: Option<String>,
+    /// Its address; absent if it failed before this agent started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, required = false, nullable = false)]
+    pub address: Option<IpAddr>,
+    /// True if its agent answers.
+    pub up: bool,
+    /// Version of its agent; `86a5d80` if it has published no record.
+    pub version: String,
+    /// Rules that its agent follows. A feature that needs one is refused until all hosts have it.
+    #[schema(value_type = Vec<String>)]
+    pub capabilities: BTreeSet<String>,
+}
+
+impl Hosts {
+    /// Requests all hosts.
+    #[must_use]
+    pub fn get() -> Call<Self> {
+        Call::get(&["hosts"])
+    }
+}
+
+impl From<hosts::Hosts> for Hosts {
+    fn from(hosts: hosts::Hosts) -> Self {
+        let hosts = hosts.iter().cloned().map(|host| Host {
+            node: host.id.name().clone(),
+            name: host.name,
+            address: host.address,
+            up: host.is_up,
+            version: host.version,
+            capabilities: host.capabilities,
+        });
+        let hosts = hosts.collect();
+        Self { hosts }
+    }
+}

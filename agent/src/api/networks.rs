@@ -1,0 +1,189 @@
+//! Networks of `/v1/definitions` with their options, and the requests for them.
+//!
+//! The types of [`definitions`] read and write the same resources without the options.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use diagnostic::{Call, Method};
+use ipnet::IpNet;
+use libnetwork::definitions::NetworkOptions;
+use libnetwork::{Name, Subnets};
+use overlay_sync::Vni;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::definitions::{self, NetworkDefinition, NewNetwork};
+
+/// The networks of the cluster, and those of this host.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[schema(as = NetworkDefinitions)]
+#[non_exhaustive]
+pub struct NetworkList {
+    /// The networks, sorted by id. Those of this host are the last ones.
+    pub networks: Vec<NetworkDetails>,
+}
+
+/// A network with its options.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct NetworkDetails {
+    /// The network.
+    #[serde(flatten)]
+    pub definition: NetworkDefinition,
+    /// Ranges of the automatic addresses; absent for the whole subnets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, required = false)]
+    pub ip_ranges: Vec<IpNet>,
+    /// Gateways; absent for the first address of each subnet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, required = false)]
+    pub gateways: Vec<IpAddr>,
+    /// Addresses that no container and no service gets, by name; absent if there are none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>, required = false)]
+    pub aux_addresses: BTreeMap<String, IpAddr>,
+    /// Driver options that are passed on to the container engines; absent if there are none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(required = false)]
+    pub driver_options: BTreeMap<String, String>,
+}
+
+/// A network to create. A network of this host has no VNI, MTU, labels, ranges, gateways and auxiliary addresses.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = NewNetwork)]
+#[non_exhaustive]
+pub struct NetworkRequest {
+    /// The name.
+    #[schema(value_type = String, pattern = r"^[A-Za-z0-9][A-Za-z0-9_.\-]{0,127}$(?!\n)")]
+    pub name: Name,
+    /// The driver: `overlay` for all hosts, `bridge` for this one, or the name of a network plugin for Docker.
+    #[serde(default = "definitions::overlay")]
+    #[schema(min_length = 1, max_length = 64)]
+    pub driver: String,
+    /// VXLAN network identifier. The agent chooses it if it is absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>, minimum = 4096, maximum = 16777215)]
+    pub vni: Option<Vni>,
+    /// The subnets: one of IPv4, one of IPv6, or both. The agent chooses one of IPv4 if they are absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<String>>, min_items = 1, max_items = 2)]
+    pub subnets: Option<Subnets>,
+    /// MTU of the containers, in bytes. If it is absent, it follows from the hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 68, maximum = 65535)]
+    pub mtu: Option<u32>,
+    /// Containers reach only each other, and nothing outside of the network.
+    #[serde(default)]
+    pub internal: bool,
+    /// Containers reach each other. False only with the driver `bridge`.
+    #[serde(default = "definitions::yes")]
+    pub icc: bool,
+    /// Labels of the operator.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// Ranges of the automatic addresses, at most one in each subnet, for example 10.0.17.0/24. Needs `subnets`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, max_items = 2)]
+    pub ip_ranges: Vec<IpNet>,
+    /// Gateways, at most one in each subnet. The default is the first address. Needs `subnets`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, max_items = 2)]
+    pub gateways: Vec<IpAddr>,
+    /// Up to 256 addresses that no container and no service gets, by name. Needs `subnets`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub aux_addresses: BTreeMap<String, IpAddr>,
+}
+
+impl NetworkList {
+    /// Requests all networks.
+    #[must_use]
+    pub fn get() -> Call<Self> {
+        Call::get(&["definitions", "networks"])
+    }
+}
+
+impl NetworkDetails {
+    /// Requests a network by id or name.
+    #[must_use]
+    pub fn get(network: &str) -> Call<Self> {
+        Call::get(&["definitions", "networks", network])
+    }
+
+    fn new(definition: NetworkDefinition, options: NetworkOptions) -> Self {
+        Self {
+            definition,
+            ip_ranges: options.ranges,
+            gateways: options.gateways,
+            aux_addresses: options.reserved,
+            driver_options: options.driver,
+        }
+    }
+}
+
+impl NetworkRequest {
+    /// Requests to create this network.
+    #[must_use]
+    pub fn create(&self) -> Call<NetworkDetails> {
+        Call::new(Method::POST, &["definitions", "networks"]).with_body(self)
+    }
+
+    /// Separates the options from the other settings.
+    #[must_use]
+    pub fn into_parts(self) -> (NewNetwork, NetworkOptions) {
+        let mut options = NetworkOptions::default();
+        options.ranges = self.ip_ranges.iter().map(IpNet::trunc).collect();
+        (options.gateways, options.reserved) = (self.gateways, self.aux_addresses);
+        let new = NewNetwork {
+            name: self.name,
+            driver: self.driver,
+            vni: self.vni,
+            subnets: self.subnets,
+            mtu: self.mtu,
+            internal: self.internal,
+            icc: self.icc,
+            labels: self.labels,
+        };
+        (new, options)
+    }
+}
+
+impl FromIterator<NetworkDetails> for NetworkList {
+    fn from_iter<T: IntoIterator<Item = NetworkDetails>>(networks: T) -> Self {
+        let networks = networks.into_iter().collect();
+        Self { networks }
+    }
+}
+
+impl From<NetworkDefinition> for NetworkDetails {
+    fn from(definition: NetworkDefinition) -> Self {
+        Self::new(definition, NetworkOptions::default())
+    }
+}
+
+impl From<libnetwork::NetworkDefinition> for NetworkDetails {
+    fn from(definition: libnetwork::NetworkDefinition) -> Self {
+        let options = definition.options();
+        Self::new(definition.into(), options)
+    }
+}
+
+impl From<NewNetwork> for NetworkRequest {
+    fn from(new: NewNetwork) -> Self {
+        Self {
+            name: new.name,
+            driver: new.driver,
+            vni: new.vni,
+            subnets: new.subnets,
+            mtu: new.mtu,
+            internal: new.internal,
+            icc: new.icc,
+            labels: new.labels,
+            ip_ranges: Vec::new(),
+            gateways: Vec::new(),
+            aux_addresses: BTreeMap::new(),
+        }
+    }
+}
