@@ -14,6 +14,8 @@ use networkdb::{Db, Key, NetworkId, Raw, Table, TableName, TableOptions, WriteEr
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use tokio::time::Instant;
 
+use crate::addresses::allowed;
+
 /// A running agent. After a crash, its tables are those on the disk of its host.
 #[derive(Clone, Debug)]
 pub(crate) struct Agent {
@@ -30,6 +32,8 @@ pub(crate) struct Assigned {
     pub offset: u32,
     /// Time that the host needed for the address.
     pub took: Duration,
+    /// The options of the network allow the address.
+    pub is_allowed: bool,
 }
 
 /// Reads the virtual clock.
@@ -97,6 +101,8 @@ impl Agent {
         joined.map_err(|error| error.to_string())?;
         let ip = offset.and_then(|offset| subnets.addresses(offset).next());
         let (since, ip) = (now(), ip.map(|ip| ip.addr()));
+        let mut own = self.addresses.endpoints().into_iter();
+        let is_fixed = ip.is_some() || own.any(|it| it.endpoint == *endpoint);
         let assigned = self.addresses.assign(&id, subnets, endpoint, ip).await;
         let assigned = assigned.map_err(|error| error.to_string())?;
         let took = now() - since;
@@ -107,7 +113,13 @@ impl Agent {
             .await;
         written.map_err(|error| error.to_string())?;
         let offset = subnets.offset_of(ip).expect("an address of the subnet");
-        Ok(Assigned { ip, offset, took })
+        let is_allowed = allowed(network, is_fixed).contains(&ip);
+        Ok(Assigned {
+            ip,
+            offset,
+            took,
+            is_allowed,
+        })
     }
 
     /// Deletes the records of a container that has stopped.

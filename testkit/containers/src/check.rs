@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use libnetwork::NetworkDefinition;
 use libnetwork::cluster::CLUSTER;
-use libnetwork::{NetworkDefinition, ServiceDefinition};
 use networkdb::Key;
 
 use crate::agent::{Agent, now};
@@ -79,6 +79,9 @@ impl World {
     fn check_now(&self) -> Result<(), String> {
         self.check_definitions()?;
         self.check_endpoints()?;
+        if let Some((_, agent)) = self.agents().next() {
+            self.check_shared_vips(agent)?;
+        }
         self.check_leases()
     }
 
@@ -129,7 +132,7 @@ impl World {
         self.check_conflicts(&observed)
     }
 
-    /// Checks that networks exclude each other only after a partition, and services never.
+    /// Checks that networks exclude each other only after a partition.
     fn check_conflicts(&self, observed: &Defined) -> Result<(), String> {
         let networks = networks(observed);
         let is_known = |id: &String| {
@@ -142,20 +145,6 @@ impl World {
             let is_new = !self.conflicts.contains(&pair) && !self.is_apart;
             if is_new && is_known(&pair.0) && is_known(&pair.1) {
                 return Err(format!("A5: {pair:?} have a conflict"));
-            }
-        }
-        let mut vips = BTreeSet::new();
-        for ((kind, key), value) in observed {
-            if *kind == Kind::Service {
-                let key = Key::new(key.as_str()).expect("written from a key");
-                let service = ServiceDefinition::decode(&key, value).expect("written by an agent");
-                let is_defined = networks.iter().any(|it| it.id() == service.network);
-                if is_defined
-                    && let Some(vip) = service.vip
-                    && !vips.insert((service.network, vip))
-                {
-                    return Err(format!("A12: two services have the VIP {vip}"));
-                }
             }
         }
         Ok(())
@@ -252,6 +241,11 @@ impl World {
             self.definitions.insert(name, definition);
         }
         self.conflicts = conflicts(&networks(&observed));
+        let shared = self
+            .agents()
+            .next()
+            .map(|(_, it)| self.check_shared_vips(it));
+        self.shared_vips = shared.and_then(Result::ok).unwrap_or_default();
         self.open.clear();
         self.forgotten.clear();
         (self.is_apart, self.is_restored) = (false, false);

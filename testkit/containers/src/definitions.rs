@@ -94,7 +94,7 @@ pub(crate) fn records(agent: &Agent) -> Records {
 }
 
 /// Merges the definitions of several disks. The newest version wins.
-fn merge<'a>(hosts: impl Iterator<Item = &'a Host>) -> Records {
+pub(crate) fn merge<'a>(hosts: impl Iterator<Item = &'a Host>) -> Records {
     let mut newest = Records::new();
     for agent in hosts.filter_map(|host| host.agent.as_ref()) {
         for (name, record) in records(agent) {

@@ -8,16 +8,19 @@
 //! |---|---|
 //! | A1 | A definition that was created and not removed exists on all hosts, while one disk that had it survives. |
 //! | A2 | A removed definition does not return, unless a host was attached to the network. |
-//! | A3 | A network with endpoints is defined, and all hosts have the same definitions. Networks exclude each other only after a partition, and services never have the same VIP. |
+//! | A3 | A network with endpoints is defined, and all hosts have the same definitions. Networks exclude each other only after a partition. |
 //! | B1 | Without a partition, two running containers never have the same address, whatever agents and hosts do. |
 //! | B2 | After a partition, each running container has an address of its own on all hosts, or its host has reported that it lost it. |
 //! | B3 | When all containers are deleted and the failed hosts have expired, no lease is left. |
 //! | B4 | A host gets an address in time, however many others fail. |
+//! | B5 | No container gets the gateway or an auxiliary address. Automatic addresses are in the range of the network. |
+//! | B6 | Without a partition, no container has the VIP of a service. After one, a service that shares its VIP moves if an address is free. |
 //!
 //! An address can be given out twice, and a definition can get a rival, if no running agent knows it for a moment: all that
 //! knew it have failed or are paused. The same holds after a disk was replaced by an old copy. Such cases are treated like a
 //! partition. What both sides of a partition change may have either result.
 
+mod addresses;
 mod agent;
 mod check;
 mod definitions;

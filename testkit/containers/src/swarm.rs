@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use libnetwork::cluster::{
-    ChangeError, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
+    ChangeError, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest, services,
 };
-use libnetwork::{Name, Subnets};
+use libnetwork::{Name, NetworkDefinition};
 use networkdb::Key;
 use overlay_sync::Vni;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
+use crate::addresses::PLANS;
 use crate::agent::Agent;
 use crate::definitions::{Change, Kind, RecordName, Written};
 use crate::world::{Failure, Life, REAP, State, World};
@@ -26,14 +27,6 @@ const PAUSE_MAX: u64 = 1_500;
 const STEPS_PER_CHECK: usize = 40;
 /// Names of networks. There are few, so that hosts choose the same ones.
 const NETWORKS: [&str; 3] = ["app", "db", "web"];
-/// Their subnets, some with fewer addresses than the hosts need. The last one contains two others.
-const SUBNETS: [&str; 5] = [
-    "10.1.0.0/28",
-    "10.1.1.0/27",
-    "10.1.2.0/26",
-    "10.1.4.0/24",
-    "10.1.0.0/23",
-];
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
@@ -208,20 +201,34 @@ impl Swarm {
         let networks = agent.map(|agent| agent.definitions.known_networks());
         let networks = networks.unwrap_or_default();
         // Most containers are in one network.
-        let mut ids = networks.iter().map(|network| network.id());
-        let nth = self.rng.random_range(0..6) / 4;
-        let Some(network) = ids.nth(nth) else {
+        let Some(network) = networks.iter().nth(self.rng.random_range(0..6) / 4) else {
             return;
         };
-        let used = world.containers.values().filter(|it| it.network == network);
-        let used: Vec<u32> = used.filter_map(|it| Some(it.address?.1)).collect();
-        let offset = match self.rng.random_range(0..8) {
-            0 => Some(self.rng.random_range(2..20)),
-            1 => used.choose(&mut self.rng).copied(),
-            _ => None,
-        };
-        let endpoint = world.add_container(host, network);
+        let offset = self.fixed_offset(world, network);
+        let endpoint = world.add_container(host, network.id());
         world.run_container(host, &endpoint, offset);
+    }
+
+    /// Sometimes chooses a fixed address: at the start of the subnet, at its end, of a container, or of a service.
+    fn fixed_offset(&mut self, world: &World, network: &NetworkDefinition) -> Option<u32> {
+        let (id, subnets) = (network.id(), network.subnets);
+        let used: Vec<u32> = match self.rng.random_range(0..12) {
+            0 => (1..20).collect(),
+            1 => (subnets.vips().end - 3..=subnets.vips().end).collect(),
+            2 => {
+                let used = world.containers.values().filter(|it| it.network == id);
+                used.filter_map(|it| Some(it.address?.1)).collect()
+            }
+            3 => {
+                let agents = world.hosts.iter().filter_map(|host| host.up());
+                let services = agents.flat_map(|agent| services(&agent.db));
+                let mut vips = Vec::from_iter(services.filter_map(|it| subnets.offset_of(it.vip?)));
+                vips.sort_unstable();
+                vips
+            }
+            _ => Vec::new(),
+        };
+        used.choose(&mut self.rng).copied()
     }
 
     fn change_container(&mut self, world: &mut World) {
@@ -252,8 +259,8 @@ impl Swarm {
         let names: Vec<RecordName> = world.definitions.keys().cloned().collect();
         let chosen = names.choose(&mut self.rng).cloned();
         match (self.rng.random_range(0..6), chosen) {
-            (0..3, _) | (_, None) => self.create_network(world, host, agent),
-            (3, _) => self.create_service(world, host, agent),
+            (0..2, _) | (_, None) => self.create_network(world, host, agent),
+            (2..4, _) => self.create_service(world, host, agent),
             (4, Some(name)) if name.0 == Kind::Network => {
                 let mtu = self.rng.random_range(1_300..1_400);
                 change_network(world, (host, agent), name, mtu);
@@ -264,20 +271,22 @@ impl Swarm {
 
     pub(crate) fn create_network(&mut self, world: &mut World, host: usize, agent: Agent) {
         let subject = *NETWORKS.choose(&mut self.rng).expect("three of them");
-        let subnet = *SUBNETS.choose(&mut self.rng).expect("five of them");
+        let plan = *PLANS.choose(&mut self.rng).expect("nine of them");
         let vni = self.rng.random_bool(0.3);
         let vni = vni.then(|| self.rng.random_range(5_000..5_003));
-        let subnets = Subnets::try_from(vec![subnet.to_owned()]);
         let new = NewNetwork {
             name: name(subject),
             vni: vni.and_then(Vni::new),
-            subnets: Some(subnets.expect("one subnet")),
+            subnets: Some(plan.subnets()),
             settings: NetworkSettings::default(),
         };
-        let what = format!("create network {subject} with {subnet} and VNI {vni:?}");
+        let what = format!("create network {subject} with {plan:?} and VNI {vni:?}");
         let change = creation(world, what, subject.to_owned());
         world.change(host, change, async move {
-            let created = agent.definitions.create_network(&new).await;
+            let created = agent
+                .definitions
+                .create_network_with(&new, &plan.options())
+                .await;
             let created = created.map_err(|error| error.to_string())?;
             Ok(Written {
                 name: (Kind::Network, created.definition.id().to_string()),
@@ -289,21 +298,28 @@ impl Swarm {
 
     fn create_service(&mut self, world: &mut World, host: usize, agent: Agent) {
         let networks = agent.definitions.known_networks();
-        // The others have few VIPs.
-        let networks = networks.iter().filter(|it| it.subnets.vips().len() > 2);
-        let networks: Vec<_> = networks.map(|network| network.id()).collect();
-        let Some(network) = networks.choose(&mut self.rng).map(ToString::to_string) else {
+        let Some(network) = networks.iter().nth(self.rng.random_range(0..6) / 4) else {
             return;
         };
-        let service = *["api", "cache"].choose(&mut self.rng).expect("two of them");
+        let offset = self.fixed_offset(world, network);
+        let vip = offset.and_then(|offset| network.subnets.addresses(offset).next());
+        let vip = vip.map_or(VipRequest::Any, |vip| VipRequest::Fixed(vip.addr()));
+        let network = network.id().to_string();
+        let service = *["api", "cache", "queue"]
+            .choose(&mut self.rng)
+            .expect("three of them");
         let new = NewService {
             network: network.clone(),
             name: name(service),
-            vip: VipRequest::Any,
+            vip,
             settings: ServiceSettings::default(),
         };
         let subject = format!("{network}/{service}");
-        let change = creation(world, format!("create service {subject}"), subject);
+        let change = creation(
+            world,
+            format!("create service {subject}, VIP {vip:?}"),
+            subject,
+        );
         world.change(host, change, async move {
             let created = agent.definitions.create_service(&new).await;
             let created = created.map_err(|error| error.to_string())?;

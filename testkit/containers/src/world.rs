@@ -135,6 +135,8 @@ pub(crate) struct World {
     pub forgotten: BTreeSet<(NetworkId, IpAddr)>,
     /// Networks that share a name, a VNI or addresses since a partition.
     pub conflicts: BTreeSet<(String, String)>,
+    /// VIPs that were given out twice, and whose services cannot move.
+    pub shared_vips: BTreeSet<(NetworkId, IpAddr)>,
     pub history: Vec<String>,
     /// Protocol rules that the nodes do not follow.
     disabled: Vec<Rule>,
@@ -158,6 +160,7 @@ impl World {
             cuts: BTreeSet::new(),
             forgotten: BTreeSet::new(),
             conflicts: BTreeSet::new(),
+            shared_vips: BTreeSet::new(),
             history: Vec::new(),
             disabled: disabled.to_vec(),
             started: now(),
@@ -420,7 +423,8 @@ impl World {
             let done = done.expect("no call panics");
             self.handle(done).await?;
         }
-        self.note_disconnected()
+        self.note_disconnected()?;
+        self.check_new_vips().map_err(|why| self.failure(why))
     }
 
     async fn handle(&mut self, (host, run, done): (usize, u32, Done)) -> Result<(), Failure> {

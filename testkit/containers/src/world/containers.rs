@@ -124,7 +124,12 @@ impl World {
         (endpoint, before): (&Key, u32),
         result: Result<Assigned, String>,
     ) -> Result<(), Failure> {
-        let Assigned { ip, offset, took } = match result {
+        let Assigned {
+            ip,
+            offset,
+            took,
+            is_allowed,
+        } = match result {
             Ok(assigned) => assigned,
             Err(error) => {
                 self.note(format_args!("# {endpoint} does not run: {error}"));
@@ -133,6 +138,9 @@ impl World {
             }
         };
         self.note(format_args!("# {endpoint} has {ip} after {took:?}"));
+        if !is_allowed {
+            return Err(self.failure(format_args!("B5: {endpoint} has {ip}")));
+        }
         // A host makes one request after another, and one of them can be for its reserve.
         let requests = self.hosts[host].requests - before + 1;
         let limit = REQUEST_MAX.saturating_mul(requests);
@@ -159,7 +167,7 @@ impl World {
         }
     }
 
-    fn may_be_given_twice(&self, network: &NetworkId, ip: IpAddr) -> bool {
+    pub(crate) fn may_be_given_twice(&self, network: &NetworkId, ip: IpAddr) -> bool {
         self.is_apart || self.forgotten.contains(&(network.clone(), ip))
     }
 
