@@ -42,18 +42,14 @@ pid_of() {
     at "$1" docker inspect -f '{{.State.Pid}}' "$2"
 }
 
-# Prints a line for the reply to each name: ask PID UDP|TCP TYPE NAME...
+# Prints a line for the reply to each name: ask PID UDP|TCP|UDP,TCP TYPE NAME...
 ask() {
     python3 "$BATS_TEST_DIRNAME/ask.py" "$@"
 }
 
-# Succeeds if a container gets a reply over UDP and over TCP: answers REPLY PID TYPE NAME...
+# Succeeds if a container gets a reply over UDP and over TCP: answers REPLY PID TYPE NAME
 answers() {
-    local transport reply
-    for transport in UDP TCP; do
-        reply=$(ask "$2" $transport "${@:3}") || return
-        [ "$reply" = "$1" ] || { echo "${*:3} over $transport: '$reply', not '$1'"; return 1; }
-    done
+    diff <(printf '%s\n' "$1" "$1") <(ask "$2" UDP,TCP "$3" "$4")
 }
 
 # Prints the process of a host's shim, which the log names: shim_of HOST
