@@ -117,10 +117,14 @@ class Comparison:
         return difference is not None
 
     def wait(self, complaints: Callable[[], list[str]]) -> None:
-        """Calls a function until it returns no complaints, and raises those that it has at the deadline."""
+        """Calls a function until it returns no complaints. Raises those of the first call that begins after the deadline."""
         deadline, pause = time.monotonic() + self.deadline_seconds, 0.05
-        while lines := complaints():
-            if time.monotonic() > deadline:
+        while True:
+            is_last = time.monotonic() > deadline
+            lines = complaints()
+            if not lines:
+                return
+            if is_last:
                 raise Mismatch("\n".join(lines[:8] + [f"and {len(lines) - 8} more"] * (len(lines) > 8)))
             time.sleep(pause)
             pause = min(pause * 2, 1.0)
