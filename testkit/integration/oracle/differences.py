@@ -83,6 +83,13 @@ def ipv6_offset_differs(step: Step) -> bool:
     return step.only_fails_on_ours("") and not ipv6 <= ipv4
 
 
+def offset_is_ipv6_gateway(step: Step) -> bool:
+    # The sequences leave the IPv6 gateway at the first address.
+    networks = step.bridge_before.networks[step.command.host].values()
+    firsts = {str(ipaddress.ip_network(network.pool["Subnet"])[1]) for network in networks if network.has_ipv6}
+    return any(step.only_fails_on_ours(address) for address in step.requested(4) if address in firsts)
+
+
 def option_restricts(step: Step) -> bool:
     options = [name for name in RESTRICTING_OPTIONS for option in step.command.values("-o") if name in option]
     return any(step.only_fails_on_ours(name.partition("=")[0]) for name in options)
@@ -94,6 +101,7 @@ DIFFERENCES = [
     Difference("remove-stopped", ends_sequence=True, explains_answers=network_has_stopped_user),
     Difference("address-order", ends_sequence=True, explains_codes=address_was_assigned),
     Difference("ip6-offset", ends_sequence=True, explains_codes=ipv6_offset_differs),
+    Difference("ip6-gateway", ends_sequence=True, explains_codes=offset_is_ipv6_gateway),
     Difference("restricting-option", ends_sequence=True, explains_codes=option_restricts),
 ]
 
