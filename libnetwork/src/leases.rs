@@ -137,6 +137,21 @@ pub(crate) fn vip_holder<'a>(
     Some(&lease.host)
 }
 
+/// Returns another host that has leased an offset, and is not among those that have `accepted` it as a VIP.
+pub(crate) fn silent_holder<'a>(
+    offset: u32,
+    leases: &'a [Lease],
+    me: &NodeId,
+    accepted: &BTreeSet<NodeId>,
+) -> Option<&'a NodeId> {
+    let around = leases
+        .iter()
+        .filter(|it| it.block.offsets().contains(&offset));
+    around
+        .map(|lease| &lease.host)
+        .find(|host| *host != me && !accepted.contains(*host))
+}
+
 /// Decides whether a host has the lease that it requested, after all live members have accepted it with these `answers`.
 ///
 /// Returns the addresses of a requested block that other hosts have leased, but that are missing in `leases`. This host does
@@ -319,6 +334,9 @@ pub(crate) mod tests {
         assert_eq!(vip_holder(17, &known, &BTreeSet::new()), Some(&host(2)));
         assert_eq!(vip_holder(9, &known, &BTreeSet::new()), None);
         assert_eq!(vip_holder(9, &known, &[host(1)].into()), Some(&host(1)));
+        let silent = |me, accepted| silent_holder(9, &known, &host(me), &[host(accepted)].into());
+        assert_eq!(silent(3, 2), Some(&host(1)));
+        assert_eq!((silent(3, 1), silent(1, 2)), (None, None));
     }
 
     proptest! {

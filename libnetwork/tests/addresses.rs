@@ -266,8 +266,11 @@ async fn service_does_not_get_the_address_of_a_stopped_container_in_a_block() ->
     let ip = a.run("x", None).await?;
     refused(b.service("web", Some(&ip)).await, "host a has the address");
     cluster.crash("a").await;
-    sleep(DETECTION).await;
-    refused(b.service("web", Some(&ip)).await, "host a has the address");
+    for _ in ["undetected", "failed"] {
+        refused(b.service("web", Some(&ip)).await, "host a has the address");
+        sleep(DETECTION).await;
+    }
+    ensure!(b.definitions.services().await?.is_empty());
     Ok(())
 }
 

@@ -11,13 +11,15 @@ mod networks;
 mod services;
 mod upkeep;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{ConsentError, Decision, RecordRef, Store};
 use networkdb::{
-    Closed, Db, Entry, NetworkError, NetworkId, Raw, Table, TableName, TableOptions, WriteError,
+    Closed, Db, Entry, NetworkError, NetworkId, NodeId, Raw, Table, TableName, TableOptions,
+    WriteError,
 };
 use overlay_sync::network::NetworkConfigError;
 use tokio::time::sleep;
@@ -205,11 +207,12 @@ impl Definitions {
     }
 
     /// Creates a definition with the consent of all live hosts. `propose` returns it from what this host knows, and
-    /// gets the number of the attempt.
+    /// gets the number of the attempt. `object` gets the hosts that have accepted it, and can still refuse it.
     async fn create<T>(
         &self,
         table: &Table<Raw>,
         propose: impl Fn(u32) -> Result<Proposal<T>, CreateError>,
+        object: impl Fn(&T, &BTreeSet<NodeId>) -> Option<CreateError>,
     ) -> Result<Created<T>, CreateError> {
         let mut attempt = 1;
         loop {
@@ -225,7 +228,11 @@ impl Definitions {
                 }
             };
             match table.create_with_consent(&key, &value).await {
-                Ok(_) => {
+                Ok(answers) => {
+                    if let Some(error) = object(&definition, &answers.into_keys().collect()) {
+                        table.delete(&key).await.map_err(ConsentError::Write)?;
+                        return Err(error);
+                    }
                     let is_new = true;
                     return Ok(Created { definition, is_new });
                 }

@@ -135,7 +135,7 @@ impl Definitions {
         self.attach().await?;
         let occupied = self.occupied().await?;
         let propose = |_| new.propose(options, &self.known_networks(), &occupied);
-        self.create(&self.networks, propose).await
+        self.create(&self.networks, propose, |_, _| None).await
     }
 
     /// Returns a subnet that a new network can have, `None` if none is left.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use networkdb::{NetworkError, NetworkId, WriteError};
 use overlay_sync::record::PortConfig;
 
-use super::leases::{Known, reach};
+use super::leases::{Known, reach, unasked_owner};
 use super::{
     ChangeError, CreateError, Created, Definitions, Proposal, Undefined, network_in, service_in,
     services_in,
@@ -152,7 +152,10 @@ impl Definitions {
                 Ok(vip)
             })
         };
-        self.create(&self.services, propose).await
+        let object = |service: &_, accepted: &_| {
+            unasked_owner(&self.node, service, accepted).map(CreateError::VipInUse)
+        };
+        self.create(&self.services, propose, object).await
     }
 
     /// Returns a service of a network, which is given by id or name.

@@ -20,11 +20,11 @@ use crate::cluster::{COPY_TABLE, NETWORKS, SERVICES, cluster, each_record, hosts
 use crate::definitions::NetworkDefinition;
 use crate::hosts::Capability;
 use crate::layout::Layout;
-use crate::leases::{Lease, answer_with_vips, vip_holder};
+use crate::leases::{Lease, answer_with_vips, silent_holder, vip_holder};
 use crate::pool::{FixedAddressError, Grant, Pool};
 use crate::services::ServiceDefinition;
 
-/// What this host knows about the addresses of a network at one moment.
+/// The addresses of a network at one moment, as this host knows them.
 #[derive(Debug)]
 pub(crate) struct Known<'a> {
     pub(super) now: Duration,
@@ -181,6 +181,20 @@ pub(crate) fn vip_conflict(
     let leases = leases_in(store, network);
     let owner = is_own.or_else(|| vip_holder(offset, &leases, &failed_owners(store)));
     let owner = owner?.clone();
+    Some(FixedAddressError::InUse { ip, owner })
+}
+
+/// Returns a host that has the VIP of a new service in its block, and has not `accepted` it. Consent does not wait for a member
+/// that has stopped.
+pub(crate) fn unasked_owner(
+    db: &NetworkDb,
+    service: &ServiceDefinition,
+    accepted: &BTreeSet<NodeId>,
+) -> Option<FixedAddressError> {
+    let (network, ip) = (&service.network, service.vip?);
+    let offset = definition(db.store(), network)?.subnets.offset_of(ip)?;
+    let leases = leases_in(db.store(), network);
+    let owner = silent_holder(offset, &leases, db.id(), accepted)?.clone();
     Some(FixedAddressError::InUse { ip, owner })
 }
 

@@ -39,7 +39,9 @@ use self::disk::Disk;
 pub use self::disk::{Assigned, Disconnected};
 use self::known::consent_rule;
 pub use self::known::unprotected;
-pub(super) use self::known::{Known, container_addresses, failed_owners, reach, vip_conflict};
+pub(super) use self::known::{
+    Known, container_addresses, failed_owners, reach, unasked_owner, vip_conflict,
+};
 pub use self::requests::AssignError;
 use self::upkeep::Upkeep;
 use super::{cluster, each_record, hosts};
