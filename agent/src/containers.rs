@@ -11,7 +11,7 @@ use networkdb::internal::NetworkDb;
 use networkdb::{Key, NetworkId};
 use tokio::sync::watch;
 
-use crate::docker::Docker;
+use crate::engines::docker::Docker;
 
 /// The parts that have started.
 #[derive(Clone, Debug, Default)]

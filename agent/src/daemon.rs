@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use diagnostic::Extras;
+use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::{self, Addresses};
 use libnetwork::controller::HeldByShim;
 use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
@@ -20,17 +20,18 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
-use crate::args::AgentArgs;
-use crate::config::Settings;
+use crate::commands::args::AgentArgs;
 use crate::containers::{HostEndpoints, Started};
 use crate::datapath::RunningDataPath;
-use crate::diagnostics::DiagnosticServer;
-use crate::docker::Docker;
-use crate::info::AgentInfo;
-use crate::log::Log;
-use crate::signals::{SignalAction, Signals};
-use crate::status::Monitor;
-use crate::{addresses, definitions, docker, endpoints, leave, print_line, systemd};
+use crate::engines::docker::Docker;
+use crate::findings::Monitor;
+use crate::process::log::Log;
+use crate::process::signals::{SignalAction, Signals};
+use crate::process::systemd;
+use crate::routes::info::AgentInfo;
+use crate::routes::server::DiagnosticServer;
+use crate::settings::Settings;
+use crate::{print_line, routes};
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -85,7 +86,8 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
         Some(path) => Some(path.start(&db)?),
         None => None,
     };
-    let known = definitions::open(&db).await?;
+    let known = Definitions::open(&db).await?;
+    let known = known.with_version(env!("NETWORKDB_VERSION"));
     if let Some(path) = &data_path {
         path.follow(&known);
     }
@@ -106,8 +108,8 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let source = data_path.as_ref().map(RunningDataPath::source);
-    let monitor = Monitor::start(&host, join, source);
-    let extras = add_routes(monitor.add_to(info.extras()), &host, data_path.as_ref());
+    let monitor = Monitor::start(&host, join, source.clone());
+    let extras = routes::all(&info, &monitor, &host, source);
     let mut agent = Agent {
         diagnostics: DiagnosticServer::start(
             db.clone(),
@@ -126,21 +128,6 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
     };
     systemd::report(host.ready());
     agent.serve(flags, &mut signals).await
-}
-
-/// Adds the routes of networks and containers.
-fn add_routes(extras: Extras, host: &HostEndpoints, running: Option<&RunningDataPath>) -> Extras {
-    let (path, of_names) = (running.map(|running| running.source().path), host.clone());
-    let extras = extras
-        .with_endpoints(definitions::endpoints(&host.definitions, host))
-        .with_endpoints(addresses::endpoints(host).merge(endpoints::endpoints(host)))
-        .with_endpoints(docker::api::endpoints(host))
-        .with_network_names(move |name| of_names.network_id(name))
-        .with_endpoints(leave::endpoints(&host.db, path, host));
-    match running {
-        Some(running) => running.add_to(extras),
-        None => extras,
-    }
 }
 
 impl Agent {

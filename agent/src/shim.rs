@@ -19,7 +19,8 @@ use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::warn;
 
-use crate::{docker, log};
+use crate::engines::docker;
+use crate::process::log;
 
 /// Interval between two probes.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -1,0 +1,187 @@
+//! `networkdb attach`, `detach` and `run`: containers and programs on the networks of the cluster.
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::{Command, ExitCode, ExitStatus};
+
+use agent::api::endpoints::{AttachedEndpoint, NewAttachedEndpoint, detach as detach_call};
+use anyhow::{Context as _, Result};
+use clap::CommandFactory as _;
+use diagnostic::{Client, ClientError};
+use ipnet::IpNet;
+use libnetwork::sandbox::SandboxOptions;
+use libnetwork::{Name, Sandbox};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::commands::args::{Args, AttachArgs, DetachArgs, OutputFormat, RunArgs};
+use crate::{print_error, print_line};
+
+/// Exit code if the agent did not answer.
+const EXIT_NO_ANSWER: u8 = 3;
+
+/// Exit codes of `run` for its own errors, as those of `docker run`: the sandbox cannot be created, the command cannot be
+/// executed, and it does not exist.
+const EXIT_SANDBOX: u8 = 125;
+const EXIT_NOT_EXECUTABLE: u8 = 126;
+const EXIT_NO_COMMAND: u8 = 127;
+
+/// Added to the number of a signal that has ended a command, as in a shell.
+const EXIT_SIGNAL: i32 = 128;
+
+/// Attaches a container to a network.
+pub(crate) async fn attach(args: &AttachArgs) -> Result<ExitCode> {
+    let client = args.server.client()?;
+    let new = NewAttachedEndpoint {
+        netns: std::path::absolute(&args.netns).context("--netns")?,
+        ip: args.ip,
+        aliases: args.aliases.clone(),
+        ports: args.publish.clone(),
+    };
+    let name = args.name.clone();
+    let name = name.unwrap_or_else(|| name_of(&args.netns).unwrap_or_else(|| usage_error()));
+    match agent::call(&client, &new.attach(&args.network, &name)).await {
+        Ok(endpoint) => print_endpoint(&endpoint, args.output),
+        Err(error) => Ok(report(&client, error)),
+    }
+}
+
+/// Detaches a container from a network.
+pub(crate) async fn detach(args: &DetachArgs) -> Result<ExitCode> {
+    let client = args.server.client()?;
+    for name in &args.names {
+        if let Err(error) = agent::call(&client, &detach_call(&args.network, name)).await {
+            return Ok(report(&client, error));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs a command in a sandbox that is attached to a network.
+pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
+    let client = args.server.client()?;
+    let options = SandboxOptions {
+        hostname: args.name.to_string(),
+        ..SandboxOptions::default()
+    };
+    // The network of the host needs no namespace.
+    let created = match args.network.as_str() {
+        "host" => Sandbox::of_host(options),
+        _ => Sandbox::new(options),
+    };
+    let sandbox = match created {
+        Ok(sandbox) => sandbox,
+        Err(error) => {
+            print_error(&format!(
+                "cannot create a network namespace: {error}; are you root?"
+            ));
+            return Ok(EXIT_SANDBOX.into());
+        }
+    };
+    let new = NewAttachedEndpoint {
+        netns: sandbox.key(),
+        ip: args.ip,
+        aliases: args.aliases.clone(),
+        ports: args.publish.clone(),
+    };
+    let endpoint = match agent::call(&client, &new.attach(&args.network, &args.name)).await {
+        Ok(endpoint) => endpoint,
+        Err(error) => {
+            report(&client, error);
+            return Ok(EXIT_SANDBOX.into());
+        }
+    };
+    let code = execute(&sandbox, &args.command, &endpoint).await;
+    match agent::call(&client, &detach_call(&args.network, &args.name)).await {
+        // The agent removes the endpoint when the last process of the sandbox ends.
+        Ok(()) | Err(ClientError::Refused(_)) => {}
+        Err(error) => drop(report(&client, error)),
+    }
+    code
+}
+
+/// Runs a command in a sandbox to its end, and returns its exit code.
+async fn execute(
+    sandbox: &Sandbox,
+    command: &[String],
+    endpoint: &AttachedEndpoint,
+) -> Result<ExitCode> {
+    let [program, args @ ..] = command else {
+        return Ok(EXIT_NO_COMMAND.into());
+    };
+    let addresses: Vec<IpAddr> = endpoint.addresses.iter().map(IpNet::addr).collect();
+    // A terminal sends SIGINT to the command as well, which decides what it means.
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut command = Command::new(program);
+    let started = sandbox.start(command.args(args), &addresses, endpoint.name_server);
+    let mut child = match started {
+        Ok(child) => child,
+        Err(error) => {
+            print_error(&format!("{program}: {error}"));
+            let code = match error.kind() == ErrorKind::NotFound {
+                true => EXIT_NO_COMMAND,
+                false => EXIT_NOT_EXECUTABLE,
+            };
+            return Ok(code.into());
+        }
+    };
+    let pid = Pid::from_child(&child);
+    let mut ended = tokio::task::spawn_blocking(move || child.wait());
+    loop {
+        tokio::select! {
+            status = &mut ended => return Ok(exit_code(status??)),
+            _ = interrupt.recv() => {}
+            // It may have ended at this moment.
+            _ = terminate.recv() => drop(kill_process(pid, Signal::TERM)),
+        }
+    }
+}
+
+fn exit_code(status: ExitStatus) -> ExitCode {
+    let signal = status.signal().map(|signal| EXIT_SIGNAL + signal);
+    let code = status
+        .code()
+        .or(signal)
+        .and_then(|code| u8::try_from(code).ok());
+    code.map_or(ExitCode::FAILURE, ExitCode::from)
+}
+
+/// Returns the name of a namespace, such as `web` for `/run/netns/web`. Those of processes have none.
+fn name_of(netns: &Path) -> Option<Name> {
+    let name = netns.file_name().filter(|_| !netns.starts_with("/proc"));
+    Name::try_from(name?.to_str()?.to_owned()).ok()
+}
+
+fn usage_error() -> ! {
+    let text = "the file name of --netns is not that of an endpoint; add --name";
+    Args::command()
+        .error(clap::error::ErrorKind::MissingRequiredArgument, text)
+        .exit()
+}
+
+fn print_endpoint(endpoint: &AttachedEndpoint, output: OutputFormat) -> Result<ExitCode> {
+    match output {
+        OutputFormat::Text => {
+            let addresses = endpoint.addresses.iter().map(|net| net.addr().to_string());
+            print_line(&addresses.collect::<Vec<_>>().join(" "));
+        }
+        OutputFormat::Json => {
+            let text = serde_json::to_string_pretty(endpoint);
+            print_line(&text.context("cannot format the result")?);
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints why a request failed, and returns the exit code.
+fn report(client: &Client, error: ClientError) -> ExitCode {
+    if let ClientError::Refused(problem) = error {
+        print_error(&problem.to_string());
+        return ExitCode::FAILURE;
+    }
+    print_error(&agent::describe(client, &error.into()));
+    ExitCode::from(EXIT_NO_ANSWER)
+}

@@ -1,0 +1,233 @@
+//! The hosts of the demo, and the commands that run on them: the same as on real hosts.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv4Addr, TcpListener as StdListener, TcpStream as StdStream};
+use std::os::fd::AsFd as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use ipnet::IpNet;
+use libnetwork::Sandbox;
+use libnetwork::sandbox::SandboxOptions;
+use overlay_sync::kernel::container::{Interface, Namespace};
+use overlay_sync::kernel::host_bridge::HostBridge;
+use overlay_sync::mac::Mac;
+use overlay_sync::program;
+use rustix::mount::{MountFlags, mount};
+use rustix::process::{Signal, set_parent_process_death_signal};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::spawn_blocking;
+
+use super::now;
+use crate::commands::args::{DemoArgs, LogFormat, LogLevel};
+use crate::print_line;
+use crate::process::log::Log;
+use crate::process::signals::Signals;
+
+/// Files of the demo. They exist in memory and for its processes only.
+const DIR: &str = "/tmp";
+
+/// Bridge that connects the hosts, and their subnet.
+const BRIDGE: &str = "switch";
+const SUBNET: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 0);
+
+/// Characters of a token that are shown.
+const TOKEN_SHOWN: usize = 8;
+
+/// Port of the diagnostic server of each host.
+const DIAGNOSTIC_PORT: u16 = 2_000;
+
+/// Pause after a failed accept.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A host.
+#[derive(Debug)]
+struct Host {
+    name: String,
+    sandbox: Sandbox,
+    address: IpAddr,
+}
+
+/// Creates the hosts, and runs until Ctrl-C or SIGTERM. Standard input is the socket of the diagnostic server.
+pub(super) async fn run(args: &DemoArgs) -> Result<()> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    Log::start(LogLevel::Warn, LogFormat::Text);
+    let start = now();
+    let mut signals = Signals::listen()?;
+    let shown = async {
+        let listener = StdListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+        listener.set_nonblocking(true)?;
+        let listener = TcpListener::from_std(listener)?;
+        mount("tmpfs", DIR, "tmpfs", MountFlags::empty(), None)?;
+        let hosts = create(args.nodes)?;
+        show(&hosts).await?;
+        let (took, port) = (start.elapsed(), listener.local_addr()?.port());
+        print_line(&format!(
+            "\nThat took {took:.1?}. See the cluster at http://localhost:{port}/ui\nPress Ctrl-C to end it."
+        ));
+        forward(&listener, &hosts[0]).await;
+        Ok(())
+    };
+    tokio::select! {
+        result = shown => result,
+        _ = signals.next() => {
+            print_line("\nended, and nothing is left");
+            Ok(())
+        }
+    }
+}
+
+/// Connects hosts by a bridge.
+fn create(count: u16) -> Result<Vec<Host>> {
+    let mut machine = Namespace::host()?;
+    machine.set_bridge(&HostBridge {
+        name: BRIDGE.to_owned(),
+        gateways: Vec::new(),
+        is_internal: true,
+        is_isolating: false,
+        ports: BTreeSet::new(),
+    })?;
+    let mut hosts = Vec::new();
+    for number in 1..=count {
+        let name = format!("host{number}");
+        let sandbox = Sandbox::new(SandboxOptions {
+            hostname: name.clone(),
+            dirs: directories(&name)?,
+            ..SandboxOptions::default()
+        })?;
+        let address = Ipv4Addr::from_bits(SUBNET.to_bits() + u32::from(number)).into();
+        let interface = Interface {
+            port: name.clone(),
+            mac: Mac::of_endpoint(address),
+            addresses: vec![IpNet::new(address, 24)?],
+            gateways: Vec::new(),
+        };
+        let mut host = Namespace::open(&sandbox.key())?;
+        machine.connect(BRIDGE, &mut host, &interface)?;
+        hosts.push(Host {
+            name,
+            sandbox,
+            address,
+        });
+    }
+    Ok(hosts)
+}
+
+/// Creates the directories that a host does not share with this machine.
+fn directories(host: &str) -> Result<Vec<(PathBuf, PathBuf)>> {
+    let dir = Path::new(DIR).join(host);
+    let own = ["run", "var/lib"].map(|path| (dir.join(path), Path::new("/").join(path)));
+    for (dir, _) in &own {
+        fs::create_dir_all(dir)?;
+    }
+    // Containers need the file in `/run` to which `/etc/resolv.conf` can be a link.
+    let resolv_conf = fs::canonicalize("/etc/resolv.conf").unwrap_or_default();
+    if let Ok(path) = resolv_conf.strip_prefix("/run") {
+        let file = dir.join("run").join(path);
+        fs::create_dir_all(file.parent().context("a directory")?)?;
+        fs::write(file, "")?;
+    }
+    Ok(own.into())
+}
+
+/// Runs the commands that make a cluster, and shows them with their answers.
+async fn show(hosts: &[Host]) -> Result<()> {
+    let [first, others @ ..] = hosts else {
+        return Ok(());
+    };
+    print_line("Some hosts, simulated on this machine, and the commands that run on them:\n");
+    first.show("networkdb up");
+    first.run(&["up"]).await?;
+    let token = first.run(&["token"]).await?;
+    let token = token.split_whitespace().last().unwrap_or_default();
+    for host in others {
+        let shown: String = token.chars().take(TOKEN_SHOWN).collect();
+        host.show(&format!("networkdb up --join {shown}..."));
+        host.run(&["up", "--join", token]).await?;
+    }
+    let mut create = vec!["network", "create", "app"];
+    // The way out of a network needs this program.
+    create.extend(program::find("nft").is_none().then_some("--internal"));
+    first.show(&format!("networkdb {}", create.join(" ")));
+    first.run(&create).await?;
+
+    let server = others.first().unwrap_or(first);
+    server.show("networkdb run --network app --name web -- networkdb hello &");
+    let run = ["run", "--network", "app", "--name"];
+    let web = [&run[..], &["web", "--", "/proc/self/exe", "hello"]].concat();
+    server.serve(web).await?;
+
+    let client = others.last().unwrap_or(first);
+    let (shown, fetch) = match program::find("curl") {
+        Some(_) => ("curl", &["curl", "-sS"][..]),
+        None => ("networkdb hello", &["/proc/self/exe", "hello"][..]),
+    };
+    client.show(&format!(
+        "networkdb run --network app --name client -- {shown} http://web"
+    ));
+    let fetch = [&run[..], &["client", "--"], fetch, &["http://web"]].concat();
+    print_line(client.run(&fetch).await?.trim_end());
+    Ok(())
+}
+
+impl Host {
+    fn show(&self, command: &str) {
+        print_line(&format!("{}$ {command}", self.name));
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("networkdb").args(args).stdin(Stdio::null());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Runs this program on the host, and returns its output.
+    async fn run(&self, args: &[&str]) -> Result<String> {
+        let mut command = self.command(args);
+        let child = self.sandbox.start(&mut command, &[self.address], None)?;
+        let output = spawn_blocking(move || child.wait_with_output()).await??;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{}: {}", self.name, error.trim());
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Starts this program on the host, and returns when it serves.
+    async fn serve(&self, args: Vec<&str>) -> Result<()> {
+        let mut command = self.command(&args);
+        command.stderr(Stdio::inherit());
+        let mut child = self.sandbox.start(&mut command, &[self.address], None)?;
+        let output = child.stdout.take().context("a pipe")?;
+        let mut line = String::new();
+        let read = spawn_blocking(move || BufReader::new(output).read_line(&mut line)).await??;
+        ensure!(read > 0, "{}: the server has ended", self.name);
+        Ok(())
+    }
+}
+
+/// Passes connections on to the diagnostic server of a host.
+async fn forward(listener: &TcpListener, host: &Host) {
+    loop {
+        let Ok((mut client, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let server = host
+            .sandbox
+            .connect((Ipv4Addr::LOCALHOST, DIAGNOSTIC_PORT).into());
+        let adopt = |server: StdStream| {
+            server.set_nonblocking(true)?;
+            TcpStream::from_std(server)
+        };
+        if let Ok(mut server) = server.and_then(adopt) {
+            // An error ends the connection.
+            tokio::spawn(async move { drop(copy_bidirectional(&mut client, &mut server).await) });
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! The demo: a cluster of hosts on this machine, with containers that find each other by name.
+//!
+//! The hosts are network namespaces. Everything runs in a process namespace, so nothing outlives the demo. Where that is not allowed, it
+//! shows the database alone.
+
+mod database;
+mod hello;
+mod hosts;
+
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use libnetwork::sandbox::{enter_namespaces, enter_user_namespace, run_as_first_process};
+
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+pub(crate) use self::hello::hello;
+use crate::commands::args::{DemoArgs, DemoStage};
+use crate::process::signals::Signals;
+use crate::{block_on, print_error};
+
+/// Time limit for the hosts to end.
+const LEAVE_WAIT: Duration = Duration::from_millis(300);
+
+/// Runs the demo until Ctrl-C or SIGTERM.
+pub(crate) fn run(args: &DemoArgs) -> Result<()> {
+    match args.stage {
+        Some(DemoStage::Trial) => return enter(),
+        Some(DemoStage::Hosts) => return block_on(hosts::run(args)),
+        None if args.database => return block_on(database::run(args)),
+        None => {}
+    }
+    let port = args.network_diagnostic_port;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).with_context(|| {
+        format!("--network-diagnostic-port {port}: the port is in use; 0 selects a free one")
+    })?;
+    // The outcome is only known after some steps that cannot be reversed.
+    let trial = own_program(args, "trial").output()?;
+    if !trial.status.success() {
+        drop(listener);
+        let reason = String::from_utf8_lossy(&trial.stderr);
+        let reason = reason.trim().trim_start_matches("networkdb: ");
+        print_error(&format!(
+            "{reason}\nSo this shows the database alone, without containers.\n"
+        ));
+        return block_on(database::run(args));
+    }
+    enter()?;
+    let mut hosts = own_program(args, "hosts");
+    hosts.stdin(Stdio::from(OwnedFd::from(listener)));
+    block_on(wait(hosts))
+}
+
+/// Runs the hosts until they end, or until a signal. They end with this process.
+async fn wait(mut hosts: Command) -> Result<()> {
+    let mut signals = Signals::listen()?;
+    let mut running = spawn_blocking(move || run_as_first_process(&mut hosts));
+    tokio::select! {
+        ended = &mut running => {
+            let status = ended??;
+            ensure!(status.success(), "the demo has ended early");
+        }
+        _ = signals.next() => {
+            // Ctrl-C reaches the hosts, too. They say so.
+            drop(timeout(LEAVE_WAIT, running).await);
+        }
+    }
+    Ok(())
+}
+
+/// Returns a command that runs this program for a part of the demo.
+fn own_program(args: &DemoArgs, stage: &str) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("networkdb").args(["demo", "--stage", stage]);
+    command.args(["--nodes", &args.nodes.to_string()]);
+    command
+}
+
+/// Gives this process networks of its own. Needs no rights where ordinary users may create user namespaces.
+fn enter() -> Result<()> {
+    if enter_namespaces().is_ok() {
+        return Ok(());
+    }
+    let Err(error) = enter_user_namespace() else {
+        return Ok(());
+    };
+    bail!(
+        "this machine does not let you create networks ({error}). {}",
+        advice(&error)
+    )
+}
+
+/// Returns what to change so that the demo works.
+fn advice(error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::StorageFull {
+        return "The settings `user.max_user_namespaces` and `user.max_net_namespaces` must not be 0.";
+    }
+    "In a container, start it with `--security-opt seccomp=unconfined --security-opt apparmor=unconfined`. On Ubuntu, run `sudo \
+     sysctl kernel.apparmor_restrict_unprivileged_userns=0`, or the demo with sudo."
+}
+
+/// Reads the clock to measure the reported time.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only measures a time for display"
+)]
+fn now() -> Instant {
+    Instant::now()
+}

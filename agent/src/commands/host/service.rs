@@ -1,0 +1,287 @@
+//! Runs the agent as a service: a unit where systemd runs, else a background process.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+
+use super::Home;
+
+/// Exists while systemd runs.
+const SYSTEMD: &str = "/run/systemd/system";
+
+/// Unit of the agent.
+const AGENT_UNIT: &str = "networkdb.service";
+
+/// Unit of the shim, which its sockets start.
+const SHIM_UNIT: &str = "networkdb-shim.service";
+
+/// The units. The Debian package has the same.
+const UNITS: [(&str, &str); 4] = [
+    (
+        AGENT_UNIT,
+        include_str!("../../../systemd/networkdb.service"),
+    ),
+    (
+        "networkdb-shim.socket",
+        include_str!("../../../systemd/networkdb-shim.socket"),
+    ),
+    (
+        "networkdb-docker.socket",
+        include_str!("../../../systemd/networkdb-docker.socket"),
+    ),
+    (
+        SHIM_UNIT,
+        include_str!("../../../systemd/networkdb-shim.service"),
+    ),
+];
+
+/// Directory of the units that this program writes.
+const DIR: &str = "/etc/systemd/system";
+
+/// Directories of the units of packages.
+const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
+
+/// User of the agent, in the format of systemd-sysusers.
+const USER: &str = include_str!("../../../systemd/networkdb.conf");
+
+/// Directories in which systemd finds programs after each start of the machine.
+const PROGRAMS: [&str; 3] = ["/usr/bin", "/usr/local/bin", "/usr/sbin"];
+
+/// Path of the program if it was started from another directory.
+const PROGRAM: &str = "/usr/local/bin/networkdb";
+
+/// Longest wait for the agent to end. It then gives up what it waits for.
+const END_MAX: Duration = Duration::from_secs(20);
+
+/// Interval between two checks whether it has ended.
+const END_PERIOD: Duration = Duration::from_millis(20);
+
+/// An agent that was started.
+#[derive(Debug)]
+pub(super) enum Started {
+    Unit,
+    Process(Child),
+}
+
+impl Started {
+    /// Returns an error with the reason if the agent has ended.
+    pub(super) fn check(&mut self, home: &Home) -> Result<()> {
+        let Self::Process(child) = self else {
+            return Ok(());
+        };
+        if child.try_wait()?.is_none() {
+            return Ok(());
+        }
+        let log = fs::read_to_string(home.log()).unwrap_or_default();
+        let last = log.lines().last().unwrap_or("it has logged nothing");
+        bail!("the agent has ended: {last}")
+    }
+}
+
+/// Returns true if systemd starts the services of this host.
+pub(super) fn has_systemd() -> bool {
+    Path::new(SYSTEMD).is_dir()
+}
+
+/// Starts the agent, now and, with systemd, at each start of the machine.
+pub(super) fn start(home: &Home) -> Result<Started> {
+    if has_systemd() {
+        if !is_packaged() {
+            run("systemd-sysusers", &["--inline", USER.trim()])?;
+            for (name, text) in units(&install_program()?) {
+                let path = Path::new(DIR).join(name);
+                let written = fs::write(&path, text);
+                written.with_context(|| format!("cannot write {}", path.display()))?;
+            }
+            run("systemctl", &["daemon-reload"])?;
+        }
+        let mut enable = vec!["enable", "--now"];
+        enable.extend(
+            UNITS
+                .iter()
+                .map(|(name, _)| name)
+                .filter(|it| **it != SHIM_UNIT),
+        );
+        run("systemctl", &enable)?;
+        return Ok(Started::Unit);
+    }
+    let log = home.log();
+    // The log of the last run can show why it ended.
+    match fs::rename(&log, log.with_extension("log.old")) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
+        Ok(()) | Err(_) => {}
+    }
+    let log = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
+    let mut command = agent(home);
+    command
+        .stdin(Stdio::null())
+        .current_dir("/")
+        .process_group(0);
+    let child = command.stdout(log.try_clone()?).stderr(log).spawn();
+    Ok(Started::Process(child.context("cannot start the agent")?))
+}
+
+/// Returns the command that runs the agent.
+pub(super) fn agent(home: &Home) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("networkdb").args(["agent", "--config"]);
+    command.arg(home.config());
+    command
+}
+
+/// Stops the agent. Returns false if none runs.
+pub(super) fn stop(home: &Home) -> Result<bool> {
+    let agent = agent_process(home)?;
+    if has_systemd() && (is_packaged() || is_written()) {
+        run("systemctl", &["stop", AGENT_UNIT])?;
+    } else if let Some(agent) = agent {
+        kill_process(agent, Signal::TERM)?;
+    }
+    let Some(agent) = agent else {
+        return Ok(false);
+    };
+    let mut waited = Duration::ZERO;
+    while test_kill_process(agent).is_ok() {
+        ensure!(
+            waited < END_MAX,
+            "the agent (process {agent}) has not ended after {END_MAX:?}"
+        );
+        sleep(END_PERIOD);
+        waited += END_PERIOD;
+    }
+    Ok(true)
+}
+
+/// Removes the units, except those of a package.
+pub(super) fn remove() -> Result<()> {
+    if !has_systemd() || !is_written() {
+        return Ok(());
+    }
+    let names = UNITS.map(|(name, _)| name);
+    run("systemctl", &[&["disable", "--now"], &names[..]].concat())?;
+    for name in names {
+        remove_file(&Path::new(DIR).join(name))?;
+    }
+    run("userdel", &["networkdb"])?;
+    run("systemctl", &["daemon-reload"])
+}
+
+/// Returns true if a package has installed the units.
+fn is_packaged() -> bool {
+    let mut dirs = PACKAGED.iter();
+    dirs.any(|dir| Path::new(dir).join(AGENT_UNIT).exists())
+}
+
+/// Returns true if this program has written the units.
+fn is_written() -> bool {
+    Path::new(DIR).join(AGENT_UNIT).exists()
+}
+
+/// Removes a file if it exists.
+pub(super) fn remove_file(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot remove {}", path.display()))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns the process of the agent, `None` if none runs.
+fn agent_process(home: &Home) -> Result<Option<Pid>> {
+    match UnixStream::connect(home.socket()) {
+        Ok(stream) => Ok(Some(socket_peercred(&stream)?.pid)),
+        Err(error) if is_absent(&error) => Ok(None),
+        Err(error) => Err(error).context("cannot reach the agent"),
+    }
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind())
+}
+
+/// Returns the path under which systemd finds this program. Copies it there if necessary.
+fn install_program() -> Result<PathBuf> {
+    let own = std::env::current_exe().context("cannot find this program")?;
+    if own
+        .parent()
+        .is_some_and(|dir| PROGRAMS.iter().any(|it| dir == Path::new(it)))
+    {
+        return Ok(own);
+    }
+    let new = Path::new(PROGRAM).with_extension("new");
+    // The user of the agent must be able to run it, whatever the umask of the build was.
+    let copied = fs::copy(&own, &new)
+        .and_then(|_| fs::set_permissions(&new, Permissions::from_mode(0o755)))
+        .and_then(|()| fs::rename(&new, PROGRAM));
+    copied.with_context(|| format!("cannot copy this program to {PROGRAM}"))?;
+    Ok(PROGRAM.into())
+}
+
+fn run(program: &str, args: &[&str]) -> Result<()> {
+    let output = Command::new(program).args(args).output();
+    let output = output.with_context(|| format!("cannot run {program}"))?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "{program} {} failed: {}",
+        args.join(" "),
+        error.trim()
+    );
+    Ok(())
+}
+
+/// Returns the names and texts of the units for a program.
+fn units(program: &Path) -> impl Iterator<Item = (&'static str, String)> {
+    let program = program.to_string_lossy().into_owned();
+    UNITS.into_iter().map(move |(name, text)| {
+        let text = text.replace("/usr/bin/networkdb", &program);
+        (name, text)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn systemd_accepts_the_units() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut verify = Command::new("systemd-analyze");
+        verify.args(["verify", "--man=no"]);
+        for (name, text) in units(Path::new("/bin/true")) {
+            let unit = dir.path().join(name);
+            fs::write(&unit, text).unwrap();
+            verify.arg(unit);
+        }
+        let output = match verify.output() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return skip("not installed: systemd-analyze");
+            }
+            output => output.unwrap(),
+        };
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && text.is_empty(), "{text}");
+    }
+
+    /// Prints that the calling test is skipped, past the capture of the test harness. Panics in CI.
+    fn skip(reason: &str) {
+        let is_ci = std::env::var_os("CI").is_some();
+        assert!(!is_ci, "{reason}; no test may be skipped in CI");
+        let thread = std::thread::current();
+        let line = format!("SKIPPED {}: {reason}\n", thread.name().unwrap_or("test"));
+        io::stderr().write_all(line.as_bytes()).unwrap();
+    }
+}

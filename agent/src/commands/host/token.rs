@@ -1,0 +1,164 @@
+//! Tokens with which other hosts join a cluster.
+
+use std::fmt;
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+
+/// Version of the format, the first character of a token.
+const VERSION: char = '1';
+
+/// Bytes of the checksum at the end, which finds tokens that were copied incompletely.
+const CHECKSUM: usize = 3;
+
+/// Longest token that is accepted.
+const TOKEN_MAX: usize = 4_096;
+
+/// Gossip keys and members of a cluster.
+#[derive(Clone, Eq, PartialEq)]
+pub(crate) struct JoinToken {
+    /// Keys in base64, as in a key file. The first one encrypts.
+    pub(crate) keys: Vec<String>,
+    /// Addresses with ports.
+    pub(crate) members: Vec<String>,
+}
+
+/// Content of a token. Newer versions can add fields.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Data {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    keys: Vec<Vec<u8>>,
+    #[prost(string, repeated, tag = "2")]
+    members: Vec<String>,
+}
+
+/// A token that cannot be used.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum TokenError {
+    Incomplete,
+    NewerVersion,
+}
+
+impl std::error::Error for TokenError {}
+
+impl fmt::Display for TokenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Incomplete => {
+                "the token is not complete: copy it again from the output of `networkdb token` on a member"
+            }
+            Self::NewerVersion => {
+                "the token is from a newer version of networkdb: install that version on this host"
+            }
+        })
+    }
+}
+
+/// Shows no keys.
+impl fmt::Debug for JoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JoinToken")
+            .field("members", &self.members)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for JoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let keys = self.keys.iter().filter_map(|key| STANDARD.decode(key).ok());
+        let data = Data {
+            keys: keys.collect(),
+            members: self.members.clone(),
+        };
+        let mut bytes = data.encode_to_vec();
+        let checksum = checksum(&bytes);
+        bytes.extend(checksum);
+        write!(f, "{VERSION}{}", URL_SAFE_NO_PAD.encode(bytes))
+    }
+}
+
+impl FromStr for JoinToken {
+    type Err = TokenError;
+
+    fn from_str(text: &str) -> Result<Self, TokenError> {
+        let text = text.trim();
+        let encoded = match text.strip_prefix(VERSION) {
+            Some(encoded) if text.len() <= TOKEN_MAX => encoded,
+            None if text.starts_with(|first: char| first.is_ascii_digit()) => {
+                return Err(TokenError::NewerVersion);
+            }
+            Some(_) | None => return Err(TokenError::Incomplete),
+        };
+        let parse = || {
+            let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
+            let (data, end) = bytes.split_last_chunk::<CHECKSUM>()?;
+            let data = (checksum(data) == *end).then(|| Data::decode(data).ok())??;
+            let is_usable = !data.keys.is_empty() && !data.members.is_empty();
+            is_usable.then_some(data)
+        };
+        let data: Data = parse().ok_or(TokenError::Incomplete)?;
+        Ok(Self {
+            keys: data.keys.iter().map(|key| STANDARD.encode(key)).collect(),
+            members: data.members,
+        })
+    }
+}
+
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM] {
+    let digest = Sha256::digest(bytes);
+    *digest.first_chunk().expect("a digest has 32 bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn token() -> JoinToken {
+        JoinToken {
+            keys: vec![STANDARD.encode([7; 32]), STANDARD.encode([255; 16])],
+            members: vec!["10.0.0.1:7946".to_owned(), "[fd00::1]:7947".to_owned()],
+        }
+    }
+
+    #[test]
+    fn token_round_trips_and_fits_into_a_shell() {
+        let text = token().to_string();
+        assert_eq!(format!(" {text}\n").parse(), Ok(token()));
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        assert!(text.bytes().all(is_plain), "{text}");
+        assert!(!format!("{:?}", token()).contains("Bwc"));
+    }
+
+    #[test]
+    fn token_of_86a5d80_is_read() {
+        let text = include_str!("../../../../testkit/released/tests/86a5d80/token.txt");
+        let token: JoinToken = text.parse().unwrap();
+        assert_eq!(token.keys, ["09Pv7WaRjYdXRhSLqBAPmMDts+0sNNaTWz96VFP9WBs="]);
+        assert_eq!(token.members, ["10.77.0.2:7947"]);
+        // Hosts that still run that release must read ours.
+        assert_eq!(token.to_string(), text.trim());
+    }
+
+    #[test]
+    fn each_damage_is_found() {
+        let text = token().to_string();
+        for length in 0..text.len() {
+            assert!(text[..length].parse::<JoinToken>().is_err(), "{length}");
+        }
+        let newer = text.replacen('1', "2", 1);
+        assert_eq!(newer.parse::<JoinToken>(), Err(TokenError::NewerVersion));
+    }
+
+    proptest! {
+        #[test]
+        fn any_text_is_parsed_or_refused(text: String) {
+            drop(text.parse::<JoinToken>());
+            drop(format!("1{text}").parse::<JoinToken>());
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! The command line, and the subcommands other than `agent` and `shim`.
+
+pub(crate) mod args;
+pub(crate) mod attach;
+pub(crate) mod datapath;
+pub(crate) mod demo;
+pub(crate) mod engine;
+pub(crate) mod host;
+pub(crate) mod leave;
+pub(crate) mod network;
+pub(crate) mod status;
+pub(crate) mod support;

@@ -1,0 +1,3 @@
+//! Adapters between container engines and the [reconciler](libnetwork::engine).
+
+pub(crate) mod docker;

@@ -1,0 +1,195 @@
+//! Findings: everything that is not well on this node and its host, with the command that mends it.
+//!
+//! `facts` reads the state of the node, of its members, tables and data path. [`causes`] is the one function that judges them.
+//! A cause that lasts is a finding (`tracker`). One task repeats this every second. `/v1/status`, the log, the metrics, the page
+//! `/ui` and the commands show its findings, and none of them judges again.
+
+mod cluster;
+mod containers;
+mod datapath;
+mod definitions;
+mod facts;
+mod history;
+mod overlap;
+mod records;
+mod tables;
+mod tcp;
+#[cfg(test)]
+mod tests;
+mod tracker;
+
+use std::time::{Duration, Instant};
+
+use agent::api::{Finding, Kind, Status};
+use clap::ValueEnum as _;
+use diagnostic::Families;
+use networkdb::internal::node::Closed;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::{info, warn};
+
+pub(crate) use self::facts::DataPathSource;
+use self::facts::{Facts, Reader, is_silent};
+use self::tracker::{Cause, Change, Tracker};
+use crate::containers::HostEndpoints;
+
+/// Interval between two readings of the facts.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Capacity of the queue of requests. When it is full, clients wait.
+const REQUESTS_MAX: usize = 16;
+
+/// Handle of the task that finds what is not well. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Monitor {
+    requests: mpsc::Sender<Request>,
+    latest: watch::Receiver<Vec<Finding>>,
+    task: AbortHandle,
+}
+
+#[derive(Debug)]
+struct Request {
+    is_full: bool,
+    to: oneshot::Sender<Status>,
+}
+
+/// Turns facts into everything that is not well at the moment.
+fn causes(facts: &Facts) -> Vec<Cause> {
+    let mut causes = facts.tables.causes.clone();
+    cluster::members(facts, &mut causes);
+    cluster::database(facts, &mut causes);
+    datapath::causes(facts, &mut causes);
+    causes
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one place at which findings read the clock"
+)]
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
+/// Reads the facts again and again, and keeps the findings.
+#[derive(Debug)]
+struct Watcher {
+    reader: Reader,
+    tracker: Tracker,
+    /// `None` in tests without containers.
+    host: Option<HostEndpoints>,
+}
+
+impl Watcher {
+    fn new(reader: Reader) -> Self {
+        let tracker = Tracker::default();
+        Self {
+            reader,
+            tracker,
+            host: None,
+        }
+    }
+
+    /// Reads the facts and returns the findings. Logs those that have appeared or ended.
+    async fn evaluate(&mut self, is_full: bool) -> Result<Status, Closed> {
+        let facts = self.reader.read(is_full).await?;
+        let mut causes = causes(&facts);
+        causes.extend(containers::causes(
+            self.host.iter().flat_map(HostEndpoints::faults),
+        ));
+        for change in self.tracker.update(causes, now()) {
+            match change {
+                Change::Found(finding) => {
+                    let (kind, remedy) = (finding.kind, finding.remedy);
+                    warn!(%kind, remedy, "not well: {}", finding.text);
+                }
+                Change::Ended(finding) => info!(kind = %finding.kind, "ended: {}", finding.text),
+            }
+        }
+        let up = facts.members.iter().filter(|member| !is_silent(member));
+        Ok(Status {
+            node: facts.me.name().clone(),
+            members: up.count(),
+            findings: self.tracker.findings(),
+        })
+    }
+
+    async fn run(
+        mut self,
+        mut requests: mpsc::Receiver<Request>,
+        latest: watch::Sender<Vec<Finding>>,
+    ) {
+        let mut tick = interval(PERIOD);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let request = tokio::select! {
+                _ = tick.tick() => None,
+                request = requests.recv() => match request {
+                    Some(request) => Some(request),
+                    None => return,
+                },
+            };
+            let is_full = request.as_ref().is_some_and(|request| request.is_full);
+            let Ok(status) = self.evaluate(is_full).await else {
+                return;
+            };
+            latest.send_replace(status.findings.clone());
+            if let Some(request) = request {
+                // The client may have given up.
+                drop(request.to.send(status));
+            }
+        }
+    }
+}
+
+impl Monitor {
+    /// Starts the task. `join` are the members through which the node joins its cluster.
+    pub(crate) fn start(
+        host: &HostEndpoints,
+        join: Vec<String>,
+        data_path: Option<DataPathSource>,
+    ) -> Self {
+        let (requests, received) = mpsc::channel(REQUESTS_MAX);
+        let (sender, latest) = watch::channel(Vec::new());
+        let watcher = Watcher {
+            host: Some(host.clone()),
+            ..Watcher::new(Reader::new(host.db.clone(), join, data_path))
+        };
+        let task = tokio::spawn(watcher.run(received, sender)).abort_handle();
+        Self {
+            requests,
+            latest,
+            task,
+        }
+    }
+
+    /// Stops the task. Call it before anything that it watches is stopped.
+    pub(crate) fn stop(&self) {
+        self.task.abort();
+    }
+
+    /// Reads the facts and returns the findings. With `is_full`, makes the checks that take long, too.
+    pub(crate) async fn ask(&self, is_full: bool) -> Result<Status, Closed> {
+        let (to, answer) = oneshot::channel();
+        let sent = self.requests.send(Request { is_full, to }).await;
+        sent.map_err(|_| Closed)?;
+        answer.await.map_err(|_| Closed)
+    }
+
+    /// Returns the number of findings of each kind.
+    pub(crate) fn families(&self) -> Families {
+        let (mut families, findings) = (Families::default(), self.latest.borrow());
+        let kinds = Kind::value_variants().iter().map(|kind| {
+            let of_kind = findings.iter().filter(|finding| finding.kind == *kind);
+            (kind.to_string(), of_kind.count() as f64)
+        });
+        let kinds: Vec<(String, f64)> = kinds.collect();
+        families.gauges(
+            "findings",
+            "Findings of `networkdb status`, by kind.",
+            "kind",
+            kinds.iter().map(|(kind, count)| (kind.as_str(), *count)),
+        );
+        families
+    }
+}

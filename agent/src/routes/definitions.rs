@@ -1,0 +1,398 @@
+//! `/v1/definitions` and `/v1/hosts`: the networks, services and hosts of the cluster.
+
+use agent::api::definitions::{
+    self, EndpointMode, NetworkSettings, NewService, ServiceDefinition, ServiceDefinitions,
+    ServiceSettings,
+};
+use agent::api::hosts::Hosts;
+use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::middleware::from_fn;
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions, VipRequest};
+use libnetwork::definitions::NetworkOptions;
+use libnetwork::hosts::Capability;
+use networkdb::internal::engine::ConsentError;
+use serde::Deserialize;
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use crate::containers::HostEndpoints;
+
+/// Path parameters of a network.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct NetworkPath {
+    /// Id or name of the network. A request for the network can also contain its id in the Docker engine of this host.
+    #[param(min_length = 1, max_length = 255)]
+    network: String,
+}
+
+/// Path parameters of a service.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct ServicePath {
+    /// Id or name of the network.
+    #[param(min_length = 1, max_length = 255)]
+    network: String,
+    /// Name of the service.
+    #[param(min_length = 1, max_length = 255)]
+    service: String,
+}
+
+/// The networks of the cluster, and those of this host.
+#[derive(Clone, Debug)]
+struct Networks {
+    definitions: Definitions,
+    host: HostEndpoints,
+}
+
+/// Returns all endpoints with their part of the document.
+pub(crate) fn endpoints(definitions: &Definitions, host: &HostEndpoints) -> OpenApiRouter {
+    let networks = Networks {
+        definitions: definitions.clone(),
+        host: host.clone(),
+    };
+    let networks = OpenApiRouter::new()
+        .routes(routes!(list_networks, create_network))
+        .routes(routes!(get_network, change_network, remove_network))
+        .route_layer(from_fn(no_query))
+        .with_state(networks);
+    let services = OpenApiRouter::new()
+        .routes(routes!(list_hosts))
+        .routes(routes!(list_services, create_service))
+        .routes(routes!(get_service, change_service, remove_service))
+        .route_layer(from_fn(no_query))
+        .with_state(definitions.clone());
+    networks.merge(services)
+}
+
+/// Lists the hosts of the cluster, with their versions and capabilities.
+#[utoipa::path(get, path = "/v1/hosts", tag = "node", operation_id = "listHosts", responses(
+    (status = 200, description = "The hosts.", body = Hosts)
+))]
+async fn list_hosts(State(definitions): State<Definitions>) -> Result<Json<Hosts>, Problem> {
+    Ok(Json(definitions.hosts().await?.into()))
+}
+
+/// Lists the networks of the cluster and of this host.
+#[utoipa::path(get, path = "/v1/definitions/networks", tag = "definitions", operation_id = "listNetworkDefinitions", responses(
+    (status = 200, description = "The networks.", body = NetworkList)
+))]
+async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkList>, Problem> {
+    let networks = all.definitions.networks().await?;
+    let networks = networks.iter().cloned().map(Into::into);
+    let of_host = all.host.networks().into_iter().map(Into::into);
+    Ok(Json(networks.chain(of_host).collect()))
+}
+
+/// Creates a network.
+///
+/// With the driver `overlay`, all live hosts have to accept it, and know it afterwards. If there is a network with the name, the
+/// driver, and the VNI, the subnets and the address options if they are given, that is returned as it is.
+#[utoipa::path(post, path = "/v1/definitions/networks", tag = "definitions", operation_id = "createNetworkDefinition",
+    request_body = NetworkRequest, responses(
+    (status = 200, description = "The network exists.", body = NetworkDetails),
+    (status = 201, description = "The network was created.", body = NetworkDetails),
+    (status = 409, description = "Another network has the name, the VNI or some of the addresses; or hosts would ignore the address options.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn create_network(
+    State(all): State<Networks>,
+    JsonBody(request): JsonBody<NetworkRequest>,
+) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
+    let (new, options) = request.into_parts();
+    let has_options = options != NetworkOptions::default();
+    if has_options {
+        check_options(&all.definitions, &new, &options).await?;
+    }
+    if new.driver != definitions::overlay() {
+        let (status, Json(network)) = all.host.create_network(new).await?;
+        return Ok((status, Json(network.into())));
+    }
+    if !new.icc {
+        return Err(Problem::shape(
+            "icc: only a network of this host can separate its containers",
+        ));
+    }
+    if let Some(other) = all.host.network(new.name.as_str()) {
+        return Err(Problem::defined(format!(
+            "this host has a network {}",
+            other.name
+        )));
+    }
+    if all
+        .host
+        .docker()
+        .is_ok_and(|it| it.has_swarm_network(new.name.as_str()))
+    {
+        // Its workers would get ours first, and then refuse the tasks of swarm.
+        return Err(Problem::defined(format!(
+            "swarm has a network {}",
+            new.name
+        )));
+    }
+    let settings = cluster::NetworkSettings {
+        mtu: new.mtu,
+        internal: new.internal,
+        labels: new.labels,
+    };
+    let new = cluster::NewNetwork {
+        name: new.name,
+        vni: new.vni,
+        subnets: new.subnets,
+        settings,
+    };
+    let created = all.definitions.create_network_with(&new, &options).await;
+    let created = created.map_err(create_problem)?;
+    let (found, subnets) = (created.definition.options(), created.definition.subnets);
+    if has_options && !found.has_addresses_of(&options, subnets) {
+        let name = new.name;
+        let text =
+            format!("network {name} exists with other ranges, gateways or auxiliary addresses");
+        return Err(Problem::defined(text));
+    }
+    Ok(reply(created))
+}
+
+/// Refuses address options that a network cannot have, or that a host would ignore.
+async fn check_options(
+    cluster: &Definitions,
+    new: &definitions::NewNetwork,
+    options: &NetworkOptions,
+) -> Result<(), Problem> {
+    let refusal = |why| Problem::shape(format!("ranges, gateways and auxiliary addresses {why}"));
+    if new.driver != definitions::overlay() {
+        return Err(refusal("need the driver overlay"));
+    }
+    let subnets = new.subnets.ok_or_else(|| refusal("need a subnet"))?;
+    options.check(subnets).map_err(Problem::shape)?;
+    if options.restricts_addresses(subnets) {
+        let upgraded = cluster.require(Capability::Addresses).await?;
+        upgraded.map_err(Problem::upgrade_needed)?;
+    }
+    Ok(())
+}
+
+/// Returns a network of the cluster or of this host.
+#[utoipa::path(get, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "getNetworkDefinition",
+    params(NetworkPath), responses(
+    (status = 200, description = "The network.", body = NetworkDetails),
+    (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn get_network(
+    State(all): State<Networks>,
+    PathParams(path): PathParams<NetworkPath>,
+) -> Result<Json<NetworkDetails>, Problem> {
+    if let Some(network) = all.host.network(&path.network) {
+        return Ok(Json(network.into()));
+    }
+    let id = all.host.network_id(&path.network);
+    let id = id.as_ref().map_or(path.network.as_str(), |id| id.as_str());
+    let network = all.definitions.network(id).await;
+    Ok(Json(network.map_err(change_problem)?.into()))
+}
+
+/// Replaces the settings of a network of the cluster that can change.
+///
+/// To change the name, the VNI or the subnets, remove the network and create it again.
+#[utoipa::path(put, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "putNetworkDefinition",
+    params(NetworkPath), request_body = NetworkSettings, responses(
+    (status = 200, description = "The changed network.", body = NetworkDetails),
+    (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn change_network(
+    State(all): State<Networks>,
+    PathParams(path): PathParams<NetworkPath>,
+    JsonBody(settings): JsonBody<NetworkSettings>,
+) -> Result<Json<NetworkDetails>, Problem> {
+    let settings = cluster::NetworkSettings {
+        mtu: settings.mtu,
+        internal: settings.internal,
+        labels: settings.labels,
+    };
+    let changed = all.definitions.change_network(&path.network, &settings);
+    let changed = changed.await;
+    Ok(Json(changed.map_err(change_problem)?.into()))
+}
+
+/// Removes a network from the cluster or from this host.
+#[utoipa::path(delete, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "removeNetworkDefinition",
+    params(NetworkPath), responses(
+    (status = 204, description = "The network was removed."),
+    (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Hosts are attached to the network, failed ones included, or services are defined in it.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn remove_network(
+    State(all): State<Networks>,
+    PathParams(path): PathParams<NetworkPath>,
+) -> Result<StatusCode, Problem> {
+    match all.host.network(&path.network) {
+        Some(network) => all.host.remove_network(&network).await?,
+        None => {
+            if let Ok(docker) = all.host.docker() {
+                // Its last container may have been removed a moment ago.
+                docker.settle().await;
+            }
+            let removed = all.definitions.remove_network(&path.network).await;
+            removed.map_err(change_problem)?;
+        }
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the services of the cluster.
+#[utoipa::path(get, path = "/v1/definitions/services", tag = "definitions", operation_id = "listServiceDefinitions", responses(
+    (status = 200, description = "The services.", body = ServiceDefinitions)
+))]
+async fn list_services(
+    State(definitions): State<Definitions>,
+) -> Result<Json<ServiceDefinitions>, Problem> {
+    let services = definitions.services().await?;
+    let services = services.into_iter().map(Into::into).collect();
+    Ok(Json(ServiceDefinitions { services }))
+}
+
+/// Creates a service.
+///
+/// All live hosts have to accept it, and know it afterwards. If the network has a service with the name and the endpoint mode,
+/// and with the VIP if it is given, that is returned as it is.
+#[utoipa::path(post, path = "/v1/definitions/services", tag = "definitions", operation_id = "createServiceDefinition",
+    request_body = NewService, responses(
+    (status = 200, description = "The service exists.", body = ServiceDefinition),
+    (status = 201, description = "The service was created.", body = ServiceDefinition),
+    (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another service of the network has the name or the VIP, an endpoint has the VIP, or hosts need an upgrade for it.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A setting is invalid, or the address cannot be a VIP of the network.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn create_service(
+    State(definitions): State<Definitions>,
+    JsonBody(new): JsonBody<NewService>,
+) -> Result<(StatusCode, Json<ServiceDefinition>), Problem> {
+    let vip = match (new.endpoint_mode, new.vip) {
+        (EndpointMode::Vip, None) => VipRequest::Any,
+        (EndpointMode::Vip, Some(vip)) => VipRequest::Fixed(vip),
+        (EndpointMode::Dnsrr, None) => VipRequest::None,
+        (EndpointMode::Dnsrr, Some(_)) => {
+            return Err(Problem::shape(
+                "a service with the endpoint mode dnsrr has no VIP",
+            ));
+        }
+    };
+    let new = cluster::NewService {
+        network: new.network,
+        name: new.name,
+        vip,
+        settings: cluster::ServiceSettings {
+            aliases: new.aliases,
+            ports: new.ports,
+        },
+    };
+    let created = definitions.create_service(&new).await;
+    Ok(reply(created.map_err(create_problem)?))
+}
+
+/// Returns a service of the cluster.
+#[utoipa::path(get, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "getServiceDefinition",
+    params(ServicePath), responses(
+    (status = 200, description = "The service.", body = ServiceDefinition),
+    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn get_service(
+    State(definitions): State<Definitions>,
+    PathParams(path): PathParams<ServicePath>,
+) -> Result<Json<ServiceDefinition>, Problem> {
+    let service = definitions.service(&path.network, &path.service).await;
+    Ok(Json(service.map_err(change_problem)?.into()))
+}
+
+/// Replaces the settings of a service that can change.
+#[utoipa::path(put, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "putServiceDefinition",
+    params(ServicePath), request_body = ServiceSettings, responses(
+    (status = 200, description = "The changed service.", body = ServiceDefinition),
+    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn change_service(
+    State(definitions): State<Definitions>,
+    PathParams(path): PathParams<ServicePath>,
+    JsonBody(settings): JsonBody<ServiceSettings>,
+) -> Result<Json<ServiceDefinition>, Problem> {
+    let settings = cluster::ServiceSettings {
+        aliases: settings.aliases,
+        ports: settings.ports,
+    };
+    let ServicePath { network, service } = &path;
+    let changed = definitions.change_service(network, service, &settings);
+    Ok(Json(changed.await.map_err(change_problem)?.into()))
+}
+
+/// Removes a service from the cluster.
+#[utoipa::path(delete, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "removeServiceDefinition",
+    params(ServicePath), responses(
+    (status = 204, description = "The service was removed."),
+    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn remove_service(
+    State(definitions): State<Definitions>,
+    PathParams(path): PathParams<ServicePath>,
+) -> Result<StatusCode, Problem> {
+    let removed = definitions.remove_service(&path.network, &path.service);
+    removed.await.map_err(change_problem)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn reply<T, R: From<T>>(created: Created<T>) -> (StatusCode, Json<R>) {
+    let status = match created.is_new {
+        true => StatusCode::CREATED,
+        false => StatusCode::OK,
+    };
+    (status, Json(created.definition.into()))
+}
+
+fn create_problem(error: CreateError) -> Problem {
+    match error {
+        CreateError::Undefined(error) => Problem::undefined(error),
+        CreateError::Config(error) => Problem::shape(error),
+        CreateError::Vip(_) | CreateError::ReservedName(_) | CreateError::Options(_) => {
+            Problem::shape(error)
+        }
+        CreateError::Consent(ConsentError::Write(error)) => error.into(),
+        CreateError::Attach(error) => error.into(),
+        CreateError::VipInUse(error) => Problem::address_taken(error),
+        CreateError::Upgrade(error) => Problem::upgrade_needed(error),
+        CreateError::Closed(error) => error.into(),
+        CreateError::Network(_)
+        | CreateError::Service(_)
+        | CreateError::Exhausted(_)
+        | CreateError::Consent(ConsentError::Rejected { .. }) => Problem::defined(error),
+        CreateError::Consent(ConsentError::NotReady) => Problem::starting(error),
+        CreateError::Consent(_) | _ => Problem::no_consent(error),
+    }
+}
+
+pub(crate) fn change_problem(error: ChangeError) -> Problem {
+    match error {
+        ChangeError::Undefined(error) => Problem::undefined(error),
+        ChangeError::InUse(error) => Problem::network_in_use(error),
+        ChangeError::Config(error) => Problem::shape(error),
+        ChangeError::Write(error) => error.into(),
+        ChangeError::Attach(error) => error.into(),
+        ChangeError::Closed(error) => error.into(),
+        _ => Problem::closed(error),
+    }
+}

@@ -1,0 +1,219 @@
+//! `/v1/endpoints`: the containers of this host that are attached to networks.
+
+use std::sync::Arc;
+
+use agent::api::definitions::{NetworkDefinition, NewNetwork};
+use agent::api::endpoints::{AttachedEndpoint, AttachedEndpoints, NewAttachedEndpoint};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::middleware::from_fn;
+use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use libnetwork::Name;
+use libnetwork::controller::{self, AttachError, CreateError, DetachError, NewEndpoint};
+use libnetwork::drivers::Remote;
+use overlay_sync::driver::RegisterError;
+use serde::Deserialize;
+use tracing::warn;
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use super::datapath;
+use crate::containers::HostEndpoints;
+use crate::routes::addresses::assign_problem;
+use crate::routes::definitions::change_problem;
+
+/// Path parameters of an endpoint.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct EndpointPath {
+    /// Id or name of the network.
+    #[param(min_length = 1, max_length = 255)]
+    network: String,
+    /// Name of the endpoint: up to 128 letters, digits, `_`, `.` and `-`.
+    #[param(value_type = String, min_length = 1, max_length = 128)]
+    endpoint: String,
+}
+
+impl HostEndpoints {
+    /// Creates a network of this host.
+    pub(crate) async fn create_network(
+        &self,
+        new: NewNetwork,
+    ) -> Result<(StatusCode, Json<NetworkDefinition>), Problem> {
+        if new.vni.is_some() || new.mtu.is_some() || !new.labels.is_empty() {
+            return Err(Problem::shape(
+                "a network of one host has no VNI, MTU and labels",
+            ));
+        }
+        let controller = self.controller()?;
+        if let Some(existing) = self.network(new.name.as_str())
+            && existing.driver == new.driver
+            && (existing.internal, existing.icc) == (new.internal, new.icc)
+            && new
+                .subnets
+                .is_none_or(|subnets| subnets == existing.subnets)
+        {
+            return Ok((StatusCode::OK, Json(existing)));
+        }
+        if !controller.has_driver(&new.driver) {
+            let plugin = Remote::find(&self.db, &new.driver).await;
+            controller.add_driver(Arc::new(plugin.map_err(Problem::shape)?));
+        }
+        let created = controller.create_network(controller::NewNetwork {
+            name: new.name,
+            driver: new.driver,
+            subnets: new.subnets,
+            internal: new.internal,
+            icc: new.icc,
+        });
+        let created = NetworkDefinition::of_host(created.await.map_err(create_problem)?);
+        let created = created.ok_or_else(|| Problem::shape("the driver has no networks"))?;
+        Ok((StatusCode::CREATED, Json(created)))
+    }
+
+    /// Removes a network of this host.
+    pub(crate) async fn remove_network(&self, network: &NetworkDefinition) -> Result<(), Problem> {
+        let removed = self.controller()?.remove_network(network.id.as_str()).await;
+        removed.map_err(detach_problem)
+    }
+
+    /// Disconnects all containers, and removes the networks of this host.
+    pub(crate) async fn clear(&self) -> Result<(), Problem> {
+        let (Ok(controller), docker) = (self.controller(), self.docker().ok()) else {
+            return Ok(());
+        };
+        if let Some(docker) = &docker {
+            // It would connect the containers again.
+            docker.pause().await;
+        }
+        let cleared = controller.clear().await.map_err(detach_problem);
+        match docker {
+            Some(docker) if cleared.is_err() => docker.connect().await?,
+            Some(docker) => {
+                if let Err(error) = docker.remove().await {
+                    warn!(%error, "cannot remove the networks from Docker");
+                }
+            }
+            None => {}
+        }
+        cleared
+    }
+}
+
+/// Returns all endpoints with their part of the document.
+pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(attach, detach))
+        .route_layer(from_fn(no_query))
+        .with_state(host.clone())
+}
+
+/// Lists the containers of this host that are attached to networks.
+#[utoipa::path(get, path = "/v1/endpoints", tag = "endpoints", operation_id = "listEndpoints", responses(
+    (status = 200, description = "The endpoints.", body = AttachedEndpoints),
+    (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn list(State(host): State<HostEndpoints>) -> Result<Json<AttachedEndpoints>, Problem> {
+    let controller = host.controller()?;
+    let endpoints = controller.endpoints().into_iter();
+    let endpoints = endpoints.map(|endpoint| AttachedEndpoint::new(endpoint, &controller));
+    let endpoints = endpoints.collect();
+    Ok(Json(AttachedEndpoints { endpoints }))
+}
+
+/// Attaches a container of this host to a network.
+///
+/// Creates an interface in the network namespace of the container, with an address that no other container of the cluster has. The
+/// endpoint exists until it is detached or the namespace ends. The same request again returns the same endpoint.
+#[utoipa::path(put, path = "/v1/endpoints/{network}/{endpoint}", tag = "endpoints", operation_id = "attachEndpoint",
+    params(EndpointPath), request_body = NewAttachedEndpoint, responses(
+    (status = 200, description = "The endpoint.", body = AttachedEndpoint),
+    (status = 404, description = "The network is not defined.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another endpoint has the name or the address, no address is free, another network of the container has common addresses, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "The file is not a network namespace, or no endpoint can have the name or the address.", body = Problem, content_type = "application/problem+json"),
+    (status = 500, description = "The kernel rejected the interface.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn attach(
+    State(host): State<HostEndpoints>,
+    PathParams(of): PathParams<EndpointPath>,
+    JsonBody(new): JsonBody<NewAttachedEndpoint>,
+) -> Result<Json<AttachedEndpoint>, Problem> {
+    let name = Name::try_from(of.endpoint).map_err(Problem::shape)?;
+    if !new.netns.is_absolute() {
+        return Err(Problem::shape("netns: the path is not absolute"));
+    }
+    let new = NewEndpoint {
+        aliases: new.aliases,
+        ip: new.ip,
+        ports: new.ports,
+        ..NewEndpoint::new(name, new.netns)
+    };
+    let controller = host.controller()?;
+    let attached = controller.attach(&of.network, new).await;
+    let attached = attached.map_err(attach_problem)?;
+    Ok(Json(AttachedEndpoint::new(attached, &controller)))
+}
+
+/// Detaches a container of this host from a network.
+#[utoipa::path(delete, path = "/v1/endpoints/{network}/{endpoint}", tag = "endpoints", operation_id = "detachEndpoint",
+    params(EndpointPath), responses(
+    (status = 204, description = "The container has no interface in the network, and its address is free."),
+    (status = 404, description = "There is no such endpoint on this host.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
+    (status = 500, description = "The kernel does not remove the interface.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn detach(
+    State(host): State<HostEndpoints>,
+    PathParams(of): PathParams<EndpointPath>,
+) -> Result<StatusCode, Problem> {
+    let detached = host.controller()?.detach(&of.network, &of.endpoint).await;
+    detached.map_err(detach_problem)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn attach_problem(error: AttachError) -> Problem {
+    match error {
+        AttachError::NoNetwork(_) => Problem::undefined(error),
+        AttachError::Network(error) => change_problem(error),
+        AttachError::Conflict(_) | AttachError::Overlap { .. } => Problem::defined(error),
+        AttachError::Exists { .. } | AttachError::Attached(_) | AttachError::PortTaken { .. } => {
+            Problem::address_taken(error)
+        }
+        AttachError::NoPorts(_) => Problem::shape(error),
+        AttachError::Namespace { .. }
+        | AttachError::HostNamespace(_)
+        | AttachError::OwnNamespace(_) => Problem::namespace(error),
+        AttachError::Address(error) => assign_problem(error),
+        AttachError::DataPath(error) | AttachError::Register(RegisterError::DataPath(error)) => {
+            datapath::problem(error)
+        }
+        AttachError::Write(error) | AttachError::Register(RegisterError::Write(error)) => {
+            error.into()
+        }
+        AttachError::Detach(error) => detach_problem(error),
+        AttachError::Kernel(_) | AttachError::Register(_) | _ => Problem::kernel(error),
+    }
+}
+
+fn create_problem(error: CreateError) -> Problem {
+    match error {
+        CreateError::Exists(_) | CreateError::NoSubnet => Problem::defined(error),
+        CreateError::NoDriver(_) => Problem::shape(error),
+        CreateError::Driver(error) => attach_problem(error),
+        CreateError::Write(error) => error.into(),
+        _ => Problem::kernel(error),
+    }
+}
+
+fn detach_problem(error: DetachError) -> Problem {
+    match error {
+        DetachError::InUse(_) => Problem::network_in_use(error),
+        DetachError::Missing(error) => Problem::unknown_endpoint(error),
+        DetachError::Write(error) => error.into(),
+        DetachError::Kernel(_) | _ => Problem::kernel(error),
+    }
+}

@@ -1,0 +1,219 @@
+//! Takes this node out of the cluster for good, and ends the agent; or removes another node that is dead.
+//!
+//! A restart is no reason to leave: an agent with a state directory continues as the same node.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
+use libnetwork::cluster::hosts;
+use libnetwork::cluster::leases::end_leases;
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::RemovalError;
+use networkdb::{Key, NodeName, TableName};
+use overlay_sync::DataPath;
+use overlay_sync::record::PEER_TABLE;
+use overlay_sync::service::source::is_balancer;
+use serde::Deserialize;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use crate::containers::HostEndpoints;
+use crate::names::shown;
+
+/// Endpoints that a refusal names.
+const NAMED_MAX: usize = 5;
+/// Time limit for the data path to remove its networks.
+const REMOVAL_MAX: Duration = Duration::from_secs(5);
+/// Interval between two looks at them.
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+
+/// The node that leaves.
+#[derive(Clone, Debug)]
+struct Node {
+    db: NetworkDb,
+    data_path: Option<DataPath>,
+    endpoints: HostEndpoints,
+}
+
+/// Query of the request.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct LeaveQuery {
+    /// Leave although containers on this host use its networks. They are cut off.
+    #[serde(default)]
+    #[param(required = false)]
+    force: bool,
+}
+
+/// Path parameters of a member.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct MemberPath {
+    /// Id of the node, percent-encoded, 1 to 255 bytes of UTF-8.
+    #[param(value_type = String, min_length = 1, max_length = 255)]
+    member: NodeName,
+}
+
+/// Query of the request to remove a member.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct RemoveQuery {
+    /// Remove the node although its host still forwards packets.
+    #[serde(default)]
+    #[param(required = false)]
+    force: bool,
+}
+
+/// Returns the endpoints with their part of the document.
+pub(crate) fn endpoints(
+    db: &NetworkDb,
+    data_path: Option<DataPath>,
+    endpoints: &HostEndpoints,
+) -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(leave))
+        .routes(routes!(remove))
+        .with_state(Node {
+            db: db.clone(),
+            data_path,
+            endpoints: endpoints.clone(),
+        })
+}
+
+/// Removes this node from the cluster for good, and ends the agent.
+///
+/// Removes its entries and the networks of its data path, and erases its state: the next start is a new node.
+#[utoipa::path(delete, path = "/v1/node", tag = "node", operation_id = "removeNode", params(LeaveQuery), responses(
+    (status = 204, description = "The node has left, and the agent ends."),
+    (status = 409, description = "Containers on this host use its networks.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn leave(
+    State(node): State<Node>,
+    QueryParams(query): QueryParams<LeaveQuery>,
+) -> Result<StatusCode, Problem> {
+    let Node {
+        db,
+        data_path,
+        endpoints,
+    } = node;
+    if let Some(path) = &data_path {
+        let (of_node, attached) = (db.clone(), endpoints.containers());
+        let used = tokio::task::spawn_blocking(move || containers(&of_node, attached)).await;
+        let used = used.map_err(Problem::closed)?;
+        if !used.is_empty() && !query.force {
+            return Err(Problem::in_use(refusal(&used)));
+        }
+        endpoints.clear().await?;
+        remove_networks(&db, path).await?;
+    }
+    info!("leaving the cluster for good");
+    db.depart().await;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Removes a failed node that will not return, and frees the addresses of its containers.
+///
+/// Without this request that happens a day after the failure. If the node returns, it is a member again.
+#[utoipa::path(delete, path = "/v1/members/{member}", tag = "node", operation_id = "removeMember", params(MemberPath, RemoveQuery), responses(
+    (status = 204, description = "The node is removed, and the other nodes learn it by gossip."),
+    (status = 404, description = "No node with this id is known.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "The node is up, or its host still forwards packets.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn remove(
+    State(Node { db, .. }): State<Node>,
+    PathParams(MemberPath { member }): PathParams<MemberPath>,
+    QueryParams(query): QueryParams<RemoveQuery>,
+) -> Result<StatusCode, Problem> {
+    let removed = db.remove_failed(&member, query.force).await;
+    removed.map_err(removal_problem)?;
+    // A host that failed before this node started is known by its entries only.
+    let is_host = hosts(&db)
+        .await?
+        .iter()
+        .any(|host| *host.id.name() == member);
+    let ended = end_leases(&db, &member).await?;
+    let members = db.members().await?;
+    if !is_host && ended == 0 && members.iter().all(|known| *known.id.name() != member) {
+        let text =
+            format!("no node {member} is known; `networkdb status` names the nodes that are down");
+        return Err(Problem::unknown_member(text));
+    }
+    info!(node = %member, leases = ended, "dead node removed");
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn removal_problem(error: RemovalError) -> Problem {
+    match error {
+        RemovalError::Up { .. } => Problem::member_up(format!(
+            "{error}. To take it out of the cluster, run `networkdb leave` on its host"
+        )),
+        RemovalError::Silent { .. } => Problem::member_up(format!(
+            "{error}, so its containers run. Shut the host down first, or use --force"
+        )),
+        RemovalError::Closed | _ => Problem::closed(error),
+    }
+}
+
+/// Lists the endpoints of containers on this host: `attached` by this agent, and those whose records others have written.
+fn containers(db: &NetworkDb, attached: BTreeMap<Key, String>) -> Vec<String> {
+    let table = TableName::new(PEER_TABLE).expect("a short name");
+    let mut found = Vec::new();
+    for network in db.networks() {
+        let name = shown(network.as_str());
+        db.walk(&network, &table, |key, _, owner| {
+            let is_listed = is_balancer(owner.name(), key) || attached.contains_key(key);
+            if owner == db.id() && !is_listed {
+                found.push(format!("{} in network {name}", shown(key)));
+            }
+        });
+    }
+    found.extend(attached.into_values());
+    found.sort();
+    found
+}
+
+fn refusal(used: &[String]) -> String {
+    let mut named = used[..used.len().min(NAMED_MAX)].join(", ");
+    if let Some(more @ 1..) = used.len().checked_sub(NAMED_MAX) {
+        named.push_str(&format!(" and {more} more"));
+    }
+    format!(
+        "containers on this host use its networks: endpoint {named}. Stop the containers first, or use --force to cut them off. To \
+         restart the agent, just stop it"
+    )
+}
+
+/// Leaves all networks, and waits until the data path has removed them from the kernel.
+async fn remove_networks(db: &NetworkDb, path: &DataPath) -> Result<(), Problem> {
+    for network in db.networks() {
+        db.leave_network(&network).await?;
+    }
+    let removed = async {
+        while path.reports().await.is_ok_and(|left| !left.is_empty()) {
+            sleep(POLL_PERIOD).await;
+        }
+    };
+    if timeout(REMOVAL_MAX, removed).await.is_err() {
+        warn!("networks are left in the kernel; `networkdb datapath cleanup` removes them");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_names_some_endpoints() {
+        let used: Vec<String> = (1..=7).map(|number| format!("e{number}")).collect();
+        assert!(refusal(&used[..2]).contains("endpoint e1, e2. Stop"));
+        assert!(refusal(&used).contains("e4, e5 and 2 more. Stop"));
+    }
+}
