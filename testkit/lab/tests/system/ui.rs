@@ -316,6 +316,7 @@ fn token_is_requested_and_sent() -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes minutes; .ci/full runs it"]
 fn large_table_is_paged_and_searched() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &["--network", "net1"])? else {
         return Ok(());

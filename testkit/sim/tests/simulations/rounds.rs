@@ -159,6 +159,7 @@ fn play(seed: u64, disabled: &[Rule]) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "takes minutes; .ci/full runs it"]
 fn cluster_recovers_from_each_fault_within_seconds() {
     for seed in 1..=8 {
         if let Err(late) = play(seed, &[]) {
