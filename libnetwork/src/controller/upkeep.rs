@@ -172,7 +172,9 @@ impl Host {
                 // Its last endpoint was removed in the meantime.
                 return Ok(());
             }
-            self.repair(driver, network).await?;
+            // Its containers are checked also if this fails.
+            let repaired = self.repair(driver, network).await;
+            self.report_network("repair", (&network.id, network.name.as_str()), repaired);
         }
         // First, so that a container that is connected again gets the same interface name.
         let ports = self.remove_unknown_ports(network, driver).await?;
