@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use ipnet::IpNet;
 use libnetwork::Name;
 use libnetwork::controller::Endpoint;
@@ -195,13 +195,30 @@ impl Docker {
             });
         }
         if pool.addr().is_ipv6() {
-            return self.ipam.second_address(ip);
+            return self.second_address(ip).await;
         }
         let endpoint = self.reconciler.reserve(pool, ip).await?;
         let address = endpoint.addresses.iter().find(|net| net.addr().is_ipv4());
         let address = *address.context("the network has no IPv4 addresses")?;
         if endpoint.addresses.len() > 1 {
             self.ipam.begin_pair(endpoint).await;
+        }
+        Ok(Address { address })
+    }
+
+    /// Returns the IPv6 address of the container whose IPv4 address was requested last.
+    async fn second_address(&self, wanted: Option<IpAddr>) -> Result<Address> {
+        let last = self.ipam.last.lock().take().map(|last| last.endpoint);
+        let last = last.context("the network has no IPv6 subnet in the cluster, or no IPv4 address was requested before")?;
+        let [first, address] = last.addresses[..] else {
+            bail!("the network has no IPv6 addresses");
+        };
+        if wanted.is_some_and(|wanted| wanted != address.addr()) {
+            // Docker does not release the IPv4 address after this refusal.
+            self.reconciler.release(first.trunc(), first.addr()).await?;
+            bail!(
+                "both addresses of a container end with the same number: leave out --ip6, or add the --ip that belongs to it"
+            );
         }
         Ok(Address { address })
     }
@@ -254,19 +271,5 @@ impl Ipam {
         self.last
             .lock()
             .take_if(|last| last.endpoint.id == endpoint.id);
-    }
-
-    /// Returns the IPv6 address of the container whose IPv4 address was requested last.
-    fn second_address(&self, wanted: Option<IpAddr>) -> Result<Address> {
-        let last = self.last.lock().take();
-        let last = last.context("the network has no IPv6 subnet in the cluster, or no IPv4 address was requested before")?;
-        let mut addresses = last.endpoint.addresses.iter();
-        let address = addresses.find(|net| net.addr().is_ipv6());
-        let address = *address.context("the network has no IPv6 addresses")?;
-        ensure!(
-            wanted.is_none_or(|wanted| wanted == address.addr()),
-            "both addresses of a container end with the same number: leave out --ip6, or add the --ip that belongs to it"
-        );
-        Ok(Address { address })
     }
 }
