@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Callable
 
 from commands import Command
-from questions import ABSENT, NetworkSettings, Question
+from questions import ABSENT, Lookup, NetworkSettings, Question
 from world import Outcome, State
 
 RESTRICTING_OPTIONS = ("host_binding_ipv4=", "enable_icc=false", "enable_ip_masquerade=false", "encrypted")
@@ -95,6 +95,15 @@ def option_restricts(step: Step) -> bool:
     return any(step.only_fails_on_ours(name.partition("=")[0]) for name in options)
 
 
+def link_has_other_case(step: Step, question: Question, bridge: str, ours: str) -> bool:
+    if not isinstance(question, Lookup):
+        return False
+    aliases = {link.rpartition(":")[2] for link in step.command.values("--link")}
+    if client := step.bridge_before.containers.get(question.client):
+        aliases |= {link for endpoint in client.endpoints.values() for link in endpoint.links}
+    return question.name not in aliases and question.name.lower() in {alias.lower() for alias in aliases}
+
+
 DIFFERENCES = [
     Difference("container-name", ends_sequence=True, explains_codes=name_is_taken_on_other_host),
     Difference("remove-used", ends_sequence=False, explains_codes=network_runs_on_other_host),
@@ -102,6 +111,7 @@ DIFFERENCES = [
     Difference("address-order", ends_sequence=True, explains_codes=address_was_assigned),
     Difference("ip6-offset", ends_sequence=True, explains_codes=ipv6_offset_differs),
     Difference("ip6-gateway", ends_sequence=True, explains_codes=offset_is_ipv6_gateway),
+    Difference("link-case", ends_sequence=False, explains_answers=link_has_other_case),
     Difference("restricting-option", ends_sequence=True, explains_codes=option_restricts),
 ]
 
