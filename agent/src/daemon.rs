@@ -1,6 +1,6 @@
 //! `networkdb agent`: starts the parts of an agent, supervises them, and stops them.
 //!
-//! The order is node, data path, definitions, addresses, controller, engines. Routes and findings start beside the last three.
+//! The order is node, data path, definitions, addresses, controller, engines. Routes and findings do not wait for the last three.
 //! If a part panics, the agent ends with an error, so that its service manager starts it again.
 
 use std::sync::Arc;

@@ -167,7 +167,7 @@ pub(super) fn listed(found: ContainerSummary) -> Container {
     container
 }
 
-/// Describes a container of the daemon `process`, and tells whether it has a restart policy.
+/// Describes a container of the daemon `process`. Also returns true if it has a restart policy.
 pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Container, bool) {
     let (state, settings) = (
         found.state.unwrap_or_default(),
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn copy_is_read_as_its_network() {
         let mut definition =
-            json!({"name": "app", "vni": 7, "subnets": ["172.28.0.0/24", "fd00:28::/64"]});
+            json!({"name": "app", "vni": 5000, "subnets": ["172.28.0.0/24", "fd00:28::/64"]});
         (definition["mtu"], definition["internal"]) = (json!(1400), json!(true));
         definition["labels"] = json!({"team": "red"});
         let definition: NetworkDefinition = serde_json::from_value(definition).unwrap();

@@ -70,7 +70,7 @@ pub(super) struct Address {
     address: IpNet,
 }
 
-/// What connects one call with the next. Cheap to clone.
+/// State between the calls. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ipam {
     /// Subnets of networks that Docker is creating. Addresses that it requests there are auxiliary ones.

@@ -18,7 +18,7 @@ struct Host {
 impl Host {
     /// Returns a host whose engine has a copy of the network.
     fn new() -> Self {
-        let app = json!({"name": "app", "vni": 7, "subnets": ["10.1.0.0/24"]});
+        let app = json!({"name": "app", "vni": 5000, "subnets": ["10.1.0.0/24"]});
         let app: NetworkDefinition = serde_json::from_value(app).unwrap();
         let copy = Network {
             is_ours: true,
