@@ -18,12 +18,17 @@ use crate::fault::{Fault, Subject};
 const EVERYWHERE: &str =
     "to change a network, remove its containers and the network on all hosts first";
 
+/// Remedy for a network that is replaced as soon as it is unused.
+const RECREATE: &str = "remove its containers on this host, and create them again";
+
 /// A network of our driver in the engine.
 #[derive(Clone, Copy, Debug)]
 struct Found<'a> {
     network: &'a Network,
     /// Containers are connected to it, running or not.
     is_used: bool,
+    /// Some of them name it by its id. The others can use any network with its name.
+    is_pinned: bool,
     requested: Option<Requested>,
 }
 
@@ -33,7 +38,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     let ours = facts.snapshot.networks.iter().filter(|it| it.is_ours);
     let mut ours: Vec<Found<'_>> = ours.map(|network| Found::new(facts, network)).collect();
     // Of several networks with one name, the first one stays.
-    ours.sort_by_key(|it| (!it.is_used, it.network.copy_of.is_some()));
+    ours.sort_by_key(|it| (!it.is_pinned, it.network.copy_of.is_some()));
     let mut wanted = BTreeSet::new();
     for found in ours {
         match found.definition(facts) {
@@ -181,7 +186,9 @@ fn holds(facts: Facts<'_>, wanted: &BTreeSet<NetworkId>, plan: &mut Plan) {
 impl<'a> Found<'a> {
     fn new(facts: Facts<'a>, network: &'a Network) -> Self {
         let mut containers = facts.snapshot.containers.iter();
+        let mut attachments = containers.clone().flat_map(|it| &it.attachments);
         Self {
+            is_pinned: attachments.any(|it| it.network.as_ref() == Some(&network.id)),
             is_used: containers.any(|container| uses(container, network)),
             requested: facts.requested.get(&network.id).copied(),
             network,
@@ -226,17 +233,12 @@ impl<'a> Found<'a> {
                 self.refuse(differs(what), EVERYWHERE.to_owned(), plan);
                 return false;
             }
-            self.add(
-                Action::ForgetRequest(network.id.clone()),
-                Duration::ZERO,
-                plan,
-            );
+            let forget = Action::ForgetRequest(network.id.clone());
+            self.add(forget, Duration::ZERO, plan);
         }
-        let is_second = plan.bound.values().any(|other| other == id)
-            || facts
-                .definitions
-                .find(name)
-                .is_some_and(|first| first.name == definition.name && first != definition);
+        // Docker before version 25 can create two networks with one name at the same moment.
+        let is_second = plan.bound.values().any(|other| other == id);
+        let has_lost_name = facts.definitions.find(name) != Some(definition);
         plan.bound.insert(network.id.clone(), id.clone());
         let remove = Action::RemoveNetwork(network.id.clone());
         if let Some(reason) = &network.unsupported {
@@ -245,17 +247,15 @@ impl<'a> Found<'a> {
                 EVERYWHERE.to_owned(),
                 plan,
             );
-        } else if !self.is_used && (is_second || own.internal != wanted.internal) {
+        } else if is_second {
+            self.plan_second(engine, plan);
+        } else if !self.is_used && (has_lost_name || own.internal != wanted.internal) {
             self.add(remove, Duration::ZERO, plan);
         } else if wanted.internal && !own.internal {
             let text = format!(
                 "network {name} is internal, but its containers in {engine} reach the outside"
             );
-            self.refuse(
-                text,
-                "remove its containers on this host, and create them again".to_owned(),
-                plan,
-            );
+            self.refuse(text, RECREATE.to_owned(), plan);
             return true;
         } else if let Some(what) = ignored(own, &wanted) {
             self.report(differs(what), EVERYWHERE.to_owned(), plan);
@@ -280,6 +280,16 @@ impl<'a> Found<'a> {
             plan.pools.insert(pool, Pool::Of(id.clone()));
         }
         true
+    }
+
+    /// Plans a network that stands for the same one as another network of the engine.
+    fn plan_second(self, engine: &str, plan: &mut Plan) {
+        let Network { id, name, .. } = self.network;
+        if self.is_pinned {
+            let text = format!("network {name} exists twice in {engine}");
+            return self.report(text, RECREATE.to_owned(), plan);
+        }
+        self.add(Action::RemoveNetwork(id.clone()), Duration::ZERO, plan);
     }
 
     /// Returns true if a tool has removed it, and now uses its copy without comparing the settings.

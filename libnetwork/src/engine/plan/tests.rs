@@ -147,6 +147,22 @@ fn ignored_settings_of_an_old_network_are_reported_and_it_keeps_working() {
 }
 
 #[test]
+fn second_network_with_a_name_is_removed_unless_containers_have_its_id() {
+    let mut host = Host::new();
+    let mut original = host.snapshot.networks[0].clone();
+    (original.id, original.copy_of) = ("original".to_owned(), None);
+    host.snapshot.networks.push(original);
+    host.run("web", &["app"]);
+    let remove = |id: &str| Some(Action::RemoveNetwork(id.to_owned()));
+    assert_eq!(host.step("network/app"), remove("app"));
+    host.snapshot.containers[0].attachments[0].network = Some("app".to_owned());
+    assert_eq!(host.step("network/app"), remove("original"));
+    host.run("db", &["app"]);
+    host.snapshot.containers[1].attachments[0].network = Some("original".to_owned());
+    assert!(host.fault().contains("exists twice"));
+}
+
+#[test]
 fn only_a_removal_by_a_user_reaches_the_cluster() {
     let mut host = Host::new();
     let plan = host.plan_of("docker");
