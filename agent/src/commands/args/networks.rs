@@ -1,13 +1,11 @@
-//! Commands for networks and containers.
+//! Commands for networks.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 
 use clap::{Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use ipnet::IpNet;
 use libnetwork::Name;
-use libnetwork::controller::PublishedPort;
 use libnetwork::definitions::NameError;
 use overlay_sync::Vni;
 
@@ -94,85 +92,6 @@ pub(crate) struct NamedNetworksArgs {
     pub(crate) server: ServerArgs,
 }
 
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct AttachArgs {
-    /// Name or id of the network
-    #[arg(long, value_name = "NETWORK")]
-    pub(crate) network: String,
-    /// Network namespace of the container, for example /run/netns/web or /proc/PID/ns/net
-    #[arg(long, value_name = "PATH")]
-    pub(crate) netns: PathBuf,
-    /// Name of the endpoint [default: the file name of --netns]
-    #[arg(long, value_parser = name)]
-    pub(crate) name: Option<Name>,
-    /// Other name of the endpoint
-    #[arg(long = "alias", value_name = "NAME", value_parser = name)]
-    pub(crate) aliases: Vec<Name>,
-    /// Address of the endpoint [default: a free one]
-    #[arg(long)]
-    pub(crate) ip: Option<IpAddr>,
-    /// Port of the host that leads to the endpoint
-    #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/PROTOCOL]")]
-    pub(crate) publish: Vec<PublishedPort>,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
-    #[command(flatten)]
-    pub(crate) server: ServerArgs,
-}
-
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct DetachArgs {
-    /// Name or id of the network
-    #[arg(long, value_name = "NETWORK")]
-    pub(crate) network: String,
-    /// Names of the endpoints
-    #[arg(required = true, value_name = "NAME", value_parser = name)]
-    pub(crate) names: Vec<Name>,
-    #[command(flatten)]
-    pub(crate) server: ServerArgs,
-}
-
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct RunArgs {
-    /// Name or id of the network
-    #[arg(long, value_name = "NETWORK")]
-    pub(crate) network: String,
-    /// Name of the endpoint, and host name of the command
-    #[arg(long, value_parser = name)]
-    pub(crate) name: Name,
-    /// Other name of the endpoint
-    #[arg(long = "alias", value_name = "NAME", value_parser = name)]
-    pub(crate) aliases: Vec<Name>,
-    /// Address of the endpoint [default: a free one]
-    #[arg(long)]
-    pub(crate) ip: Option<IpAddr>,
-    /// Port of the host that leads to the endpoint
-    #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/PROTOCOL]")]
-    pub(crate) publish: Vec<PublishedPort>,
-    /// The command with its arguments
-    #[arg(required = true, last = true, value_name = "COMMAND")]
-    pub(crate) command: Vec<String>,
-    #[command(flatten)]
-    pub(crate) server: ServerArgs,
-}
-
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct EngineArgs {
-    #[command(subcommand)]
-    pub(crate) action: EngineAction,
-}
-
-#[derive(Clone, Debug, Subcommand)]
-pub(crate) enum EngineAction {
-    /// Print the engines that run, and whether they have the networks of the cluster
-    Status(ServerArgs),
-    /// Remove the networks of the cluster from the engines. The cluster keeps them
-    ///
-    /// Refused while containers of the engines use the networks.
-    Remove(ServerArgs),
-}
-
 /// Format of the output of a command.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub(crate) enum OutputFormat {
@@ -182,7 +101,7 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
-fn name(text: &str) -> Result<Name, NameError> {
+pub(super) fn name(text: &str) -> Result<Name, NameError> {
     text.to_owned().try_into()
 }
 
