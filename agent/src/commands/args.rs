@@ -12,7 +12,7 @@ use diagnostic::flags::ServerArgs;
 use networkdb::{NetworkId, NodeName};
 
 pub(crate) use self::agent::{
-    AgentArgs, Compat, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
+    AgentArgs, Compat, DiagnosticChanges, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
 };
 pub(crate) use self::containers::{AttachArgs, DetachArgs, EngineAction, EngineArgs, RunArgs};
 pub(crate) use self::host::{AddArgs, UpArgs};

@@ -14,7 +14,9 @@ use networkdb::NetworkId;
 use overlay_sync::NetworkConfig;
 use serde::Serialize;
 
-use crate::commands::args::{AgentArgs, Compat, LoadBalancer, LogFormat, LogLevel, Preset, Switch};
+use crate::commands::args::{
+    AgentArgs, Compat, DiagnosticChanges, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
+};
 use crate::process::recent::Recent;
 use crate::settings::memory::MemoryMax;
 
@@ -69,6 +71,7 @@ struct PublicDiagnosticSettings {
     diagnostic_tls_key: Option<PathBuf>,
     diagnostic_tls_client_ca: Option<PathBuf>,
     diagnostic_host: Vec<String>,
+    diagnostic_changes: DiagnosticChanges,
     diagnostic_read_only: bool,
     diagnostic_insecure: bool,
 }
@@ -118,6 +121,7 @@ impl PublicSettings {
                 diagnostic_tls_key: args.diagnostic_tls_key.clone(),
                 diagnostic_tls_client_ca: args.diagnostic_tls_client_ca.clone(),
                 diagnostic_host: args.diagnostic_host.clone(),
+                diagnostic_changes: args.diagnostic_changes.unwrap_or_default(),
                 diagnostic_read_only: args.diagnostic_read_only.unwrap_or(false),
                 diagnostic_insecure: args.diagnostic_insecure.unwrap_or(false),
             },

@@ -9,7 +9,7 @@ use diagnostic::{Access, Extras, Running, Server, Tls, TlsFiles, Tokens, UnixSoc
 use networkdb::internal::node::NetworkDb;
 use tracing::{info, warn};
 
-use crate::commands::args::AgentArgs;
+use crate::commands::args::{AgentArgs, DiagnosticChanges};
 use crate::print_line;
 use crate::settings::secret::read_secret;
 
@@ -19,6 +19,7 @@ pub(crate) struct ServerSettings {
     /// Port 0 selects a free port.
     pub(crate) addr: SocketAddr,
     access: Access,
+    changes: DiagnosticChanges,
     tls: Option<Tls>,
     /// True if every client that can reach the address has access.
     is_open: bool,
@@ -88,6 +89,7 @@ impl ServerSettings {
         Self {
             addr,
             access: Access::local(),
+            changes: DiagnosticChanges::default(),
             tls: None,
             is_open: false,
         }
@@ -128,6 +130,7 @@ impl ServerSettings {
         Ok(Some(Self {
             addr,
             access,
+            changes: args.diagnostic_changes.unwrap_or_default(),
             tls: tls.as_ref().map(Tls::load).transpose()?,
             is_open,
         }))
@@ -205,9 +208,11 @@ impl DiagnosticServer {
     /// Returns the access rules for TCP clients.
     fn access(&self, settings: &ServerSettings) -> Access {
         let access = settings.access.clone();
-        match self.controls_data_path {
-            true => access.changes_by_root(self.socket.as_ref().map(Running::local_addr)),
-            false => access,
+        let socket = self.socket.as_ref().map(Running::local_addr);
+        match settings.changes {
+            DiagnosticChanges::Socket => access.changes_by_socket(socket),
+            DiagnosticChanges::Root if self.controls_data_path => access.changes_by_root(socket),
+            DiagnosticChanges::Root => access,
         }
     }
 

@@ -94,6 +94,10 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "NAME")]
     #[serde(deserialize_with = "text_list")]
     pub(crate) diagnostic_host: Vec<String>,
+    /// Who may change data at the diagnostic port without a token or client certificate: root on loopback, which includes
+    /// containers with the host's network (root), or no one, which leaves the Unix socket (socket) [default: root]
+    #[arg(long, value_name = "WHO")]
+    pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
     /// Reject diagnostic requests that change data
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) diagnostic_read_only: Option<bool>,
@@ -158,6 +162,15 @@ pub(crate) enum Switch {
     #[default]
     Off,
     On,
+}
+
+/// Clients without credentials that may change data.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum DiagnosticChanges {
+    #[default]
+    Root,
+    Socket,
 }
 
 /// Load balancer for services.
@@ -232,6 +245,7 @@ impl AgentArgs {
                 .diagnostic_tls_client_ca
                 .or(file.diagnostic_tls_client_ca),
             diagnostic_host: list(self.diagnostic_host, file.diagnostic_host),
+            diagnostic_changes: self.diagnostic_changes.or(file.diagnostic_changes),
             diagnostic_read_only: self.diagnostic_read_only.or(file.diagnostic_read_only),
             diagnostic_insecure: self.diagnostic_insecure.or(file.diagnostic_insecure),
             data_path: self.data_path.or(file.data_path),

@@ -1,0 +1,60 @@
+# What root on loopback, the shim and the programs of `networkdb run` may do.
+
+load helpers
+
+CONFIG=/var/lib/networkdb/agent.json
+
+setup_file() {
+    export HOSTS
+    testkit hosts up "$HOSTS" --hosts 1 >/dev/null
+    on 1 networkdb up 3>&-
+    on 1 networkdb network create app
+}
+
+teardown_file() {
+    testkit hosts down "$HOSTS"
+}
+
+# Sets keys of the config file, and reloads it: configure JSON
+configure() {
+    on 1 python3 -c '
+import json, os, socket, struct, sys
+config = json.load(open(sys.argv[1])) | json.loads(sys.argv[2])
+json.dump(config, open(sys.argv[1], "w"))
+agent = socket.socket(socket.AF_UNIX)
+agent.connect("/run/networkdb/networkdb.sock")
+os.kill(struct.unpack("3i", agent.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0], 1)' $CONFIG "$1"
+}
+
+# Succeeds if the agent shows a setting: shows TEXT
+shows() {
+    on 1 curl -s --unix-socket /run/networkdb/networkdb.sock localhost/config | grep -F "$1"
+}
+
+@test "with changes by socket, root on loopback can only read" {
+    create 1 first
+    configure '{"diagnostic-changes": "socket"}'
+    eventually shows '"diagnostic-changes": "socket"'
+    networks 1 | grep first
+    fails_with 'use its Unix socket' create 1 second
+    [[ $(on 1 curl -s "$AGENT/joinnetwork?nid=n") == 403* ]]
+    run on 1 networkdb run --network host --name intruder -- networkdb network rm --agent "$AGENT" first
+    [[ $status == 1 && $output == *'--diagnostic-changes socket'* ]]
+    networks 1 | grep first
+    # The last line is a command that works.
+    advice=${lines[-1]#*sudo }
+    on 1 sh -c "$advice --fail"
+    prints_no first networks 1
+    on 1 networkdb network create second
+    on 1 networkdb run --network second --name client -- true
+
+    token=/var/lib/networkdb/token
+    on 1 sh -c "umask 077; echo 0123456789abcdef >$token"
+    configure "{\"diagnostic-token-file\": \"$token\"}"
+    eventually shows $token
+    create 1 third --token-file $token
+
+    configure '{"diagnostic-changes": "root", "diagnostic-token-file": null}'
+    eventually shows '"diagnostic-changes": "root"'
+    create 1 fourth
+}
