@@ -95,6 +95,8 @@ pub(super) struct Plan {
     pub(super) steps: BTreeMap<String, Step>,
     /// The network of the cluster that each network of the engine stands for.
     pub(super) bound: BTreeMap<String, NetworkId>,
+    /// Networks of the engine that both sides have removed. A later network of the cluster can have the id of their definition.
+    pub(super) ended: BTreeSet<String>,
     /// The answer to requests for addresses, by the IPv4 subnet in the engine.
     pub(super) pools: BTreeMap<IpNet, Pool>,
     /// Endpoints whose container the engine reports.
@@ -197,7 +199,7 @@ impl Memory {
         }
         let is_within = |time: &Duration, limit| now.saturating_sub(*time) < limit;
         self.bound
-            .retain(|_, (_, seen)| is_within(seen, UNFINISHED));
+            .retain(|id, (_, seen)| is_within(seen, UNFINISHED) && !plan.ended.contains(id));
         // It must outlast the entry in `bound`.
         self.dropped
             .retain(|id, time| self.bound.contains_key(id) || is_within(time, UNFINISHED));

@@ -81,6 +81,9 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
     let mut leaving = BTreeSet::new();
     for (id, (network, _)) in &memory.bound {
         let is_removed = snapshot.removed.contains(id) && !memory.dropped.contains_key(id);
+        if !is_present(id) && facts.definitions.find(network.as_str()).is_none() {
+            plan.ended.insert(id.clone());
+        }
         let mut others = memory.bound.iter();
         if is_removed
             && !others.any(|(other, (of, _))| of == network && is_present(other))

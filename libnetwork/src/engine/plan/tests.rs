@@ -181,6 +181,22 @@ fn only_a_removal_by_a_user_reaches_the_cluster() {
 }
 
 #[test]
+fn network_that_users_have_removed_on_two_hosts_can_be_created_again() {
+    let mut host = Host::new();
+    let plan = host.plan_of("docker");
+    host.memory.update(&plan, &BTreeSet::new(), Duration::ZERO);
+    // The other host is the first to remove it from the cluster.
+    host.snapshot.networks.clear();
+    host.snapshot.removed.insert("app".to_owned());
+    let app = host.app.clone();
+    host.app.name = "other".to_owned().try_into().unwrap();
+    let plan = host.plan_of("docker");
+    host.memory.update(&plan, &BTreeSet::new(), Duration::ZERO);
+    host.app = app.clone();
+    assert_eq!(host.step("network/app"), Some(Action::CreateNetwork(app)));
+}
+
+#[test]
 fn networks_are_searched_in_the_order_of_docker() {
     let mut host = Host::new();
     host.snapshot
