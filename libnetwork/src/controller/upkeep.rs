@@ -126,9 +126,23 @@ impl Host {
                 networks.entry(network).or_default().push(key.to_owned());
             }
         });
+        // After a loss of state, they can have the interfaces of containers that have stopped since.
+        for entry in self.held.iter() {
+            let network = entry.key.as_str().split('/').next().unwrap_or_default();
+            if let Ok(network) = NetworkId::new(network) {
+                networks.entry(network).or_default();
+            }
+        }
         for (id, keys) in networks {
             match self.network(id.as_str()).await {
                 Ok((network, _)) if network.driver != driver.name() => {}
+                Ok((network, _)) if keys.is_empty() => {
+                    // The reconciler of the engine reports a network that does not work.
+                    if self.remove_unknown_ports(&network, &**driver).await.is_ok() {
+                        drop(self.remove_stale_records(&**driver, &id, None).await);
+                    }
+                }
+                Err(_) if keys.is_empty() => {}
                 Ok((network, _)) => {
                     let checked = self.check_network(&network, driver, keys).await;
                     self.report_network("check", (&id, network.name.as_str()), checked);
