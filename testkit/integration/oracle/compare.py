@@ -67,6 +67,7 @@ class Comparison:
         step = Step(command, bridge, ours, bridge_before, ours_before)
         if bridge.code == ours.code:
             self.counts["commands that fail" if bridge.code else "commands that succeed"] += 1
+            self.is_allowed(lambda difference: difference.explains_errors(step))
         elif not self.is_allowed(lambda difference: difference.explains_codes(step)):
             raise Mismatch(f"bridge: {bridge}\nours:   {ours}")
         return step

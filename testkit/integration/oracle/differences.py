@@ -42,6 +42,8 @@ class Difference:
     # True if the worlds stay different, so that the rest of the sequence cannot be compared.
     ends_sequence: bool
     explains_codes: Callable[[Step], bool] = lambda step: False
+    # Both worlds refuse the command, but at different steps of it.
+    explains_errors: Callable[[Step], bool] = lambda step: False
     # Gets the question, the answer of the bridge, and ours.
     explains_answers: Callable[[Step, Question, str, str], bool] = lambda step, question, bridge, ours: False
 
@@ -77,6 +79,11 @@ def address_was_assigned(step: Step) -> bool:
     )
 
 
+def address_needs_subnet(step: Step) -> bool:
+    text = "user specified IP address is supported only"
+    return text in step.bridge.text and text not in step.ours.text
+
+
 def ipv6_offset_differs(step: Step) -> bool:
     # The subnets of the sequences have offsets of one byte.
     ipv4, ipv6 = ({ipaddress.ip_address(it).packed[-1] for it in step.requested(version)} for version in (4, 6))
@@ -109,6 +116,7 @@ DIFFERENCES = [
     Difference("remove-used", ends_sequence=False, explains_codes=network_runs_on_other_host),
     Difference("remove-stopped", ends_sequence=True, explains_answers=network_has_stopped_user),
     Difference("address-order", ends_sequence=True, explains_codes=address_was_assigned),
+    Difference("ip-any-subnet", ends_sequence=True, explains_codes=address_needs_subnet, explains_errors=address_needs_subnet),
     Difference("ip6-offset", ends_sequence=True, explains_codes=ipv6_offset_differs),
     Difference("ip6-gateway", ends_sequence=True, explains_codes=offset_is_ipv6_gateway),
     Difference("link-case", ends_sequence=False, explains_answers=link_has_other_case),
