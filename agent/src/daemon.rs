@@ -3,6 +3,9 @@
 //! The order is node, data path, definitions, addresses, controller, engines. Routes and findings do not wait for the last three.
 //! If a part panics, the agent ends with an error, so that its service manager starts it again.
 
+use std::os::unix::process::CommandExt as _;
+use std::pin::pin;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
+use crate::address::OwnAddress;
 use crate::commands::args::AgentArgs;
 use crate::containers::{HostEndpoints, Started};
 use crate::datapath::RunningDataPath;
@@ -59,9 +63,25 @@ struct Agent {
     parts: JoinSet<()>,
 }
 
+/// Why an agent has ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum End {
+    Stopped,
+    /// The host has another address. The caller must [`start_again`].
+    Moved,
+}
+
+/// Replaces this process by a new agent with the same arguments. Returns only if that fails.
+pub(crate) fn start_again() -> anyhow::Error {
+    let mut args = std::env::args_os();
+    let mut again = Command::new("/proc/self/exe");
+    again.arg0(args.next().unwrap_or_default()).args(args);
+    anyhow!(again.exec()).context("cannot start again with the new address of this host")
+}
+
 /// Runs a node until SIGTERM or Ctrl-C.
-pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
-    let settings = Settings::read(flags)?;
+pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
+    let mut settings = Settings::read(flags)?;
     let log = Log::start(settings.log_level, settings.log_format);
     let info = AgentInfo::new(settings.shown, log.recent());
     if let Some(path) = &settings.data_path {
@@ -80,12 +100,13 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
     let keyring = settings.node.keyring.clone();
     let join = settings.node.join.clone();
     let keeps_state = settings.node.state_dir.is_some();
+    let mut address = OwnAddress::select(settings.address, &mut settings.node)?;
     let db = NetworkDb::start(settings.node).await.map_err(name_flags)?;
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
-    let mut data_path = match &settings.data_path {
-        Some(path) => Some(path.start(&db)?),
-        None => None,
-    };
+    let path = settings.data_path.as_ref();
+    let tunnel = path.map(|path| path.tunnel_addr(&db));
+    address.move_records(&db, tunnel).await?;
+    let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
     let known = Definitions::open(&db).await?;
     let known = known.with_version(env!("NETWORKDB_VERSION"));
     if let Some(path) = &data_path {
@@ -108,7 +129,7 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let source = data_path.as_ref().map(RunningDataPath::source);
-    let monitor = Monitor::start(&host, join, source.clone());
+    let monitor = Monitor::start(&host, join, source.clone(), address.state());
     let extras = routes::all(&info, &monitor, &host, source);
     let mut agent = Agent {
         diagnostics: DiagnosticServer::start(
@@ -127,32 +148,47 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<()> {
         keyring,
     };
     systemd::report(host.ready());
-    agent.serve(flags, &mut signals).await
+    agent.serve(flags, &mut signals, address).await
 }
 
 impl Agent {
-    /// Runs until a signal, or until the node stops.
-    async fn serve(&mut self, flags: &AgentArgs, signals: &mut Signals) -> Result<()> {
-        loop {
+    /// Runs until a signal, until the node stops, or until the host has another address.
+    async fn serve(
+        &mut self,
+        flags: &AgentArgs,
+        signals: &mut Signals,
+        mut address: OwnAddress,
+    ) -> Result<End> {
+        let (db, stored) = (self.db.clone(), address.file());
+        let mut outdated = pin!(address.outdated(&db));
+        let end = loop {
             tokio::select! {
                 request = signals.next() => match request {
                     SignalAction::Reload => self.reload(flags).await,
-                    SignalAction::Stop => break,
+                    SignalAction::Stop => break Ok(End::Stopped),
                 },
+                watched = &mut outdated => break watched.map(|()| End::Moved),
                 Some(Err(error)) = self.parts.join_next() => {
-                    self.stop().await;
-                    return Err(error).context("a part of the agent has failed");
+                    break Err(error).context("a part of the agent has failed");
                 }
                 reason = self.db.stopped() => {
                     self.stop_data_path().await;
                     self.diagnostics.stop().await;
-                    return reason.map_or(Ok(()), |reason| Err(reason.into()));
+                    if let Some(reason) = reason {
+                        return Err(reason.into());
+                    }
+                    // The node has left. If the file stays, the next one has the same address.
+                    drop(stored.map(std::fs::remove_file));
+                    return Ok(End::Stopped);
                 }
             }
-        }
+        };
         tokio::select! {
-            () = self.stop() => Ok(()),
-            () = signals.stop_again() => bail!("interrupted by a second signal while stopping"),
+            () = self.stop() => end,
+            () = signals.stop_again() => match end {
+                Ok(End::Moved) => Ok(End::Stopped),
+                Ok(End::Stopped) | Err(_) => bail!("interrupted by a second signal while stopping"),
+            },
         }
     }
 

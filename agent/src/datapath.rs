@@ -23,6 +23,7 @@ use overlay_sync::{DataPath, NetworkConfig, Settings, Timing};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
+use crate::address::OwnAddress;
 use crate::commands::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
 use crate::findings::DataPathSource;
 use crate::shim::Supervisor;
@@ -151,7 +152,11 @@ impl DataPathSettings {
     }
 
     /// Opens the kernel interfaces that the data path uses.
-    fn host(&self) -> Result<(KernelAccess<NetlinkKernel>, HeldByShim)> {
+    fn host(
+        &self,
+        local: IpAddr,
+        is_translated: bool,
+    ) -> Result<(KernelAccess<NetlinkKernel>, HeldByShim)> {
         let (sender, notices) = mpsc::channel(NOTIFICATIONS_MAX);
         let kind = self.select_balancer();
         // Without load balancing, it is used to remove the rules of an earlier run, if possible.
@@ -168,7 +173,11 @@ impl DataPathSettings {
             info!(load_balancer = balancer.name(), "load balancing enabled");
         }
         let kernel = NetlinkKernel::with_notifications(&self.dir, sender);
-        let (kernel, shim) = self.hold_namespaces(kernel.context("--data-path on")?)?;
+        let mut kernel = kernel.context("--data-path on")?;
+        if is_translated {
+            kernel = kernel.behind_nat(local);
+        }
+        let (kernel, shim) = self.hold_namespaces(kernel)?;
         let access = KernelAccess {
             kernel,
             notices,
@@ -193,9 +202,14 @@ impl DataPathSettings {
         Ok((kernel.with_shim(shim.clone(), &held), (shim, held)))
     }
 
+    /// Returns the address at which other hosts reach the tunnels of this one.
+    pub(crate) fn tunnel_addr(&self, db: &NetworkDb) -> IpAddr {
+        self.addr.unwrap_or_else(|| db.advertised_addr().ip())
+    }
+
     /// Starts the data path.
-    pub(crate) fn start(&self, db: &NetworkDb) -> Result<RunningDataPath> {
-        let local = self.addr.unwrap_or_else(|| db.advertised_addr().ip());
+    pub(crate) fn start(&self, db: &NetworkDb, address: &OwnAddress) -> Result<RunningDataPath> {
+        let local = self.tunnel_addr(db);
         if local.is_loopback() || local.is_unspecified() {
             bail!(
                 "--data-path on: other hosts cannot reach {local}; set --advertise-addr or --data-path-addr"
@@ -211,7 +225,7 @@ impl DataPathSettings {
             probes: self.probes,
             timing: self.timing,
         };
-        let (access, shim) = self.host()?;
+        let (access, shim) = self.host(local, address.is_translated(local)?)?;
         let started = DataPath::start(db, access, self.configs.clone(), settings);
         let (mut path, running) = started.context("--data-path on: cannot start the thread")?;
         if self.probes {

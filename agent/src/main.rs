@@ -5,6 +5,7 @@
 //! | module | |
 //! |---|---|
 //! | `daemon` | starts, supervises and stops the parts of an agent |
+//! | `address` | selects the address of the host, and follows it |
 //! | `commands` | the command line and the other subcommands |
 //! | `routes` | the HTTP API and the metrics |
 //! | `engines` | Docker |
@@ -12,6 +13,7 @@
 //! | `datapath`, `containers`, `shim` | the parts that connect containers |
 //! | `settings`, `process` | flags and files; log, signals and systemd |
 
+mod address;
 mod commands;
 mod compat;
 mod containers;
@@ -20,6 +22,7 @@ mod datapath;
 mod engines;
 mod findings;
 mod names;
+mod private_file;
 mod process;
 mod routes;
 mod settings;
@@ -41,6 +44,10 @@ use crate::commands::args::{Args, Command};
 use crate::commands::{attach, demo, engine, host, leave, network, status, support};
 
 fn main() -> ExitCode {
+    // A start through /proc/self/exe names the process "exe". An error only concerns the output of `ps`.
+    if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe") {
+        rustix::thread::set_name(c"networkdb").unwrap_or_default();
+    }
     match dispatch(Args::parse()) {
         Ok(code) => code,
         Err(error) => {
@@ -56,7 +63,10 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         None => demo::run(&args.demo)?,
         Some(Command::Demo(args)) => demo::run(&args)?,
         Some(Command::Hello(args)) => demo::hello(&args)?,
-        Some(Command::Agent(flags)) => block_on(daemon::run(&flags))?,
+        Some(Command::Agent(flags)) => match block_on(daemon::run(&flags))? {
+            daemon::End::Stopped => {}
+            daemon::End::Moved => return Err(daemon::start_again()),
+        },
         Some(Command::Up(args)) => return block_on(host::up(&args)),
         Some(Command::Down) => return host::down(),
         Some(Command::Token) => return block_on(host::token()),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent::api::Kind;
-use networkdb::internal::node::{MemberState, MemberStatus};
+use networkdb::internal::node::MemberStatus;
 
 use super::facts::{Facts, is_silent};
 use super::tables::{get, request};
@@ -20,9 +20,6 @@ const PORT_SECONDS: u64 = 5;
 
 /// Difference between two clocks that is a finding. The protocol allows a minute.
 const CLOCK_MILLIS: i64 = 30_000;
-
-/// Number of times that a member was declared down and came back, within some minutes.
-const RETURNS: usize = 3;
 
 /// Time since the last message of a refused node after which it is forgotten.
 const REFUSED_TIME: Duration = Duration::from_secs(15);
@@ -50,8 +47,11 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
         let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
         is_silent(member) && answer != Some(&TcpAnswer::Answers)
     };
-    if others.is_empty() && !facts.seeds.is_empty() && refused == 0 {
-        let seeds: Vec<String> = facts.seeds.iter().map(ToString::to_string).collect();
+    let seeds = facts.seeds.iter().map(ToString::to_string);
+    let unresolved = facts.unresolved.iter();
+    let unresolved = unresolved.map(|name| format!("{} (a name without an address)", shown(name)));
+    let seeds: Vec<String> = seeds.chain(unresolved).collect();
+    if others.is_empty() && !seeds.is_empty() && refused == 0 {
         let text = format!(
             "this node is alone: no member answers at {}",
             seeds.join(", ")
@@ -69,7 +69,7 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
             .filter_map(|member| member_cause(member, facts));
         causes.extend(causes_of);
     }
-    flapping(facts, causes);
+    super::flapping::causes(facts, causes);
     silent(facts, causes);
     shared_ids(&others, facts, causes);
     clocks(&others, causes);
@@ -114,7 +114,7 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
         (Some(TcpAnswer::Answers | TcpAnswer::Hangs) | None, false) => None,
         (Some(TcpAnswer::Refuses), true) => down(
             "its host answers, but no agent runs there",
-            format!("on {name} run: systemctl start networkdb"),
+            format!("on {name} run: networkdb up"),
         ),
         (Some(TcpAnswer::Hangs), true) => down(
             "its agent hangs",
@@ -136,32 +136,6 @@ fn silent(facts: &Facts, causes: &mut Vec<Cause>) {
         );
         let remedy = format!("on {name} run: systemctl restart networkdb");
         causes.push(Cause::new(Kind::Silent, format!("{node:?}"), text, remedy));
-    }
-}
-
-/// Finds members that are declared down again and again.
-fn flapping(facts: &Facts, causes: &mut Vec<Cause>) {
-    for member in facts
-        .members
-        .iter()
-        .filter(|it| it.state != MemberState::Left)
-    {
-        let count = facts.returns.get(&member.id).copied().unwrap_or(0);
-        if count < RETURNS {
-            continue;
-        }
-        let name = shown(member.id.as_str());
-        let (host, place) = if member.id == facts.me {
-            (format!("this host, {name},"), "here".to_owned())
-        } else {
-            (name.clone(), format!("on {name}"))
-        };
-        let text = format!(
-            "{host} was declared down {count} times within five minutes and came back: it stalls or loses packets"
-        );
-        let remedy = format!("{place} run: top; netstat -su");
-        let subject = format!("{:?}", member.id);
-        causes.push(Cause::new(Kind::Flapping, subject, text, remedy));
     }
 }
 
@@ -262,7 +236,10 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
             sync.elapsed,
             sync.records
         );
-        let remedy = "if the number does not grow, TCP port 7946 is blocked; run: networkdb status";
+        let remedy = format!(
+            "if the number does not grow, open TCP port {} between the hosts",
+            facts.address.advertised.port()
+        );
         causes.push(Cause::new(Kind::Sync, network, text, remedy));
     }
     let differing = facts.differing.iter();

@@ -22,10 +22,13 @@ use overlay_sync::reconcile::services::ServicesReport;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::address::AddressFacts;
+use super::flapping::Returns;
 use super::history::History;
 use super::now;
 use super::tables::{self, TableFacts};
 use super::tcp::{TcpAnswer, TcpProbes};
+use crate::address::AddressState;
 use crate::names::shown;
 use crate::shim::Health;
 
@@ -60,6 +63,9 @@ pub(super) struct Facts {
     pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
     /// Other nodes through which this one should join its cluster.
     pub(super) seeds: Vec<SocketAddr>,
+    /// Names among them that have no address.
+    pub(super) unresolved: Vec<String>,
+    pub(super) address: AddressFacts,
     /// First syncs that are not done.
     pub(super) syncs: Vec<(NetworkId, JoinProgress)>,
     /// Time for which a peer has held different data.
@@ -120,6 +126,11 @@ pub(super) struct Reader {
     /// Members to join, as configured.
     join: Vec<String>,
     seeds: Vec<SocketAddr>,
+    unresolved: Vec<String>,
+    address: watch::Receiver<AddressState>,
+    /// A member has answered a probe during this run.
+    was_reached: bool,
+    returns: Returns,
     /// `None` in tests without sockets.
     tcp: Option<TcpProbes>,
     history: History,
@@ -167,6 +178,10 @@ impl Reader {
             db,
             join,
             seeds: Vec::new(),
+            unresolved: Vec::new(),
+            address: watch::channel(AddressState::default()).1,
+            was_reached: false,
+            returns: Returns::default(),
             tcp: Some(TcpProbes::default()),
             history: History::default(),
             tables: TableFacts::default(),
@@ -176,6 +191,11 @@ impl Reader {
             services_due: None,
             source,
         }
+    }
+
+    /// Also reads the state of this host's address.
+    pub(super) fn with_address(self, address: watch::Receiver<AddressState>) -> Self {
+        Self { address, ..self }
     }
 
     /// Calls no gossip ports.
@@ -211,8 +231,17 @@ impl Reader {
                     .map(|it| (network, it)),
             );
         }
+        let state = self.address.borrow().clone();
+        self.was_reached |= members.iter().any(|it| it.round_trip.is_some());
         Ok(Facts {
-            returns: self.history.returns(&members, now()),
+            returns: self.returns.update(&me, &members, now()),
+            unresolved: self.unresolved.clone(),
+            address: AddressFacts {
+                advertised: self.db.advertised_addr(),
+                seen_at: self.db.seen_at(),
+                was_reached: self.was_reached,
+                state,
+            },
             tcp: tcp.unwrap_or_default(),
             seeds: self.seeds.clone(),
             syncs,
@@ -230,10 +259,14 @@ impl Reader {
     async fn resolve_seeds(&mut self, is_alone: bool) {
         if !is_alone {
             self.seeds.clear();
+            self.unresolved.clear();
         } else if self.seeds.is_empty() {
+            self.unresolved.clear();
             for member in &self.join {
                 let found = timeout(DATA_PATH_TIMEOUT, resolve(member)).await;
                 let found = found.ok().and_then(Result::ok).unwrap_or_default();
+                self.unresolved
+                    .extend(found.is_empty().then(|| member.clone()));
                 let own = [self.db.advertised_addr(), self.db.gossip_addr()];
                 self.seeds
                     .extend(found.into_iter().filter(|addr| !own.contains(addr)));

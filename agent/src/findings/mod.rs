@@ -4,11 +4,13 @@
 //! A cause that lasts is a finding (`tracker`). One task repeats this every second. `/v1/status`, the log, the metrics, the page
 //! `/ui` and the commands show its findings, and none of them judges again.
 
+mod address;
 mod cluster;
 mod containers;
 mod datapath;
 mod definitions;
 mod facts;
+mod flapping;
 mod history;
 mod overlap;
 mod records;
@@ -32,6 +34,7 @@ use tracing::{info, warn};
 pub(crate) use self::facts::DataPathSource;
 use self::facts::{Facts, Reader, is_silent};
 use self::tracker::{Cause, Change, Tracker};
+use crate::address::AddressState;
 use crate::containers::HostEndpoints;
 
 /// Interval between two readings of the facts.
@@ -57,6 +60,11 @@ struct Request {
 /// Turns facts into everything that is not well at the moment.
 fn causes(facts: &Facts) -> Vec<Cause> {
     let mut causes = facts.tables.causes.clone();
+    // A host that is cut off by its own address knows nothing about the others.
+    if address::causes(facts, &mut causes) == address::Reach::CutOff {
+        cluster::database(facts, &mut causes);
+        return causes;
+    }
     cluster::members(facts, &mut causes);
     cluster::database(facts, &mut causes);
     datapath::causes(facts, &mut causes);
@@ -148,12 +156,13 @@ impl Monitor {
         host: &HostEndpoints,
         join: Vec<String>,
         data_path: Option<DataPathSource>,
+        address: watch::Receiver<AddressState>,
     ) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (sender, latest) = watch::channel(Vec::new());
         let watcher = Watcher {
             host: Some(host.clone()),
-            ..Watcher::new(Reader::new(host.db.clone(), join, data_path))
+            ..Watcher::new(Reader::new(host.db.clone(), join, data_path).with_address(address))
         };
         let task = tokio::spawn(watcher.run(received, sender)).abort_handle();
         Self {

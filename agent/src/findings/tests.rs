@@ -65,6 +65,13 @@ fn facts() -> Facts {
         returns: BTreeMap::new(),
         tcp: BTreeMap::new(),
         seeds: Vec::new(),
+        unresolved: Vec::new(),
+        address: address::AddressFacts {
+            advertised: ([192, 0, 2, 1], 7_946).into(),
+            seen_at: None,
+            was_reached: true,
+            state: crate::address::AddressState::default(),
+        },
         syncs: Vec::new(),
         differing: Vec::new(),
         limits: Vec::new(),

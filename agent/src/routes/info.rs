@@ -14,6 +14,7 @@ use networkdb::NetworkId;
 use overlay_sync::NetworkConfig;
 use serde::Serialize;
 
+use crate::address::Wanted;
 use crate::commands::args::{
     AgentArgs, Compat, DiagnosticChanges, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
 };
@@ -37,7 +38,7 @@ pub(crate) struct PublicSettings {
     cluster: Option<String>,
     bind_addr: Option<IpAddr>,
     bind_port: Option<u16>,
-    advertise_addr: Option<IpAddr>,
+    advertise_addr: Option<Wanted>,
     join: Vec<String>,
     network: Vec<NetworkId>,
     insecure_gossip: bool,
@@ -94,7 +95,7 @@ impl PublicSettings {
             cluster: args.cluster.clone(),
             bind_addr: args.bind_addr,
             bind_port: args.bind_port,
-            advertise_addr: args.advertise_addr,
+            advertise_addr: args.advertise_addr.clone(),
             join: args.join.clone(),
             network: args.network.clone(),
             insecure_gossip: args.insecure_gossip.unwrap_or(false),

@@ -15,6 +15,7 @@ use networkdb::internal::Config;
 use networkdb::internal::node::NodeConfig;
 use networkdb::{Keyring, NetworkId};
 
+use crate::address::AddressSettings;
 use crate::commands::args::{AgentArgs, LogFormat, LogLevel, Preset};
 use crate::datapath::DataPathSettings;
 use crate::routes::info::PublicSettings;
@@ -28,6 +29,7 @@ const GOSSIP_PORT: u16 = 7946;
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) node: NodeConfig,
+    pub(crate) address: AddressSettings,
     pub(crate) networks: Vec<NetworkId>,
     /// The TCP address of the diagnostic server; `None` if it is off.
     pub(crate) diagnostic: Option<ServerSettings>,
@@ -68,11 +70,15 @@ impl Settings {
                 node_id: args.node_id,
                 hostname: args.hostname.unwrap_or_else(system_hostname),
                 bind: (bind_ip, args.bind_port.unwrap_or(GOSSIP_PORT)).into(),
-                advertise: args.advertise_addr,
+                advertise: None,
                 join: args.join,
                 keyring,
                 insecure_gossip,
                 state_dir: args.state_dir,
+            },
+            address: AddressSettings {
+                wanted: args.advertise_addr,
+                bind: args.bind_addr,
             },
             networks: args.network,
             log_level: args.log_level.unwrap_or_default(),

@@ -263,8 +263,13 @@ impl Driver for Overlay {
             return Ok(false);
         }
         let published = self.peers(network).get(id.as_str());
+        let is_elsewhere = |record: PeerRecord| record.vtep != self.path.local();
         match published {
             Ok(None) => self.publish(endpoint).await?,
+            // The address of this host has changed.
+            Ok(Some(entry)) if PeerRecord::decode(&entry.value).is_ok_and(is_elsewhere) => {
+                self.publish(endpoint).await?;
+            }
             Ok(Some(_)) => self.publish_names(endpoint).await?,
             Err(_) => {}
         }

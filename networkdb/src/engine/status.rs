@@ -1,5 +1,6 @@
 //! Reads the state of a node, for its driver and for operators. Nothing here changes it.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -63,6 +64,12 @@ impl Engine {
     #[must_use]
     pub fn members(&self) -> Vec<MemberStatus> {
         self.cluster.members()
+    }
+
+    /// Returns the address at which another node has last seen this one.
+    #[must_use]
+    pub fn seen_at(&self) -> Option<IpAddr> {
+        self.cluster.seen_at()
     }
 
     /// Lists the nodes attached to a network, sorted by id. Includes failed ones, which may return.

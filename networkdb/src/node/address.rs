@@ -1,7 +1,7 @@
 //! Parses `HOST[:PORT]` and selects the address that this node advertises.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// Default gossip port.
 pub const GOSSIP_PORT: u16 = 7946;
@@ -67,7 +67,8 @@ pub async fn resolve(member: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(addrs)
 }
 
-/// Selects the advertised address: the configured one, the bound one, or that of the default route's interface.
+/// Selects the advertised address: the configured one, the bound one, or that of the default route's interface. Of several,
+/// it selects the one that the kernel uses as a source.
 pub(crate) fn choose_advertised(
     bound: IpAddr,
     chosen: Option<IpAddr>,
@@ -84,6 +85,10 @@ pub(crate) fn choose_advertised(
     if candidates.iter().any(is_default) {
         candidates.retain(is_default);
     }
+    let source = default_source(bound);
+    if let Some((_, source)) = candidates.iter().find(|(_, addr)| Some(*addr) == source) {
+        return Ok(*source);
+    }
     match candidates.as_slice() {
         [] => Err(AdvertiseError::None),
         [(_, only)] => Ok(*only),
@@ -92,6 +97,18 @@ pub(crate) fn choose_advertised(
             Err(AdvertiseError::Ambiguous(addrs.collect()))
         }
     }
+}
+
+/// Returns the source address of packets along the default route. Sends nothing.
+fn default_source(unspecified: IpAddr) -> Option<IpAddr> {
+    // Addresses for documentation (RFC 5737, RFC 3849) have no routes of their own.
+    let outside: IpAddr = match unspecified {
+        IpAddr::V4(_) => Ipv4Addr::new(203, 0, 113, 1).into(),
+        IpAddr::V6(_) => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
+    };
+    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
+    socket.connect((outside, GOSSIP_PORT)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Lists the global addresses of one family with their interfaces.

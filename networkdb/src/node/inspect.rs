@@ -1,5 +1,6 @@
 //! Status of a node: membership, tables and timings.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use super::driver::Command;
@@ -62,6 +63,12 @@ impl NetworkDb {
     /// Lists all known nodes, this one and failed and left ones included, sorted by id.
     pub async fn members(&self) -> Result<Vec<MemberStatus>, Closed> {
         self.request(Command::Members).await
+    }
+
+    /// Returns the address at which another node has last seen this one. Behind a NAT it is no address of this host.
+    #[must_use]
+    pub fn seen_at(&self) -> Option<IpAddr> {
+        self.engine.lock().seen_at()
     }
 
     /// Lists the nodes attached to a network, sorted by id. Includes failed ones, which may return.

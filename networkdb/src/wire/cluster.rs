@@ -199,7 +199,13 @@ pub(super) fn answer(message: proto::Answer) -> Converted<Answer> {
             signature: array(&message.proof, "proof")?,
         }),
     };
+    let caller_address = match message.caller_address.len() {
+        0 => None,
+        4 => Some(array::<4>(&message.caller_address, "caller_address")?.into()),
+        _ => Some(array::<16>(&message.caller_address, "caller_address")?.into()),
+    };
     Ok(Answer {
+        caller_address,
         nonce: message.nonce,
         statement: signed_if_set(message.statement, &message.signature)?,
         proof,
@@ -217,6 +223,11 @@ pub(super) fn answer_of(answer: &Answer) -> proto::Answer {
         proof: proof.map_or(Bytes::new(), |proof| {
             Bytes::copy_from_slice(&proof.signature)
         }),
+        caller_address: match answer.caller_address {
+            None => Bytes::new(),
+            Some(IpAddr::V4(ip)) => Bytes::copy_from_slice(&ip.octets()),
+            Some(IpAddr::V6(ip)) => Bytes::copy_from_slice(&ip.octets()),
+        },
     }
 }
 

@@ -150,6 +150,8 @@ pub struct Answer {
     pub statement: Option<SignedNode>,
     /// Proof that the node has its key, if it was requested.
     pub proof: Option<Proof>,
+    /// Source address of the call as it arrived. Nodes of 86a5d80 do not send it.
+    pub caller_address: Option<std::net::IpAddr>,
 }
 
 /// Signature over the nonce of a call and the start time of the answering process.

@@ -384,6 +384,7 @@ message! {
         signature: Bytes = single bytes 3,
         started: u64 = single uint64 4,
         proof: Bytes = single bytes 5,
+        caller_address: Bytes = single bytes 6,
     }
 }
 

@@ -358,6 +358,7 @@ fn calls_and_answers_survive_encoding() {
         nonce: 1,
         statement: None,
         proof: None,
+        caller_address: None,
     };
     let long = Answer {
         statement: Some(statement().signed()),
@@ -365,6 +366,7 @@ fn calls_and_answers_survive_encoding() {
             started: 3,
             signature: [4; 64],
         }),
+        caller_address: Some([192, 0, 2, 1].into()),
         ..short
     };
     for message in [

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
@@ -158,11 +158,14 @@ impl OpenNamespace {
         host: &mut Socket,
         network: &NetworkId,
         device: &Device,
+        translated: Option<IpAddr>,
         free_vni: impl FnOnce() -> bool,
     ) -> Result<(), DeviceError> {
         let bridge = self.bridge(network, device)?;
-        let vxlan = match self.vxlan(host, network, device) {
-            Err(DeviceError::Taken) if free_vni() => self.vxlan(host, network, device)?,
+        let vxlan = match self.vxlan(host, network, device, translated) {
+            Err(DeviceError::Taken) if free_vni() => {
+                self.vxlan(host, network, device, translated)?
+            }
             outcome => outcome?,
         };
         if bridge.settings.are_wrong() {
@@ -264,10 +267,11 @@ impl OpenNamespace {
         host: &mut Socket,
         network: &NetworkId,
         device: &Device,
+        translated: Option<IpAddr>,
     ) -> Result<Link, DeviceError> {
         let vni = device.vni;
         if let Some(found) = self.vxlans(network)?.remove(&vni) {
-            let is_kept = found.device(vni).is_some_and(|found| {
+            let is_kept = found.device(vni, translated).is_some_and(|found| {
                 let kind = |device: &Device| (device.port, device.local, device.flavour);
                 kind(&found) == kind(device)
             });
@@ -276,7 +280,13 @@ impl OpenNamespace {
             }
             self.socket.request(links::remove(found.index))?;
         }
-        match host.request(links::create_vxlan(device, self.file.as_fd())) {
+        let mut device = device.clone();
+        match translated {
+            Some(IpAddr::V4(_)) => device.local = Ipv4Addr::UNSPECIFIED.into(),
+            Some(IpAddr::V6(_)) => device.local = Ipv6Addr::UNSPECIFIED.into(),
+            None => {}
+        }
+        match host.request(links::create_vxlan(&device, self.file.as_fd())) {
             Err(error) if error.is(Errno::EXIST) => {
                 let name = vxlan_name(vni);
                 return match links::get_named(&mut self.socket, &name)? {

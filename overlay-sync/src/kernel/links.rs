@@ -196,8 +196,8 @@ impl Link {
     }
 
     /// Returns the settings of a VXLAN device without its bridge; `None` if it has settings that this program never
-    /// uses.
-    pub(super) fn device(&self, vni: Vni) -> Option<Device> {
+    /// uses. For a `translated` tunnel address a device has no source address.
+    pub(super) fn device(&self, vni: Vni, translated: Option<IpAddr>) -> Option<Device> {
         let vxlan = self.vxlan.as_ref()?;
         let all = [vxlan.learns, vxlan.reports_l2, vxlan.reports_l3];
         let flavour = match (vxlan.is_proxy, all) {
@@ -208,7 +208,7 @@ impl Link {
         Some(Device {
             vni,
             port: vxlan.port,
-            local: vxlan.local?,
+            local: vxlan.local.xor(translated)?,
             mtu: self.mtu,
             flavour,
             gateways: [].into(),

@@ -9,6 +9,7 @@ pub mod balancer;
 pub mod check;
 pub mod container;
 mod devices;
+pub mod host_addresses;
 pub mod host_bridge;
 pub mod host_watch;
 mod interfaces;

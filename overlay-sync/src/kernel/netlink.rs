@@ -33,6 +33,8 @@ pub struct NetlinkKernel {
     /// Namespaces of the networks used in this run. Their devices are in use.
     in_use: BTreeMap<NetworkId, OpenNamespace>,
     monitor: Option<Monitor>,
+    /// The tunnel address, if no interface of this host has it.
+    translated: Option<IpAddr>,
 }
 
 impl NetlinkKernel {
@@ -44,6 +46,7 @@ impl NetlinkKernel {
             namespaces: Namespaces::new(dir),
             in_use: BTreeMap::new(),
             monitor: None,
+            translated: None,
         })
     }
 
@@ -62,6 +65,14 @@ impl NetlinkKernel {
     #[must_use]
     pub fn with_shim(mut self, shim: Shim, held: &[Entry]) -> Self {
         self.namespaces.restore(shim, held);
+        self
+    }
+
+    /// Declares that a router translates the tunnel address to one of this host (1:1 NAT). The routes then select the source
+    /// address of VXLAN packets.
+    #[must_use]
+    pub fn behind_nat(mut self, announced: IpAddr) -> Self {
+        self.translated = Some(announced);
         self
     }
 
@@ -204,7 +215,7 @@ impl NetlinkKernel {
             return Err(KernelError::NoNamespace(network.clone()));
         };
         let free_vni = || remove_leftover(&self.namespaces, &self.in_use, network, device);
-        let outcome = namespace.set(&mut self.host, network, device, free_vni);
+        let outcome = namespace.set(&mut self.host, network, device, self.translated, free_vni);
         self.in_use.insert(network.clone(), namespace);
         outcome.map_err(|error| match error {
             DeviceError::Taken => KernelError::VniTaken(device.vni),
@@ -260,6 +271,7 @@ impl NetlinkKernel {
     }
 
     fn read(&mut self, network: &NetworkId) -> Result<Actual, KernelError> {
+        let translated = self.translated;
         let is_mounted = self.namespaces.id(network).is_ok_and(|id| id.is_some());
         let Some(namespace) = self.namespace(network)? else {
             return Ok(Actual::default());
@@ -274,7 +286,7 @@ impl NetlinkKernel {
             if !namespace.is_loopback_up()? {
                 faults.insert(NamespaceFault::LoopbackDown);
             }
-            let mut segments = read_segments(namespace, network)?;
+            let mut segments = read_segments(namespace, network, translated)?;
             if !settings.are_writable() {
                 for segment in segments.values_mut() {
                     segment.faults.remove(&DeviceFault::WrongSettings);
@@ -372,6 +384,7 @@ impl Kernel for NetlinkKernel {
 fn read_segments(
     namespace: &mut OpenNamespace,
     network: &NetworkId,
+    translated: Option<IpAddr>,
 ) -> Result<BTreeMap<Vni, ActualSegment>, RequestError> {
     let [vxlans, mut bridges] = [namespace.vxlans(network)?, namespace.bridges(network)?];
     let mut segments = BTreeMap::new();
@@ -379,7 +392,7 @@ fn read_segments(
     for (vni, link) in vxlans {
         let bridge = bridges.remove(&vni);
         // An unusable device is reported as missing: it will be created again and lose its rows.
-        let Some(mut device) = link.device(vni) else {
+        let Some(mut device) = link.device(vni, translated) else {
             segments.insert(vni, ActualSegment::default());
             continue;
         };

@@ -14,6 +14,7 @@ use overlay_sync::NetworkConfig;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::address::Wanted;
 use crate::settings::memory::MemoryMax;
 
 /// Flags of `networkdb agent`. All except `config` are also keys of its config file.
@@ -36,15 +37,16 @@ pub(crate) struct AgentArgs {
     /// Name of the cluster; nodes of different clusters reject each other [default: default]
     #[arg(long, value_name = "NAME")]
     pub(crate) cluster: Option<String>,
-    /// Listen address for gossip [default: 0.0.0.0 with keys or --insecure-gossip, else 127.0.0.1]
+    /// Listen address for gossip [default: 0.0.0.0 or :: with keys or --insecure-gossip, else 127.0.0.1]
     #[arg(long, value_name = "IP")]
     pub(crate) bind_addr: Option<IpAddr>,
     /// UDP and TCP port for gossip; 0 selects a free port [default: 7946]
     #[arg(long, value_name = "PORT")]
     pub(crate) bind_port: Option<u16>,
-    /// Address at which other nodes reach this node [default: the listen address; for 0.0.0.0 that of the default route]
-    #[arg(long, value_name = "IP")]
-    pub(crate) advertise_addr: Option<IpAddr>,
+    /// Address at which other nodes reach this node, or the interface or subnet that has it. With --state-dir the node keeps its
+    /// address while the host has it, and follows a change [default: the listen address; for 0.0.0.0 that of the default route]
+    #[arg(long, value_name = "IP|INTERFACE|CIDR")]
+    pub(crate) advertise_addr: Option<Wanted>,
     /// Members through which to join the cluster; retried until one responds [default port: 7946]
     #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',')]
     #[serde(deserialize_with = "join_list")]

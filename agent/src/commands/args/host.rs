@@ -1,10 +1,23 @@
 //! Commands that add hosts to a cluster.
 
+use clap::ValueEnum as _;
+
+use super::agent::DiagnosticChanges;
+use crate::address::Wanted;
+
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct UpArgs {
-    /// Join the cluster of this token, which `networkdb up` and `networkdb token` print on its members; - reads standard input
+    /// Join the cluster of this token, which `networkdb up` and `networkdb token` print on its members; - reads standard input.
+    /// Do not put sudo in front, which logs the token: the command calls sudo itself
     #[arg(long, value_name = "TOKEN")]
     pub(crate) join: Option<String>,
+    /// Address at which the other hosts reach this one, or the interface or subnet that has it. Behind 1:1 NAT, the public
+    /// address [default: the present one, at first the source address of the route to the cluster]
+    #[arg(long, value_name = "IP|INTERFACE|CIDR")]
+    pub(crate) advertise_addr: Option<Wanted>,
+    /// Who may change the cluster without a token. Hosts that join later inherit it [default: root]
+    #[arg(long, value_name = "WHO")]
+    pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
@@ -12,7 +25,26 @@ pub(crate) struct UpArgs {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct AddArgs {
-    /// Hosts as for ssh
+    /// Hosts as for ssh, with :PORT if it is not 22
     #[arg(value_name = "USER@HOST", required = true)]
     pub(crate) hosts: Vec<String>,
+    /// As for `networkdb up` on each of them. An interface or a subnet also applies to this host, if it is no member yet
+    #[arg(long, value_name = "IP|INTERFACE|CIDR")]
+    pub(crate) advertise_addr: Option<Wanted>,
+}
+
+impl UpArgs {
+    /// Returns the flags except `--join`.
+    pub(crate) fn other_flags(&self) -> impl Iterator<Item = String> {
+        let address = self.advertise_addr.as_ref();
+        let changes = self
+            .diagnostic_changes
+            .and_then(|it| it.to_possible_value());
+        let flags = [
+            address.map(|it| format!("--advertise-addr={it}")),
+            changes.map(|it| format!("--diagnostic-changes={}", it.get_name())),
+            self.foreground.then(|| "--foreground".to_owned()),
+        ];
+        flags.into_iter().flatten()
+    }
 }

@@ -1,50 +1,75 @@
 //! `networkdb add`: copies this program to other hosts over SSH, and joins them.
 
-use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Write as _};
-use std::process::{Command, ExitCode, Stdio};
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::process::{Child, Command, ExitCode, Stdio};
 use std::thread;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Home, JoinToken, MEMBERS_MAX, live_members, up};
+use super::{Home, check_root, current_token, up};
+use crate::address::Wanted;
 use crate::commands::args::{AddArgs, UpArgs};
 use crate::{print_error, print_line};
 
-/// Installs the program from the first bytes of the input, and joins with the token that follows.
-const SCRIPT: &str = r#"set -e
-if [ "$(id -u)" = 0 ]; then sudo=; else sudo="sudo -n"; fi
-to=/usr/local/bin/networkdb
-$sudo sh -c 'head -c "$1" >"$2.new" && chmod 755 "$2.new" && "$2.new" --version >/dev/null && mv "$2.new" "$2"' sh SIZE $to
-exec $sudo $to up --join -"#;
+/// Start of the line in which a host describes itself. Its login scripts may print others.
+const GREETING: &str = "networkdb-host ";
+
+/// Runs on the other host. It prints its architecture and whether it has the package. It then reads lines with the token, with
+/// a flag and with the size of the program, and the program.
+///
+/// The login shell may be any, so this is one line without single quotes, backslashes and exclamation marks.
+const SCRIPT: &str = concat!(
+    r#"set -e; s=; [ "$(id -u)" = 0 ] || s="sudo -n"; to=/usr/local/bin/networkdb; "#,
+    r#"for dir in /usr/lib /lib; do if [ -e $dir/systemd/system/networkdb.service ]; then to=/usr/bin/networkdb; fi; done; "#,
+    r#"echo "networkdb-host $(uname -m) $to"; read -r token; read -r flag; read -r size; "#,
+    r#"if [ "$size" -gt 0 ]; then $s mkdir -p /usr/local/bin; $s tee $to.new >/dev/null; $s chmod 755 $to.new; "#,
+    r#"if [ "$($s cat $to.new | wc -c)" -eq "$size" ] && $to.new --version >/dev/null; then $s mv $to.new $to; "#,
+    r#"else $s rm $to.new; exit 126; fi; fi; "#,
+    r#"echo "$token" | $s $to up --join - ${flag:+"$flag"}"#,
+);
+
+/// Exit code of the script if the host cannot run the program.
+const CANNOT_RUN: i32 = 126;
 
 /// Runs the command. This host becomes a member first.
 pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
+    check_root("add")?;
+    let is_ip = matches!(args.advertise_addr, Some(Wanted::Ip(_)));
+    ensure!(
+        !is_ip || args.hosts.len() == 1,
+        "--advertise-addr: several hosts cannot have one address; give an interface or a subnet, or add them one by one"
+    );
     let home = Home::default();
-    if live_members(&home).await.is_err() {
-        let done = up(&UpArgs::default()).await?;
-        ensure!(done == ExitCode::SUCCESS, "this host is not up");
+    if current_token(&home).await.is_err() {
+        let is_new = !home.config().exists();
+        let own = UpArgs {
+            advertise_addr: args.advertise_addr.clone().filter(|_| is_new && !is_ip),
+            ..UpArgs::default()
+        };
+        let future: Vec<IpAddr> = args.hosts.iter().filter_map(|it| resolve(it)).collect();
+        up::start(&home, &own, None, &future).await?;
+        print_line(&format!(
+            "This host is up. {}",
+            up::describe_address(&home).await?
+        ));
+        up::connect_engines(&home).await;
     }
-    let mut members = live_members(&home).await?;
-    members.truncate(MEMBERS_MAX);
-    let keys = home.read_keys()?;
-    let token = JoinToken { keys, members }.to_string();
-    let results: Vec<Result<()>> = thread::scope(|scope| {
-        let running = args
-            .hosts
-            .iter()
-            .map(|host| scope.spawn(|| join(host, &token)));
-        let running: Vec<_> = running.collect();
-        let ended = running
-            .into_iter()
-            .map(|thread| thread.join().expect("it does not panic"));
-        ended.collect()
+    let token = current_token(&home).await?;
+    let flag = args.advertise_addr.as_ref();
+    let flag = flag.map(|it| format!("--advertise-addr={it}"));
+    let lines = format!("{token}\n{}\n", flag.unwrap_or_default());
+    let results: Vec<Result<String>> = thread::scope(|scope| {
+        let hosts = args.hosts.iter();
+        let running: Vec<_> = hosts.map(|it| scope.spawn(|| join(it, &lines))).collect();
+        let ended = running.into_iter().map(|thread| thread.join());
+        ended.map(|it| it.expect("it does not panic")).collect()
     });
     let mut code = ExitCode::SUCCESS;
     for (host, result) in args.hosts.iter().zip(results) {
         match result {
-            Ok(()) => print_line(&format!("{host} is up.")),
+            Ok(details) => print_line(&format!("{host} is up.{details}")),
             Err(error) => {
                 print_error(&format!("{host}: {error:#}"));
                 code = ExitCode::FAILURE;
@@ -54,26 +79,121 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
     Ok(code)
 }
 
-fn join(host: &str, token: &str) -> Result<()> {
-    let mut program = File::open("/proc/self/exe")?;
-    let size = program.metadata()?.len();
-    let script = SCRIPT.replace("SIZE", &size.to_string());
+/// Splits `[ssh://][USER@]HOST[:PORT]`. The user keeps its `@`.
+fn split(host: &str) -> (&str, &str, Option<u16>) {
+    let host = host.strip_prefix("ssh://").unwrap_or(host);
+    let (user, place) = host.split_at(host.rfind('@').map_or(0, |at| at + 1));
+    let with_port = place.rsplit_once(':');
+    let with_port = with_port.filter(|(name, _)| name.ends_with(']') || !name.contains(':'));
+    let (name, port) = match with_port.map(|(name, port)| (name, port.parse())) {
+        Some((name, Ok(port))) => (name, Some(port)),
+        Some((_, Err(_))) | None => (place, None),
+    };
+    (user, name.trim_matches(['[', ']']), port)
+}
+
+/// Returns an address of a host, IPv4 if it has one. Only ssh knows the names of its own config file.
+fn resolve(host: &str) -> Option<IpAddr> {
+    let addrs = (split(host).1, 0).to_socket_addrs().ok()?;
+    addrs.map(|addr| addr.ip()).min_by_key(IpAddr::is_ipv6)
+}
+
+/// Joins a host. Returns the sentences about it.
+fn join(host: &str, lines: &str) -> Result<String> {
+    let (user, name, port) = split(host);
     let mut ssh = Command::new("ssh");
+    ssh.args(port.map(|port| format!("-p{port}")));
     // The host is no option, even if it begins with a dash.
-    ssh.args([OsStr::new("--"), host.as_ref(), script.as_ref()]);
+    ssh.args(["--", &format!("{user}{name}"), &format!("sh -c '{SCRIPT}'")]);
+    ssh.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = ssh
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .context("cannot run ssh")?;
-    let mut input = child.stdin.take().context("a pipe")?;
-    let sent = io::copy(&mut program, &mut input).and_then(|_| input.write_all(token.as_bytes()));
+    let mut errors = child.stderr.take().context("a pipe")?;
+    let errors = thread::spawn(move || io::read_to_string(&mut errors));
+    let talked = talk(&mut child, lines);
+    let status = child.wait()?;
+    let errors = errors
+        .join()
+        .expect("it does not panic")
+        .unwrap_or_default();
+    let errors = errors.trim();
+    match talked {
+        Ok(details) if status.success() => {
+            let findings = errors
+                .lines()
+                .filter_map(|it| it.strip_prefix("networkdb: "));
+            findings.for_each(|it| print_error(&format!("{host}: {it}")));
+            Ok(details)
+        }
+        // If the host has not read all input, it has reported an error.
+        Err(error) if !error.is::<io::Error>() => Err(error),
+        Ok(_) | Err(_) if status.code() == Some(CANNOT_RUN) => bail!(
+            "it cannot run this program: {errors}. Install the package there, or use a static build: cargo xtask dist --target \
+             {}-unknown-linux-musl",
+            std::env::consts::ARCH
+        ),
+        Ok(_) | Err(_) => bail!("{errors} (ssh: {status})"),
+    }
+}
+
+/// Reads what the script says about its host, and sends its input.
+fn talk(ssh: &mut Child, lines: &str) -> Result<String> {
+    let mut input = ssh.stdin.take().context("a pipe")?;
+    let mut output = BufReader::new(ssh.stdout.take().context("a pipe")?)
+        .lines()
+        .map_while(Result::ok);
+    let greeting = output.find_map(|line| Some(line.split_once(GREETING)?.1.to_owned()));
+    let greeting = greeting.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
+    let (machine, path) = greeting.trim().split_once(' ').unwrap_or_default();
+    let mut details = String::new();
+    if path.starts_with("/usr/bin/") {
+        details += " It runs the version of its package.";
+        writeln!(input, "{lines}0")?;
+    } else {
+        let uname = rustix::system::uname();
+        let own = uname.machine().to_string_lossy();
+        ensure!(
+            machine == own,
+            "it has the architecture {machine:?}, and this host {own:?}: install networkdb there, and run the command that \
+             `networkdb token` prints"
+        );
+        let mut program = File::open("/proc/self/exe")?;
+        writeln!(input, "{lines}{}", program.metadata()?.len())?;
+        io::copy(&mut program, &mut input)?;
+    }
     drop(input);
-    let output = child.wait_with_output()?;
-    let error = String::from_utf8_lossy(&output.stderr);
-    let status = output.status;
-    ensure!(status.success(), "{} (ssh: {status})", error.trim());
-    // If the host has not read all input, it has reported an error.
-    Ok(sent?)
+    for line in output.filter(|line| line.starts_with("Its address is")) {
+        details = format!(" {line}{details}");
+    }
+    Ok(details)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_read_as_people_write_them() {
+        for (text, parts) in [
+            ("web", ("", "web", None)),
+            ("me@web:2222", ("me@", "web", Some(2_222))),
+            (
+                "ssh://me@example.com@web:22",
+                ("me@example.com@", "web", Some(22)),
+            ),
+            ("me@fd00::2", ("me@", "fd00::2", None)),
+            ("[fd00::2]", ("", "fd00::2", None)),
+            ("me@[fd00::2]:22", ("me@", "fd00::2", Some(22))),
+        ] {
+            assert_eq!(split(text), parts);
+        }
+    }
+
+    #[test]
+    fn script_passes_any_login_shell() {
+        assert!(!SCRIPT.contains(['\'', '\\', '!', '\n']));
+        assert!(SCRIPT.contains(GREETING));
+    }
 }

@@ -11,6 +11,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use rustix::fs::statvfs;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
@@ -66,26 +67,66 @@ const END_MAX: Duration = Duration::from_secs(20);
 /// Interval between two checks whether it has ended.
 const END_PERIOD: Duration = Duration::from_millis(20);
 
+/// Start of the line with which a program of ours reports its error.
+const ERROR: &str = "networkdb: ";
+
 /// An agent that was started.
 #[derive(Debug)]
 pub(super) enum Started {
-    Unit,
+    /// Its log follows this position of the journal.
+    Unit {
+        cursor: Option<String>,
+    },
     Process(Child),
 }
 
 impl Started {
-    /// Returns an error with the reason if the agent has ended.
+    /// Returns the agent's own error if it has ended.
     pub(super) fn check(&mut self, home: &Home) -> Result<()> {
-        let Self::Process(child) = self else {
-            return Ok(());
+        let log = match self {
+            Self::Unit { cursor } => journal(cursor.as_deref()),
+            Self::Process(child) => match child.try_wait()? {
+                Some(_) => fs::read_to_string(home.log()).unwrap_or_default(),
+                None => return Ok(()),
+            },
         };
-        if child.try_wait()?.is_none() {
-            return Ok(());
+        let error = log.lines().rev().find_map(|line| line.strip_prefix(ERROR));
+        let is_full = statvfs(home.dir()).is_ok_and(|disk| disk.f_bavail == 0);
+        match (error, self) {
+            (Some(error), _) => bail!("the agent has ended: {error}"),
+            (None, Self::Unit { .. }) => Ok(()),
+            (None, Self::Process(_)) if is_full => bail!(
+                "the agent has ended, and the disk of {} is full",
+                home.dir().display()
+            ),
+            (None, Self::Process(_)) => {
+                let last = log.lines().last().unwrap_or("it has logged nothing");
+                bail!("the agent has ended: {last}")
+            }
         }
-        let log = fs::read_to_string(home.log()).unwrap_or_default();
-        let last = log.lines().last().unwrap_or("it has logged nothing");
-        bail!("the agent has ended: {last}")
     }
+}
+
+/// Returns the log of the agent's unit after a position. It is empty if the journal cannot be read.
+fn journal(cursor: Option<&str>) -> String {
+    let mut command = Command::new("journalctl");
+    command.args(["--quiet", "--output=cat", "--unit", AGENT_UNIT]);
+    command.arg(cursor.map_or("--since=-1min".to_owned(), |it| {
+        format!("--after-cursor={it}")
+    }));
+    let output = command.output().map(|it| it.stdout).unwrap_or_default();
+    String::from_utf8_lossy(&output).into_owned()
+}
+
+/// Returns the position of the last line in the journal.
+fn journal_cursor() -> Option<String> {
+    let mut command = Command::new("journalctl");
+    let output = command
+        .args(["--quiet", "--lines=0", "--show-cursor"])
+        .output()
+        .ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    Some(text.split_once("-- cursor: ")?.1.trim().to_owned())
 }
 
 /// Returns true if systemd starts the services of this host.
@@ -112,8 +153,15 @@ pub(super) fn start(home: &Home) -> Result<Started> {
                 .map(|(name, _)| name)
                 .filter(|it| **it != SHIM_UNIT),
         );
-        run("systemctl", &enable)?;
-        return Ok(Started::Unit);
+        let cursor = journal_cursor();
+        let mut started = Started::Unit { cursor };
+        if let Err(error) = run("systemctl", &enable) {
+            // Without it, the last lines may be missing.
+            drop(run("journalctl", &["--sync"]));
+            started.check(home)?;
+            return Err(error);
+        }
+        return Ok(started);
     }
     let log = home.log();
     // The log of the last run can show why it ended.

@@ -1,12 +1,15 @@
 //! Tokens with which other hosts join a cluster.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
+
+use super::home::Config;
 
 /// Version of the format, the first character of a token.
 const VERSION: char = '1';
@@ -24,6 +27,8 @@ pub(crate) struct JoinToken {
     pub(crate) keys: Vec<String>,
     /// Addresses with ports.
     pub(crate) members: Vec<String>,
+    /// Keys of the config file that should be equal on all hosts.
+    pub(super) settings: Config,
 }
 
 /// Content of a token. Newer versions can add fields.
@@ -33,6 +38,9 @@ struct Data {
     keys: Vec<Vec<u8>>,
     #[prost(string, repeated, tag = "2")]
     members: Vec<String>,
+    /// A JSON object, or empty. 86a5d80 ignores it.
+    #[prost(string, tag = "3")]
+    settings: String,
 }
 
 /// A token that cannot be used.
@@ -40,6 +48,29 @@ struct Data {
 pub(crate) enum TokenError {
     Incomplete,
     NewerVersion,
+}
+
+impl JoinToken {
+    /// Returns the addresses of the members.
+    pub(super) fn addrs(&self) -> impl Iterator<Item = SocketAddr> {
+        self.members.iter().filter_map(|member| member.parse().ok())
+    }
+
+    /// Decodes the characters of a token after its version.
+    fn decode(encoded: &str) -> Option<Self> {
+        let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
+        let (data, end) = bytes.split_last_chunk::<CHECKSUM>()?;
+        let data = (checksum(data) == *end).then(|| Data::decode(data).ok())??;
+        let is_usable = !data.keys.is_empty() && !data.members.is_empty();
+        is_usable.then_some(Self {
+            keys: data.keys.iter().map(|key| STANDARD.encode(key)).collect(),
+            members: data.members,
+            settings: match data.settings.as_str() {
+                "" => Config::new(),
+                text => serde_json::from_str(text).ok()?,
+            },
+        })
+    }
 }
 
 impl std::error::Error for TokenError {}
@@ -72,6 +103,10 @@ impl fmt::Display for JoinToken {
         let data = Data {
             keys: keys.collect(),
             members: self.members.clone(),
+            settings: match self.settings.is_empty() {
+                true => String::new(),
+                false => serde_json::Value::from(self.settings.clone()).to_string(),
+            },
         };
         let mut bytes = data.encode_to_vec();
         let checksum = checksum(&bytes);
@@ -83,27 +118,27 @@ impl fmt::Display for JoinToken {
 impl FromStr for JoinToken {
     type Err = TokenError;
 
+    /// Reads a token, alone or in the command that has it. It may be wrapped or quoted.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = text.trim();
-        let encoded = match text.strip_prefix(VERSION) {
-            Some(encoded) if text.len() <= TOKEN_MAX => encoded,
-            None if text.starts_with(|first: char| first.is_ascii_digit()) => {
-                return Err(TokenError::NewerVersion);
+        // UTF-16 has a zero beside each character.
+        let text = text.replace('\0', "");
+        let text = text.rsplit("--join").next().unwrap_or_default();
+        let is_separator = |it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it);
+        let mut token = String::new();
+        for part in text.split(is_separator).filter(|part| !part.is_empty()) {
+            token += part;
+            let encoded = token.strip_prefix(VERSION);
+            let Some(encoded) = encoded.filter(|_| token.len() <= TOKEN_MAX) else {
+                break;
+            };
+            if let Some(token) = Self::decode(encoded) {
+                return Ok(token);
             }
-            Some(_) | None => return Err(TokenError::Incomplete),
-        };
-        let parse = || {
-            let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
-            let (data, end) = bytes.split_last_chunk::<CHECKSUM>()?;
-            let data = (checksum(data) == *end).then(|| Data::decode(data).ok())??;
-            let is_usable = !data.keys.is_empty() && !data.members.is_empty();
-            is_usable.then_some(data)
-        };
-        let data: Data = parse().ok_or(TokenError::Incomplete)?;
-        Ok(Self {
-            keys: data.keys.iter().map(|key| STANDARD.encode(key)).collect(),
-            members: data.members,
-        })
+        }
+        match token.starts_with(|first: char| first.is_ascii_digit() && first > VERSION) {
+            true => Err(TokenError::NewerVersion),
+            false => Err(TokenError::Incomplete),
+        }
     }
 }
 
@@ -122,6 +157,7 @@ mod tests {
         JoinToken {
             keys: vec![STANDARD.encode([7; 32]), STANDARD.encode([255; 16])],
             members: vec!["10.0.0.1:7946".to_owned(), "[fd00::1]:7947".to_owned()],
+            settings: Config::from_iter([("data-path-port".to_owned(), 4_790.into())]),
         }
     }
 
@@ -132,6 +168,23 @@ mod tests {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         assert!(text.bytes().all(is_plain), "{text}");
         assert!(!format!("{:?}", token()).contains("Bwc"));
+    }
+
+    #[test]
+    fn token_is_read_as_people_copy_it() {
+        let text = token().to_string();
+        let (start, end) = text.split_at(40);
+        for copy in [
+            format!("networkdb up --join {text}\r\n"),
+            format!("This host is up.\n\nsudo networkdb up --join={text}\nhost1$ "),
+            format!("\u{feff}\"{text}\""),
+            format!("\u{201c}{text}\u{201d}"),
+            format!("'{start}\n  {end}'"),
+            format!("{start}\\\n{end} --advertise-addr eth1"),
+            text.chars().flat_map(|it| [it, '\0']).collect(),
+        ] {
+            assert_eq!(copy.parse(), Ok(token()), "{copy}");
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! "Calls".
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
@@ -47,7 +47,7 @@ pub(super) enum Reason {
     Down(Member),
     /// Another process may use this node's key or name.
     Duplicate(SignedNode),
-    /// The node's current statement is missing here.
+    /// The node's current statement is missing here, or the address at which it sees this node.
     Fetch,
 }
 
@@ -82,6 +82,8 @@ pub(super) struct Calls {
     heard: BTreeMap<NodeTag, Instant>,
     /// Joins whose exchange has ended, but whose nodes have not all answered.
     joins: Vec<JoinToken>,
+    /// Address from which a call of this node has arrived at the node that answered last.
+    seen_at: Option<IpAddr>,
 }
 
 impl Calls {
@@ -236,6 +238,7 @@ impl ClusterState {
             nonce: call.nonce,
             statement: (!is_current).then(|| self.own.clone()),
             proof,
+            caller_address: Some(from.ip().to_canonical()),
         });
         // The nonce names the call, and with it the receiver.
         io.send_gossip_to(NodeTag(0), from, &answer.encode());
@@ -258,6 +261,7 @@ impl ClusterState {
             return;
         };
         self.calls.heard(call.tag, now);
+        self.calls.seen_at = answer.caller_address.or(self.calls.seen_at);
         let newer = answer.statement.as_ref();
         let newer = newer.filter(|signed| signed.node.tag() == call.tag);
         match call.reason {
@@ -323,6 +327,11 @@ impl ClusterState {
             }
             self.welcome(addr, now, io);
         }
+    }
+
+    /// Returns the address from which another node has last received a call of this one. Nothing is decided by it.
+    pub(crate) fn seen_at(&self) -> Option<IpAddr> {
+        self.calls.seen_at
     }
 
     /// Returns true if a node is called that becomes a member when it answers.

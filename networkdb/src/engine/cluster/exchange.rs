@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::RngExt as _;
 
+use super::calls::Reason;
 use super::roster::Scope;
 use super::{ClusterState, Status};
 use crate::engine::context::{ExchangeEnd, Io};
@@ -232,6 +233,8 @@ impl ClusterState {
                     continue;
                 }
                 self.admit(signed.clone(), now, io);
+                // The answer shows whether this node is behind a NAT.
+                self.call(signed.node.tag(), signed.addr, Reason::Fetch, now, io);
             } else {
                 self.apply_node(record, is_requested, now, io);
             }

@@ -111,6 +111,7 @@ impl Hostile<'_> {
                 nonce: self.rng.random(),
                 statement: Some(self.identity().signed),
                 proof: None,
+                caller_address: None,
             }),
             5 => Message::NetworkDigest {
                 network: self.network(),

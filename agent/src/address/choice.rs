@@ -1,0 +1,261 @@
+//! Selects the address of this host from those that it has. Does no I/O.
+//!
+//! A host keeps its address while it has it. A lost one is replaced by another of its interface. It moves to another interface
+//! only if that cannot send the traffic of a private network into a public one.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+/// Longest name of an interface (`IFNAMSIZ` without its zero).
+const NAME_MAX: usize = 15;
+
+/// Prefixes of the bridges that lead to the containers and virtual machines of a host. Other hosts do not reach them.
+const GUEST_BRIDGES: [&str; 9] = [
+    "docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr", "flannel",
+];
+
+/// Value of `--advertise-addr`.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(try_from = "String", into = "String")]
+pub(crate) enum Wanted {
+    /// This address, also if the host does not have it (1:1 NAT).
+    Ip(IpAddr),
+    Interface(String),
+    Subnet(IpNet),
+}
+
+/// An address that this host has.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct Local {
+    pub(crate) net: IpNet,
+    pub(crate) interface: String,
+    /// False for secondary, temporary and deprecated addresses.
+    pub(crate) is_primary: bool,
+    pub(crate) has_default_route: bool,
+}
+
+/// The addresses of this host, and its routes to the cluster.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HostView {
+    pub(crate) addresses: Vec<Local>,
+    /// Members to which there is a route, each with the source address of the route.
+    pub(crate) routes: Vec<(IpAddr, IpAddr)>,
+    /// Source addresses that the kernel selects for the outside.
+    pub(crate) default_sources: Vec<IpAddr>,
+}
+
+/// The address of this host in its cluster.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Address {
+    /// Address at which the other hosts reach this one.
+    pub(crate) ip: IpAddr,
+    /// `None` if a router translates the address.
+    pub(crate) interface: Option<String>,
+    /// The interface had the default route.
+    pub(crate) has_default_route: bool,
+    /// Setting that it was selected by.
+    pub(crate) wanted: Option<Wanted>,
+}
+
+/// Result of a selection.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum Choice {
+    Usable(Address),
+    /// The host has lost this address, and no other one can replace it.
+    Lost(Address),
+}
+
+impl FromStr for Wanted {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = text.trim();
+        let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+        if let Ok(ip) = bare.unwrap_or(text).parse::<IpAddr>() {
+            return match ip.is_unspecified() || ip.is_multicast() {
+                true => Err(format!("{ip} is not the address of one host")),
+                false => Ok(Self::Ip(ip.to_canonical())),
+            };
+        }
+        if let Ok(net) = text.parse::<IpNet>() {
+            return Ok(Self::Subnet(net));
+        }
+        // As dev_valid_name() of Linux, but a name of digits and dots is a mistyped address.
+        let is_name = text.len() <= NAME_MAX
+            && text.contains(|it: char| !it.is_ascii_digit() && it != '.')
+            && !text
+                .contains(|it: char| "/:".contains(it) || it.is_whitespace() || it.is_control());
+        match is_name {
+            true => Ok(Self::Interface(text.to_owned())),
+            false => Err(
+                "expected an IP address without a port, an interface or a subnet, as in 192.0.2.1, eth1 or 192.0.2.0/24"
+                    .to_owned(),
+            ),
+        }
+    }
+}
+
+impl TryFrom<String> for Wanted {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Wanted> for String {
+    fn from(wanted: Wanted) -> Self {
+        wanted.to_string()
+    }
+}
+
+impl fmt::Display for Wanted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ip(ip) => ip.fmt(f),
+            Self::Interface(name) => f.write_str(name),
+            Self::Subnet(net) => net.fmt(f),
+        }
+    }
+}
+
+impl fmt::Display for Local {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.net.addr(), self.interface.escape_debug())
+    }
+}
+
+impl Local {
+    /// Returns true if its interface only leads to the containers or virtual machines of this host.
+    pub(crate) fn is_for_guests(&self) -> bool {
+        let mut prefixes = GUEST_BRIDGES.iter();
+        !self.has_default_route && prefixes.any(|prefix| self.interface.starts_with(prefix))
+    }
+
+    /// Returns true for an address without a subnet, as floating addresses are.
+    fn is_single(&self) -> bool {
+        self.net.prefix_len() == self.net.max_prefix_len()
+    }
+
+    fn matches(&self, wanted: Option<&Wanted>) -> bool {
+        match wanted {
+            None => true,
+            Some(Wanted::Ip(ip)) => self.net.addr() == *ip,
+            Some(Wanted::Interface(name)) => self.interface == *name,
+            Some(Wanted::Subnet(net)) => net.contains(&self.net.addr()),
+        }
+    }
+}
+
+impl HostView {
+    /// Returns the interface and the subnet of an address, if this host has it.
+    pub(crate) fn find(&self, ip: IpAddr) -> Option<&Local> {
+        self.addresses.iter().find(|it| it.net.addr() == ip)
+    }
+
+    /// Selects the address. `last` is the one that the host had. With `is_overdue` it was lost some time ago, so it is unlikely
+    /// to return. Returns `None` if the host never had a suitable one.
+    pub(crate) fn choose(
+        &self,
+        wanted: Option<&Wanted>,
+        last: Option<&Address>,
+        is_overdue: bool,
+    ) -> Option<Choice> {
+        let usable = |local: &Local| {
+            Choice::Usable(Address {
+                ip: local.net.addr(),
+                interface: Some(local.interface.clone()),
+                has_default_route: local.has_default_route,
+                wanted: wanted.cloned(),
+            })
+        };
+        let kept = last.and_then(|last| self.find(last.ip));
+        if let Some(kept) = kept.filter(|it| it.matches(wanted)) {
+            return Some(usable(kept));
+        }
+        // An address of other settings is not waited for.
+        let last = last.filter(|it| it.wanted.as_ref() == wanted && it.interface.is_some());
+        let matching = self.addresses.iter().filter(|it| it.matches(wanted));
+        let found = match (wanted, last) {
+            (Some(Wanted::Ip(ip)), None) if self.find(*ip).is_none() => {
+                return Some(Choice::Usable(Address {
+                    ip: *ip,
+                    interface: None,
+                    has_default_route: false,
+                    wanted: wanted.cloned(),
+                }));
+            }
+            (Some(_), None) => self.best(matching),
+            (None, None) => {
+                self.best(matching.filter(|it| !it.is_for_guests() || self.is_source(it)))
+            }
+            (Some(Wanted::Ip(ip)), Some(last)) => {
+                let successor = || self.successor(last, is_overdue);
+                self.find(*ip).or(kept).or_else(successor)
+            }
+            (Some(_), Some(last)) => self.best(matching.filter(|it| follows(it, last, is_overdue))),
+            (None, Some(last)) => self
+                .successor(last, is_overdue)
+                .or_else(|| self.elsewhere(last, is_overdue)),
+        };
+        found.map(usable).or(last.cloned().map(Choice::Lost))
+    }
+
+    /// Returns the new address of the interface of a lost one.
+    fn successor(&self, last: &Address, is_overdue: bool) -> Option<&Local> {
+        let is_there = |it: &&Local| Some(&it.interface) == last.interface.as_ref();
+        let there = self.addresses.iter().filter(is_there);
+        self.best(there.filter(|it| follows(it, last, is_overdue)))
+    }
+
+    /// Returns an address of another interface that can replace a lost one.
+    fn elsewhere(&self, last: &Address, is_overdue: bool) -> Option<&Local> {
+        let is_safe = |it: &&Local| {
+            let mut routes = self.routes.iter();
+            let has_member = routes.any(|(to, from)| *from == it.net.addr() && it.net.contains(to));
+            has_member || (is_overdue && last.has_default_route && it.has_default_route)
+        };
+        let candidates = self.addresses.iter().filter(is_safe);
+        self.best(candidates.filter(|it| follows(it, last, is_overdue) && !it.is_for_guests()))
+    }
+
+    /// Returns true if the route to a member has this source address.
+    fn is_source(&self, local: &Local) -> bool {
+        let mut sources = self.routes.iter();
+        sources.any(|(_, source)| *source == local.net.addr())
+    }
+
+    /// Returns the candidate that leads to the cluster, else to the outside. Among equals, that is the first one.
+    fn best<'a>(&self, candidates: impl Iterator<Item = &'a Local>) -> Option<&'a Local> {
+        candidates.min_by_key(|it| {
+            let ip = it.net.addr();
+            // The kernel prefers temporary IPv6 addresses, so another one of their interface counts, too.
+            let is_beside = |from: IpAddr| {
+                let from = self.find(from).filter(|_| from.is_ipv4() == ip.is_ipv4());
+                from.is_some_and(|from| from.interface == it.interface)
+            };
+            let route = self.routes.iter().position(|(_, from)| is_beside(*from));
+            let mut members = self.routes.iter();
+            let has_family = members.any(|(to, _)| to.is_ipv4() == ip.is_ipv4());
+            (
+                (route.unwrap_or(usize::MAX), !has_family),
+                (!it.has_default_route, ip.is_ipv6()),
+                ip.is_ipv6() && !it.is_primary,
+                (!self.is_source(it), !self.default_sources.contains(&ip)),
+                (!it.is_primary, it.is_single()),
+            )
+        })
+    }
+}
+
+/// Returns true if an address may replace a lost one. A floating address may remain between two leases.
+fn follows(local: &Local, last: &Address, is_overdue: bool) -> bool {
+    local.net.addr().is_ipv4() == last.ip.is_ipv4() && (is_overdue || !local.is_single())
+}
+
+#[cfg(test)]
+mod tests;

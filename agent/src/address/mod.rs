@@ -1,0 +1,266 @@
+//! The address at which the other hosts reach this one.
+//!
+//! It is constant during one run of the agent. When the host needs another one, the agent starts again: the node then signs the
+//! new address, the data path creates its tunnels again, and [`OwnAddress::move_records`] moves the records of the containers.
+
+mod choice;
+mod stored;
+mod view;
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use networkdb::internal::node::{MemberState, NetworkDb, NodeConfig};
+use networkdb::{Raw, TableName};
+use overlay_sync::kernel::host_addresses::AddressWatch;
+use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+pub(crate) use self::choice::{Address, Choice, HostView, Wanted};
+pub(crate) use self::stored::Stored;
+
+/// Pause after a change of the addresses, in which their routes follow. Also the interval between checks while the address is
+/// lost, because routes are not watched.
+const SETTLE: Duration = Duration::from_millis(200);
+
+/// Time after which a lost address is unlikely to return.
+const OVERDUE: Duration = Duration::from_secs(3);
+
+/// Interval between two checks after that time, and if nothing has changed.
+const LOST_PERIOD: Duration = Duration::from_secs(1);
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// Settings that select the address.
+#[derive(Clone, Debug)]
+pub(crate) struct AddressSettings {
+    pub(crate) wanted: Option<Wanted>,
+    /// `--bind-addr`, if it was given.
+    pub(crate) bind: Option<IpAddr>,
+}
+
+/// The address of this run.
+#[derive(Debug)]
+pub(crate) struct OwnAddress {
+    settings: AddressSettings,
+    state_dir: Option<PathBuf>,
+    stored: Stored,
+    /// `None` if the node listens on one address only, which it also advertises.
+    address: Option<Address>,
+    state: watch::Sender<AddressState>,
+}
+
+/// State of the address, for findings.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AddressState {
+    pub(crate) trouble: Option<Trouble>,
+    /// The addresses of the host when they last changed.
+    pub(crate) host: HostView,
+}
+
+/// Why the address of this run is not right.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum Trouble {
+    /// The host has lost it, and no other one can replace it.
+    Lost(Address),
+    /// The host has lost the address of its settings, and uses this one.
+    Replaced(Address),
+    /// The host needs this one, but a restart would lose the entries of an agent without a state directory.
+    NeedsRestart(IpAddr),
+}
+
+impl OwnAddress {
+    /// Selects the address, and completes the settings of the node with it.
+    pub(crate) fn select(settings: AddressSettings, node: &mut NodeConfig) -> Result<Self> {
+        let state_dir = node.state_dir.clone();
+        let stored = state_dir.as_deref().map(Stored::read).unwrap_or_default();
+        let mut own = Self {
+            settings,
+            state_dir,
+            stored,
+            address: None,
+            state: watch::Sender::default(),
+        };
+        if own.settings.wanted.is_none() && !node.bind.ip().is_unspecified() {
+            return Ok(own);
+        }
+        let (host, wanted) = (own.view([])?, own.settings.wanted.as_ref());
+        let choice = host.choose(wanted, own.stored.address.as_ref(), false);
+        let (Choice::Usable(address) | Choice::Lost(address)) =
+            choice.ok_or_else(|| no_address(&host, wanted))?;
+        if address.ip.is_ipv6() && own.settings.bind.is_none() && node.bind.ip().is_unspecified() {
+            node.bind.set_ip(Ipv6Addr::UNSPECIFIED.into());
+        }
+        node.advertise = Some(address.ip);
+        own.address = Some(address);
+        Ok(own)
+    }
+
+    /// Returns true if a router translates an address to one of this host. A lost address may return.
+    pub(crate) fn is_translated(&self, ip: IpAddr) -> Result<bool> {
+        Ok(match self.address.as_ref().filter(|own| own.ip == ip) {
+            Some(own) => own.interface.is_none(),
+            None => HostView::read([])?.find(ip).is_none(),
+        })
+    }
+
+    /// Returns the state of the address, now and after each change.
+    pub(crate) fn state(&self) -> watch::Receiver<AddressState> {
+        self.state.subscribe()
+    }
+
+    /// Gives the records of this host's containers the tunnel address of this run, and stores the addresses.
+    pub(crate) async fn move_records(
+        &mut self,
+        db: &NetworkDb,
+        tunnel: Option<IpAddr>,
+    ) -> Result<()> {
+        if let (Some(old), Some(new)) = (self.stored.tunnel, tunnel)
+            && old != new
+        {
+            let table = TableName::new(PEER_TABLE).expect("a short name");
+            for network in db.networks() {
+                let peers = db.typed_table::<Raw>(&network, &table);
+                let own: Vec<_> = peers.iter().filter(|it| it.owner == *db.id()).collect();
+                for entry in own {
+                    let record = PeerRecord::decode(&entry.value).ok();
+                    if let Some(record) = record.filter(|it| it.vtep == old) {
+                        let moved = PeerRecord {
+                            vtep: new,
+                            ..record
+                        };
+                        let written = peers.put(entry.key.as_str(), &moved.encode()).await;
+                        written.context("cannot give a container the new address of this host")?;
+                    }
+                }
+            }
+        }
+        self.store(Stored {
+            address: self.address.clone(),
+            tunnel: tunnel.or(self.stored.tunnel),
+        });
+        Ok(())
+    }
+
+    /// Watches the host. Returns when the agent must start again with another address.
+    pub(crate) async fn outdated(&mut self, db: &NetworkDb) -> Result<()> {
+        let mut changes =
+            AddressWatch::open().context("cannot watch the addresses of this host")?;
+        let mut lost_for = Duration::ZERO;
+        loop {
+            let is_lost = match self.check(db, lost_for >= OVERDUE).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(is_lost)) => is_lost,
+                Err(error) => {
+                    warn!(
+                        error = format!("{error:#}"),
+                        "cannot check the address of this host"
+                    );
+                    true
+                }
+            };
+            lost_for = if is_lost {
+                lost_for + SETTLE
+            } else {
+                Duration::ZERO
+            };
+            if !is_lost || lost_for > OVERDUE {
+                let period = if is_lost { LOST_PERIOD } else { PERIOD };
+                drop(timeout(period, changes.changed()).await);
+            }
+            sleep(SETTLE).await;
+        }
+    }
+
+    /// Compares the address with the host. Returns true if it is lost, and `None` if the agent must start again.
+    async fn check(&mut self, db: &NetworkDb, is_overdue: bool) -> Result<Option<bool>> {
+        let members = db.members().await.unwrap_or_default().into_iter();
+        let others = members.filter(|it| it.id != *db.id() && it.state != MemberState::Left);
+        let host = self.view(others.filter_map(|it| Some(it.addr?.ip())))?;
+        let wanted = self.settings.wanted.as_ref();
+        let last = self.address.as_ref();
+        let choice = last.and_then(|_| host.choose(wanted, last, is_overdue));
+        let trouble = match choice.zip(self.address.clone()) {
+            None => None,
+            Some((Choice::Lost(lost), _)) => Some(Trouble::Lost(lost)),
+            Some((Choice::Usable(new), old)) if new.ip != old.ip && self.state_dir.is_none() => {
+                Some(Trouble::NeedsRestart(new.ip))
+            }
+            Some((Choice::Usable(mut new), old)) => {
+                let is_moved =
+                    new.ip != old.ip || new.interface.is_some() != old.interface.is_some();
+                // A route comes and goes with its address.
+                new.has_default_route |= old.has_default_route && new.interface == old.interface;
+                let (address, tunnel) = (Some(new.clone()), self.stored.tunnel);
+                let is_replaced = matches!(wanted, Some(Wanted::Ip(ip)) if *ip != new.ip);
+                self.store(Stored { address, tunnel });
+                if !is_moved || self.state_dir.is_none() {
+                    self.address = Some(new.clone());
+                    is_replaced.then_some(Trouble::Replaced(new))
+                } else if self.starts_with(new.ip)? {
+                    info!(old = %old.ip, new = %new.ip, "the address of this host has changed; starting again");
+                    return Ok(None);
+                } else {
+                    Some(Trouble::Lost(old))
+                }
+            }
+        };
+        let is_lost = matches!(trouble, Some(Trouble::Lost(_)));
+        self.state.send_replace(AddressState { trouble, host });
+        Ok(Some(is_lost))
+    }
+
+    /// Returns true if the next run selects an address. That may fail on a full disk.
+    fn starts_with(&self, ip: IpAddr) -> Result<bool> {
+        let (wanted, last) = (self.settings.wanted.as_ref(), self.stored.address.as_ref());
+        let choice = self.view([])?.choose(wanted, last, false);
+        Ok(matches!(choice, Some(Choice::Usable(address)) if address.ip == ip))
+    }
+
+    /// Returns the file with the stored address.
+    pub(crate) fn file(&self) -> Option<PathBuf> {
+        self.state_dir.as_deref().map(Stored::path)
+    }
+
+    /// Reads the host, without the addresses that the node cannot listen on.
+    fn view(&self, members: impl IntoIterator<Item = IpAddr>) -> Result<HostView> {
+        let mut host = HostView::read(members)?;
+        let is_pinned = matches!(self.settings.wanted, Some(Wanted::Ip(_)));
+        if let Some(bind) = self.settings.bind.filter(|_| !is_pinned) {
+            host.addresses
+                .retain(|it| it.net.addr().is_ipv4() == bind.is_ipv4());
+        }
+        Ok(host)
+    }
+
+    fn store(&mut self, stored: Stored) {
+        let Some(dir) = self.state_dir.as_ref().filter(|_| stored != self.stored) else {
+            return;
+        };
+        match stored.write(dir) {
+            Ok(()) => self.stored = stored,
+            Err(error) => warn!(
+                error = format!("{error:#}"),
+                "cannot store the address of this host"
+            ),
+        }
+    }
+}
+
+/// Returns the error for a host without a suitable address.
+pub(crate) fn no_address(host: &HostView, wanted: Option<&Wanted>) -> anyhow::Error {
+    let has = match host.list(|_| true) {
+        list if list.is_empty() => "it has no address that other hosts could reach".to_owned(),
+        list => format!("it has {list}"),
+    };
+    match wanted {
+        Some(Wanted::Interface(name)) => {
+            anyhow!("--advertise-addr: this host has no interface {name:?} with an address; {has}")
+        }
+        Some(wanted) => anyhow!("--advertise-addr: this host has no address in {wanted}; {has}"),
+        None => anyhow!("--advertise-addr: cannot select an address of this host; {has}"),
+    }
+}

@@ -1,0 +1,211 @@
+//! The directory in which `networkdb up` keeps the settings, the keys and the state of the agent.
+
+use std::fs::{self, DirBuilder};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use diagnostic::{Client, ServerAddr, default_socket};
+use serde_json::{Map, Value, json};
+
+use super::service;
+use super::token::JoinToken;
+use crate::address::Stored;
+use crate::commands::args::AgentArgs;
+use crate::private_file::write_private;
+use crate::settings::{self, secret};
+use crate::{fresh_key, print_error};
+
+const HOME: &str = "/var/lib/networkdb";
+
+/// First ports that are tried for gossip and for the diagnostic server, and the number of further ones.
+const GOSSIP_PORT: u16 = 7_947;
+const DIAGNOSTIC_PORT: u16 = 2_000;
+const PORTS_MAX: u16 = 100;
+
+/// Keys of the config file that should be equal on all hosts. A token passes them on.
+const SHARED: [&str; 6] = [
+    "cluster",
+    "preset",
+    "memory-max",
+    "data-path-port",
+    "compat",
+    "diagnostic-changes",
+];
+
+/// Content of the config file.
+pub(super) type Config = Map<String, Value>;
+
+/// Directory of an agent that `networkdb up` runs.
+#[derive(Debug)]
+pub(crate) struct Home(PathBuf);
+
+impl Default for Home {
+    fn default() -> Self {
+        Self(HOME.into())
+    }
+}
+
+impl Home {
+    pub(super) fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    pub(super) fn config(&self) -> PathBuf {
+        self.0.join("agent.json")
+    }
+
+    pub(super) fn log(&self) -> PathBuf {
+        self.0.join("agent.log")
+    }
+
+    fn own_keys(&self) -> PathBuf {
+        self.0.join("gossip.key")
+    }
+
+    /// Returns the settings, or none if the file is missing or invalid. The agent reports that.
+    pub(super) fn settings(&self) -> AgentArgs {
+        settings::read_config(&self.config()).unwrap_or_default()
+    }
+
+    fn keys(&self) -> PathBuf {
+        self.settings().key_file.unwrap_or_else(|| self.own_keys())
+    }
+
+    /// Returns the Unix socket of the agent.
+    pub(super) fn socket(&self) -> PathBuf {
+        let configured = self.settings().diagnostic_socket;
+        configured.or_else(default_socket).unwrap_or_default()
+    }
+
+    pub(super) fn client(&self) -> Client {
+        Client::new(ServerAddr::Unix(self.socket()))
+    }
+
+    /// Returns the gossip keys in base64.
+    pub(super) fn read_keys(&self) -> Result<Vec<String>> {
+        let text = secret::read_secret("the gossip key", &self.keys())?;
+        let lines = text.lines().map(str::trim);
+        let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        Ok(keys.map(str::to_owned).collect())
+    }
+
+    /// Refuses the token of another cluster than that of this host's key.
+    pub(super) fn check_token(&self, token: &JoinToken) -> Result<()> {
+        let path = self.keys();
+        if !path.exists() || self.read_keys()?.iter().any(|it| token.keys.contains(it)) {
+            return Ok(());
+        }
+        ensure!(
+            !self.config().exists(),
+            "this host is a member of another cluster: run `networkdb leave` first"
+        );
+        anyhow::bail!(
+            "this host has the key of another cluster: run `networkdb up` and `networkdb leave` first, or move {} away",
+            path.display()
+        )
+    }
+
+    /// Writes the keys of a token, or a new one. Keys that exist stay.
+    pub(super) fn provide_keys(&self, token: Option<&JoinToken>) -> Result<()> {
+        let mut dir = DirBuilder::new();
+        let created = dir.recursive(true).mode(0o700).create(&self.0);
+        created.with_context(|| format!("cannot create {}", self.0.display()))?;
+        let path = self.keys();
+        if path.exists() {
+            return Ok(());
+        }
+        let keys = match token {
+            Some(token) => token.keys.clone(),
+            None => {
+                let missing = format!("the gossip key {} is missing", path.display());
+                let remedy = "run the command that `networkdb token` prints on another host";
+                ensure!(!self.config().exists(), "{missing}: {remedy}");
+                if self.0.join("node.json").exists() {
+                    print_error(&format!("{missing}, so this host starts a new cluster"));
+                }
+                vec![fresh_key()?.to_base64()]
+            }
+        };
+        write_private(&path, &(keys.join("\n") + "\n"))
+    }
+
+    /// Returns the config file, `None` if there is none.
+    pub(super) fn read_config(&self) -> Result<Option<Config>> {
+        let path = self.config();
+        if !path.exists() {
+            return Ok(None);
+        }
+        // For its errors, which name the key.
+        settings::read_config(&path)?;
+        Ok(Some(serde_json::from_str(&secret::read_text(
+            fs::File::open(path)?,
+        )?)?))
+    }
+
+    /// Returns the settings of a new member. It takes the gossip port of the cluster if that is free.
+    pub(super) fn new_config(&self, token: Option<&JoinToken>) -> Result<Config> {
+        let of_cluster = token.and_then(|token| token.addrs().next());
+        let port = of_cluster.map_or(GOSSIP_PORT, |member| member.port());
+        let settings = [
+            ("state-dir", json!(self.0)),
+            ("key-file", json!(self.own_keys())),
+            ("bind-port", free_port(port, Ipv4Addr::UNSPECIFIED)?.into()),
+            (
+                "network-diagnostic-port",
+                free_port(DIAGNOSTIC_PORT, Ipv4Addr::LOCALHOST)?.into(),
+            ),
+            ("data-path", json!("on")),
+            ("join", json!([])),
+        ];
+        Ok(Config::from_iter(
+            settings.map(|(key, value)| (key.to_owned(), value)),
+        ))
+    }
+
+    pub(super) fn write_config(&self, config: &Config) -> Result<()> {
+        write_private(
+            &self.config(),
+            &(serde_json::to_string_pretty(config)? + "\n"),
+        )
+    }
+
+    /// Removes the files, and the directory unless it has files of others.
+    pub(super) fn remove(&self) -> Result<()> {
+        let log = self.log();
+        for file in [
+            self.config(),
+            self.own_keys(),
+            Stored::path(&self.0),
+            self.0.join("lock"),
+            log.with_extension("log.old"),
+            log,
+        ] {
+            service::remove_file(&file)?;
+        }
+        drop(fs::remove_dir(&self.0));
+        Ok(())
+    }
+}
+
+/// Returns the settings that joining hosts inherit. A token cannot set others, such as paths.
+pub(super) fn shared(config: &Config) -> Config {
+    let mut shared = config.clone();
+    shared.retain(|key, _| SHARED.contains(&key.as_str()));
+    shared
+}
+
+/// Returns the first port at or after `first` that no other program uses.
+fn free_port(first: u16, address: Ipv4Addr) -> Result<u16> {
+    let is_free = |port: &u16| {
+        let bound = (
+            UdpSocket::bind((address, *port)),
+            TcpListener::bind((address, *port)),
+        );
+        matches!(bound, (Ok(_), Ok(_)))
+    };
+    let last = first.saturating_add(PORTS_MAX);
+    let free = (first..=last).find(is_free);
+    free.with_context(|| format!("the ports {first} to {last} are in use"))
+}

@@ -1,0 +1,77 @@
+//! Gets the token of `networkdb up --join` to a process with root's rights, without showing it in `ps` or in the log of sudo.
+
+use std::convert::Infallible;
+use std::env;
+use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use rustix::process::geteuid;
+
+use super::token::JoinToken;
+use crate::commands::args::UpArgs;
+use crate::print_error;
+
+/// Limit on the text in which a token is read.
+const INPUT_MAX: u64 = 16 * 1_024;
+
+/// Returns the token of the arguments. Unless this is root and the token is its input, runs the command again in that way.
+pub(super) fn token(args: &UpArgs) -> Result<Option<JoinToken>> {
+    let (token, is_input) = match args.join.as_deref() {
+        None => return Ok(None),
+        Some("-") => (read()?, true),
+        Some(text) => (text.parse()?, false),
+    };
+    if is_input && geteuid().is_root() {
+        return Ok(Some(token));
+    }
+    let logged = env::var("SUDO_COMMAND").unwrap_or_default();
+    if logged.parse::<JoinToken>().is_ok() {
+        print_error(
+            "sudo has written the token, which has the gossip key, to its log. Without `sudo` this command calls sudo itself, and hides the token",
+        );
+    }
+    match run_again(&token, args)? {}
+}
+
+fn run_again(token: &JoinToken, args: &UpArgs) -> Result<Infallible> {
+    let (input, mut output) = io::pipe()?;
+    output.write_all(token.to_string().as_bytes())?;
+    drop(output);
+    let (mut again, failure);
+    if geteuid().is_root() {
+        again = Command::new("/proc/self/exe");
+        again.arg0("networkdb");
+        failure = "cannot run this program again";
+    } else {
+        // It reads a password from the terminal, not from its input.
+        again = Command::new("sudo");
+        again.arg("--").arg(env::current_exe()?);
+        failure = "this changes the network of the host, so run it as root; cannot run sudo";
+    }
+    again.args(["up", "--join", "-"]).args(args.other_flags());
+    Err(again.stdin(input).exec()).context(failure)
+}
+
+/// Reads a token from standard input. At a terminal, it does not wait for the end of the input.
+fn read() -> Result<JoinToken> {
+    let is_terminal = io::stdin().is_terminal();
+    if is_terminal {
+        print_error("paste the token, and press Enter");
+    }
+    let (mut input, mut bytes) = (io::stdin().lock().take(INPUT_MAX), Vec::new());
+    loop {
+        let read = input.read_until(b'\n', &mut bytes);
+        let read = read.context("cannot read the token from standard input")?;
+        ensure!(
+            input.limit() > 0,
+            "the input is longer than 16 KiB, so it is no token"
+        );
+        let token = String::from_utf8_lossy(&bytes).parse();
+        // A token can be wrapped, so only an empty line ends an incomplete one.
+        if read == 0 || (is_terminal && (token.is_ok() || read == 1)) {
+            return Ok(token?);
+        }
+    }
+}

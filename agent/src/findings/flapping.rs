@@ -1,0 +1,145 @@
+//! Finds the members that are declared down again and again.
+//!
+//! A member that was declared down returns under the next epoch. After a partition both sides do, because each has declared the
+//! other one down. So a return counts only if this node has missed the member itself, and if it has missed most of them at once,
+//! the return counts for this node.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use agent::api::Kind;
+use networkdb::NodeId;
+use networkdb::internal::Epoch;
+use networkdb::internal::node::{MemberState, MemberStatus};
+
+use super::facts::{Facts, is_silent};
+use super::tracker::Cause;
+use crate::names::shown;
+
+/// Number of returns that is a finding, and the time for which they are remembered.
+const RETURNS: usize = 3;
+const RETURN_TIME: Duration = Duration::from_secs(300);
+
+/// Longest time between events of one outage.
+const OUTAGE: Duration = Duration::from_secs(10);
+
+/// Recent returns of members.
+#[derive(Debug, Default)]
+pub(super) struct Returns {
+    /// The epoch of each member, and the last time at which it did not answer.
+    members: BTreeMap<NodeId, (Epoch, Option<Instant>)>,
+    returns: VecDeque<(Instant, NodeId)>,
+}
+
+impl Returns {
+    /// Takes the members. Returns how often each has caused an outage within the last five minutes.
+    pub(super) fn update(
+        &mut self,
+        me: &NodeId,
+        members: &[MemberStatus],
+        now: Instant,
+    ) -> BTreeMap<NodeId, usize> {
+        let mut before = std::mem::take(&mut self.members);
+        for member in members {
+            let (last, missed) = before.remove(&member.id).unwrap_or((member.epoch, None));
+            let was_missed = missed.is_some_and(|at| now.saturating_duration_since(at) <= OUTAGE);
+            // A new process has a much higher epoch.
+            let later = member.epoch.0.saturating_sub(last.0);
+            if (1..Epoch::RESTART).contains(&later) && (was_missed || member.id == *me) {
+                self.returns.push_back((now, member.id.clone()));
+            }
+            let missed = is_silent(member).then_some(now).or(missed);
+            self.members
+                .insert(member.id.clone(), (member.epoch, missed));
+        }
+        self.returns
+            .retain(|(at, _)| now.saturating_duration_since(*at) < RETURN_TIME);
+        let up = members.iter().filter(|it| it.state == MemberState::Alive);
+        self.count(me, up.count().saturating_sub(1))
+    }
+
+    fn count(&self, me: &NodeId, others: usize) -> BTreeMap<NodeId, usize> {
+        let mut counts = BTreeMap::new();
+        for (at, node) in &self.returns {
+            let is_near = |other: &Instant| at.max(other).duration_since(*at.min(other)) <= OUTAGE;
+            let near = self
+                .returns
+                .iter()
+                .filter(|(at, id)| is_near(at) && id != me);
+            let missed = near.map(|(_, id)| id).collect::<BTreeSet<_>>().len();
+            let is_own = missed == 0 || (missed > 1 && missed * 2 > others);
+            if is_own == (node == me) {
+                *counts.entry(node.clone()).or_default() += 1;
+            }
+        }
+        counts
+    }
+}
+
+pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
+    let members = facts.members.iter();
+    for member in members.filter(|it| it.state != MemberState::Left) {
+        let count = facts.returns.get(&member.id).copied().unwrap_or(0);
+        if count < RETURNS {
+            continue;
+        }
+        let name = shown(member.id.as_str());
+        let (host, place) = match member.id == facts.me {
+            true => (format!("this host, {name},"), "here".to_owned()),
+            false => (name.clone(), format!("on {name}")),
+        };
+        let text = format!(
+            "{host} was declared down {count} times within five minutes and came back: it stalls, or the network to it loses packets"
+        );
+        let remedy = format!("{place} run: top; netstat -su");
+        let subject = format!("{:?}", member.id);
+        causes.push(Cause::new(Kind::Flapping, subject, text, remedy));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::member;
+    use super::*;
+
+    /// Returns the counts of `n1` for three members, after three outages in which it misses some, and the epochs of some rise.
+    #[expect(clippy::disallowed_methods, reason = "some instant to count from")]
+    fn counts(missed: &[usize], risen: &[usize], rise: u64) -> [usize; 3] {
+        let mut members = [1, 2, 3].map(|tag| member(&format!("n{tag}"), tag));
+        let (me, mut now) = (members[0].id.clone(), Instant::now());
+        let (mut returns, mut counts) = (Returns::default(), BTreeMap::new());
+        for _ in 0..3 {
+            missed
+                .iter()
+                .for_each(|at| members[*at].state = MemberState::Down);
+            returns.update(&me, &members, now);
+            missed
+                .iter()
+                .for_each(|at| members[*at].state = MemberState::Alive);
+            risen.iter().for_each(|at| members[*at].epoch.0 += rise);
+            counts = returns.update(&me, &members, now + Duration::from_secs(1));
+            now += Duration::from_secs(30);
+        }
+        members.map(|it| counts.get(&it.id).copied().unwrap_or(0))
+    }
+
+    #[test]
+    fn only_the_host_that_was_cut_off_is_counted() {
+        assert_eq!(
+            counts(&[2], &[0, 1, 2], 1),
+            [0, 0, 3],
+            "another host is cut off"
+        );
+        assert_eq!(
+            counts(&[1, 2], &[0, 1, 2], 1),
+            [3, 0, 0],
+            "this host is cut off"
+        );
+        assert_eq!(counts(&[], &[0], 1), [3, 0, 0], "this host stalls");
+        assert_eq!(
+            counts(&[2], &[2], 8_000),
+            [0, 0, 0],
+            "another host restarts"
+        );
+    }
+}

@@ -1,0 +1,33 @@
+//! Writes the small files of a state directory.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use rustix::process::geteuid;
+
+/// Writes a file that only the owner of its directory can read, as a whole or not at all.
+pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
+    let new = path.with_extension("new");
+    let write = || {
+        // The owner of the directory could have put a link there.
+        drop(fs::remove_file(&new));
+        let mut options = File::options();
+        let mut file = options
+            .create_new(true)
+            .write(true)
+            .mode(0o600)
+            .open(&new)?;
+        if let Some(dir) = path.parent().filter(|_| geteuid().is_root()) {
+            let dir = fs::metadata(dir)?;
+            fchown(&file, Some(dir.uid()), Some(dir.gid()))?;
+        }
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, path)
+    };
+    let written = write().inspect_err(|_| drop(fs::remove_file(&new)));
+    written.with_context(|| format!("cannot write {}", path.display()))
+}
