@@ -35,7 +35,7 @@ use crate::process::systemd;
 use crate::routes::info::AgentInfo;
 use crate::routes::server::DiagnosticServer;
 use crate::settings::Settings;
-use crate::{print_line, routes};
+use crate::{firewall, print_line, routes};
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -126,6 +126,10 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     let (mut parts, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
     let joining = (join.clone(), settings.networks, attached);
     parts.spawn(join_and_serve(host.clone(), joining, path, started));
+    if let Some(path) = &data_path {
+        let known = host.definitions.clone();
+        parts.spawn(firewall::run(db.clone(), known, path.source()));
+    }
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let source = data_path.as_ref().map(RunningDataPath::source);

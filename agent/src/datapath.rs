@@ -225,7 +225,8 @@ impl DataPathSettings {
             probes: self.probes,
             timing: self.timing,
         };
-        let (access, shim) = self.host(local, address.is_translated(local)?)?;
+        let (mut access, shim) = self.host(local, address.is_translated(local)?)?;
+        let firewall = access.kernel.firewall();
         let started = DataPath::start(db, access, self.configs.clone(), settings);
         let (mut path, running) = started.context("--data-path on: cannot start the thread")?;
         if self.probes {
@@ -236,6 +237,7 @@ impl DataPathSettings {
         let supervisor = Supervisor::start(shim.0.clone());
         let source = DataPathSource {
             path,
+            firewall,
             shim: supervisor.health(),
             shim_log: self.dir.join("shim.log"),
             port: self.port,

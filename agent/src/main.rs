@@ -21,6 +21,7 @@ mod daemon;
 mod datapath;
 mod engines;
 mod findings;
+mod firewall;
 mod names;
 mod private_file;
 mod process;

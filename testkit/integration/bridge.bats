@@ -98,10 +98,10 @@ teardown() {
     id=$(create 1 docker --driver bridge)
     container 1 docker one
     reaches one 10.77.0.3
-    on 1 iptables -S DOCKER-USER | grep "br-${id:0:12}"
+    on 1 iptables -S NETWORKDB-FORWARD | grep "br-${id:0:12}"
     on 1 networkdb detach --agent $AGENT --network docker one
     on 1 networkdb network rm --agent $AGENT docker
-    prints_no "br-${id:0:12}" on 1 iptables -S DOCKER-USER
+    prints_no "br-${id:0:12}" on 1 iptables -S
 }
 
 @test "the networks host and none need no definition" {

@@ -11,8 +11,8 @@ use overlay_sync::kernel::Kernel as _;
 use overlay_sync::kernel::Op;
 use overlay_sync::kernel::balancer::{Balancer as _, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::check::check;
-use overlay_sync::kernel::lock;
 use overlay_sync::kernel::netlink::NetlinkKernel;
+use overlay_sync::kernel::{firewall, lock};
 use overlay_sync::reconcile::report::{NetworkReport, State};
 use overlay_sync::shim::Shim;
 use serde_json::{Value, json};
@@ -222,10 +222,10 @@ fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
             }
         }
     }
-    // Remove state of the load balancer that no longer belongs to a network.
+    // Remove the rules of the host that belong to no single network.
     if args.network.is_none()
         && !args.dry_run
-        && let Err(error) = balancer.clear_host()
+        && let Err(error) = balancer.clear_host().and(firewall::clear())
     {
         crate::print_error(&error.to_string());
         code = ExitCode::FAILURE;

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use agent::api::Kind;
 use networkdb::internal::node::MemberStatus;
+use overlay_sync::record::Protocol;
 
 use super::facts::{Facts, is_silent};
+use super::firewall;
 use super::tables::{get, request};
 use super::tcp::TcpAnswer;
 use super::tracker::Cause;
@@ -99,9 +101,12 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
         let text = format!(
             "{name} at {ip} answers over {open} but not over {closed}: {closed} port {port} is blocked between it and this host"
         );
-        let transport = closed.to_ascii_lowercase();
-        let remedy =
-            format!("on both hosts run: iptables -I INPUT -p {transport} --dport {port} -j ACCEPT");
+        let protocol = if closed == "TCP" {
+            Protocol::Tcp
+        } else {
+            Protocol::Udp
+        };
+        let remedy = firewall::open_port(facts, &name, protocol, port);
         Some(Cause::new(Kind::Port, &subject, text, remedy).after(PORT_SECONDS))
     };
     let down = |reason: &str, remedy: String| {

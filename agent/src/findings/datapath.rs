@@ -6,9 +6,10 @@ use agent::api::Kind;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, NetworkReport};
 use overlay_sync::reconcile::services::ServicesReport;
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
+use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE, Protocol};
 
 use super::facts::{DataPathFacts, Facts, is_silent};
+use super::firewall;
 use super::tables::delete_entry;
 use super::tracker::Cause;
 use crate::names::{argument, line, shown};
@@ -188,8 +189,7 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
             let text = format!(
                 "network {name}: the containers of {host} cannot be reached: UDP port {port} is blocked between it and this host, or its probes are off"
             );
-            let remedy =
-                format!("on both hosts run: iptables -I INPUT -p udp --dport {port} -j ACCEPT");
+            let remedy = firewall::open_port(facts, &host, Protocol::Udp, port);
             causes.push(Cause::new(Kind::Tunnel, subject, text, remedy).after(4));
         } else if tunnel.state == TunnelState::MtuMismatch {
             let (text, remedy) = mtu_mismatch(tunnel, &host);

@@ -17,12 +17,14 @@ use networkdb::internal::node::{
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::DataPath;
 use overlay_sync::driver::{Balancing, Ended};
+use overlay_sync::kernel::firewall::Firewall;
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::address::AddressFacts;
+use super::firewall::{FirewallFacts, Inspector};
 use super::flapping::Returns;
 use super::history::History;
 use super::now;
@@ -73,6 +75,7 @@ pub(super) struct Facts {
     /// Limits of the tables that have refused writes within the last half minute.
     pub(super) limits: Vec<&'static str>,
     pub(super) tables: TableFacts,
+    pub(super) firewall: FirewallFacts,
     /// `None` if the data path is off.
     pub(super) data_path: Option<DataPathFacts>,
 }
@@ -112,6 +115,7 @@ pub(super) struct Difference {
 #[derive(Clone, Debug)]
 pub(crate) struct DataPathSource {
     pub(crate) path: DataPath,
+    pub(crate) firewall: Firewall,
     /// UDP port of VXLAN.
     pub(crate) port: u16,
     pub(crate) shim: watch::Receiver<Health>,
@@ -133,6 +137,7 @@ pub(super) struct Reader {
     returns: Returns,
     /// `None` in tests without sockets.
     tcp: Option<TcpProbes>,
+    firewall: Inspector,
     history: History,
     tables: TableFacts,
     /// The tables and members at the last walk.
@@ -149,7 +154,7 @@ pub(super) fn is_silent(member: &MemberStatus) -> bool {
 }
 
 /// Returns the time at which a check that began at `start` may run again.
-fn next_check(start: Instant) -> Option<Instant> {
+pub(super) fn next_check(start: Instant) -> Option<Instant> {
     let end = now();
     let pause = end.saturating_duration_since(start) * PAUSE_FACTOR;
     Some(end + pause.min(PAUSE_MAX))
@@ -183,6 +188,7 @@ impl Reader {
             was_reached: false,
             returns: Returns::default(),
             tcp: Some(TcpProbes::default()),
+            firewall: Inspector::default(),
             history: History::default(),
             tables: TableFacts::default(),
             walked: Default::default(),
@@ -233,7 +239,8 @@ impl Reader {
         }
         let state = self.address.borrow().clone();
         self.was_reached |= members.iter().any(|it| it.round_trip.is_some());
-        Ok(Facts {
+        let mut facts = Facts {
+            firewall: FirewallFacts::default(),
             returns: self.returns.update(&me, &members, now()),
             unresolved: self.unresolved.clone(),
             address: AddressFacts {
@@ -252,7 +259,12 @@ impl Reader {
             me,
             node,
             members,
-        })
+        };
+        if self.tcp.is_some() {
+            let of = (&self.db, self.source.as_ref());
+            facts.firewall = self.firewall.read(of, &facts, is_full).await;
+        }
+        Ok(facts)
     }
 
     /// Looks up the members to join while there is no other member.

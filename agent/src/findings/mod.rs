@@ -10,6 +10,7 @@ mod containers;
 mod datapath;
 mod definitions;
 mod facts;
+mod firewall;
 mod flapping;
 mod history;
 mod overlap;
@@ -65,6 +66,7 @@ fn causes(facts: &Facts) -> Vec<Cause> {
         cluster::database(facts, &mut causes);
         return causes;
     }
+    firewall::causes(facts, &mut causes);
     cluster::members(facts, &mut causes);
     cluster::database(facts, &mut causes);
     datapath::causes(facts, &mut causes);

@@ -76,6 +76,7 @@ fn facts() -> Facts {
         differing: Vec::new(),
         limits: Vec::new(),
         tables: TableFacts::default(),
+        firewall: Default::default(),
         data_path: None,
     }
 }

@@ -23,6 +23,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::containers::HostEndpoints;
+use crate::findings::DataPathSource;
 use crate::names::shown;
 
 /// Endpoints that a refusal names.
@@ -36,7 +37,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 struct Node {
     db: NetworkDb,
-    data_path: Option<DataPath>,
+    data_path: Option<DataPathSource>,
     endpoints: HostEndpoints,
 }
 
@@ -74,7 +75,7 @@ pub(crate) struct RemoveQuery {
 /// Returns the endpoints with their part of the document.
 pub(crate) fn endpoints(
     db: &NetworkDb,
-    data_path: Option<DataPath>,
+    data_path: Option<DataPathSource>,
     endpoints: &HostEndpoints,
 ) -> OpenApiRouter {
     OpenApiRouter::new()
@@ -103,7 +104,7 @@ async fn leave(
         data_path,
         endpoints,
     } = node;
-    if let Some(path) = &data_path {
+    if let Some(DataPathSource { path, firewall, .. }) = data_path {
         let (of_node, attached) = (db.clone(), endpoints.containers());
         let used = tokio::task::spawn_blocking(move || containers(&of_node, attached)).await;
         let used = used.map_err(Problem::closed)?;
@@ -111,7 +112,11 @@ async fn leave(
             return Err(Problem::in_use(refusal(&used)));
         }
         endpoints.clear().await?;
-        remove_networks(&db, path).await?;
+        remove_networks(&db, &path).await?;
+        let removed = tokio::task::spawn_blocking(move || firewall.remove()).await;
+        if let Err(error) = removed.map_err(Problem::closed)? {
+            warn!(%error, "rules are left in the kernel; `networkdb datapath cleanup` removes them");
+        }
     }
     info!("leaving the cluster for good");
     db.depart().await;

@@ -40,11 +40,7 @@ pub(crate) fn all(
         .with_endpoints(addresses::endpoints(host).merge(endpoints::endpoints(host)))
         .with_endpoints(engines::endpoints(host))
         .with_network_names(move |name| of_names.network_id(name))
-        .with_endpoints(leave::endpoints(
-            &host.db,
-            source.as_ref().map(|it| it.path.clone()),
-            host,
-        ));
+        .with_endpoints(leave::endpoints(&host.db, source.clone(), host));
     match source {
         Some(DataPathSource { path, shim, .. }) => extras
             .with_metrics(move || std::future::ready(shim.borrow().families()))

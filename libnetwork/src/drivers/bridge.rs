@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 use networkdb::{Key, NetworkId};
 use overlay_sync::kernel::container::{Interface, Namespace};
-use overlay_sync::kernel::host_bridge::{ForwardedPort, HostBridge, PortReservation};
+use overlay_sync::kernel::host_bridge::{ForwardedPort, HostBridge, PortReservation, forget_flows};
 use overlay_sync::kernel::host_watch::{HostChange, HostWatch};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
@@ -26,8 +26,7 @@ const GATEWAY: u32 = 1;
 /// Connects containers to bridges of this host.
 ///
 /// The host translates the addresses of packets to the outside. It drops packets from the outside and from other networks, except
-/// for answers and those to published ports. If the rules of another program drop forwarded packets, they have to accept those of
-/// the bridge. Docker's rules do so by themselves.
+/// for answers and those to published ports. The rules of the operator come first.
 #[derive(Clone, Debug, Default)]
 pub struct Bridge {
     /// Bridges that this process has set, by name.
@@ -126,6 +125,7 @@ impl Driver for Bridge {
         let (bridge, icc) = (bridge_name(&network.id), network.icc);
         blocking(move || {
             let mut host = Namespace::host()?;
+            forget_flows(&interface.addresses)?;
             let name = host.connect(&bridge, &mut container, &interface)?;
             host.configure_ports([&interface.port], !icc)?;
             Ok(name)

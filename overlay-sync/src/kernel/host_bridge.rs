@@ -1,34 +1,26 @@
 //! Bridges of a host, for containers that reach the outside through it.
 //!
-//! Each bridge has a table of rules, `inet networkdb-BRIDGE`. Rules of other programs are not changed. If they drop forwarded
-//! packets by default, they must accept those of the bridge. Docker's rules do: its chain `DOCKER-USER` is for the rules of others.
+//! Their rules are in [`firewall`](super::firewall).
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
-use super::balancer::nft;
 use super::container::Namespace;
+use super::firewall::{self, flows, forwarding, host};
 use super::links::{self, Link};
 use super::netlink::kernel_error;
+use super::relay::Relay;
 use super::reserved::ReservedPort;
 use super::socket::{Request, RequestError, Socket};
 use super::{KernelError, addresses, netns};
 use crate::mac::Mac;
-use crate::program;
 use crate::record::Protocol;
-
-/// Settings that forward packets between containers and the outside.
-const FORWARDING: [&str; 2] = ["ipv4/ip_forward", "ipv6/conf/all/forwarding"];
 
 /// Is 1 if the rules for IPv4 also apply to packets from port to port of a bridge.
 const BRIDGE_FILTER: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
-
-/// Docker's chain for the rules of other programs.
-const DOCKER_CHAIN: &str = "DOCKER-USER";
 
 /// A bridge of the host.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -60,43 +52,61 @@ pub struct ForwardedPort {
 
 /// Keeps other programs from using a port of the host while it is forwarded.
 #[derive(Debug)]
-pub struct PortReservation(#[expect(dead_code, reason = "keeps the port")] ReservedPort);
+pub struct PortReservation {
+    _reserved: Option<ReservedPort>,
+    _relay: Option<Relay>,
+}
 
 impl ForwardedPort {
     /// Reserves the port in the namespace of this process. Fails if another program uses it.
     pub fn reserve(&self) -> Result<PortReservation, KernelError> {
+        let addr = self.host_addr();
+        let reserved = match self.needs_relay() {
+            true => Relay::start(self.protocol, addr, self.to).map(|relay| (None, Some(relay))),
+            false => ReservedPort::new(self.protocol, addr).map(|port| (Some(port), None)),
+        };
+        let what = || format!("publish port {}/{}", self.host_port, self.protocol.name());
+        let (reserved, relay) = reserved.map_err(|error| kernel_error(what(), error))?;
+        Ok(PortReservation {
+            _reserved: reserved,
+            _relay: relay,
+        })
+    }
+
+    /// Returns true if no rule can forward the port, so that this process passes its data on.
+    pub(super) fn needs_relay(&self) -> bool {
+        let is_beyond_rules = |ip: IpAddr| ip.is_ipv6() && (self.to.is_ipv4() || ip.is_loopback());
+        self.host_ip.is_some_and(is_beyond_rules)
+    }
+
+    fn host_addr(&self) -> SocketAddr {
         let any = match self.to {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let addr = (self.host_ip.unwrap_or(any), self.host_port).into();
-        let reserved = ReservedPort::new(self.protocol, addr);
-        let what = || format!("publish port {}/{}", self.host_port, self.protocol.name());
-        let reserved = reserved.map_err(|error| kernel_error(what(), error))?;
-        Ok(PortReservation(reserved))
-    }
-
-    /// Returns the rule that translates the destination.
-    fn rule(&self) -> String {
-        let version = version(&self.to.ip());
-        let host = match self.host_ip {
-            Some(ip) => format!("{version} daddr {ip}"),
-            None => format!(
-                "meta nfproto {} fib daddr type local",
-                family(&self.to.ip())
-            ),
-        };
-        let (protocol, port, to) = (self.protocol.name(), self.host_port, self.to);
-        format!("{host} {protocol} dport {port} dnat {version} to {to}")
+        (self.host_ip.unwrap_or(any), self.host_port).into()
     }
 }
 
-fn version(ip: &IpAddr) -> &'static str {
-    if ip.is_ipv4() { "ip" } else { "ip6" }
+/// Returns a port that no program uses on an address of this host, or on any. The kernel chooses it from its ephemeral ports.
+pub fn free_port(protocol: Protocol, ip: Option<IpAddr>) -> Result<u16, KernelError> {
+    let ip = ip.filter(|ip| !ip.is_unspecified());
+    let addr = (ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0).into();
+    let port = ReservedPort::new(protocol, addr).and_then(|reserved| reserved.port());
+    port.map_err(|error| kernel_error("choose a port of this host".to_owned(), error))
 }
 
-fn family(ip: &IpAddr) -> &'static str {
-    if ip.is_ipv4() { "ipv4" } else { "ipv6" }
+/// Returns true if no program uses a port on an address of this host, or on any.
+#[must_use]
+pub fn is_free_port(protocol: Protocol, ip: Option<IpAddr>, port: u16) -> bool {
+    let addr = (ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port).into();
+    ReservedPort::new(protocol, addr).is_ok()
+}
+
+/// Deletes the tracked flows of earlier containers that had these addresses on a bridge of this host.
+pub fn forget_flows(addresses: &[IpNet]) -> Result<(), KernelError> {
+    let deleted = flows::forget(addresses);
+    deleted.map_err(|error| kernel_error("delete the flows of an address".to_owned(), error))
 }
 
 impl Namespace {
@@ -116,16 +126,7 @@ impl Namespace {
 
     /// Creates or replaces the rules of a bridge, unless they are complete.
     pub fn set_bridge_rules(&mut self, bridge: &HostBridge) -> Result<(), KernelError> {
-        let (table, chains) = (table_name(&bridge.name), bridge.chains());
-        let counts = chains.iter().map(|chain| (&*chain.name, chain.rules.len()));
-        let counts: Vec<(&str, usize)> = counts.collect();
-        let set = nft::list(None, &table).and_then(|held| {
-            match held.is_some_and(|held| nft::has_rules(&held, &counts)) {
-                true => Ok(()),
-                false => nft::apply(None, &definition(&table, &chains)),
-            }
-        });
-        let set = set.and_then(|()| accept_in_docker(&bridge.name, true));
+        let set = firewall::bridge::set(bridge);
         set.map_err(|error| kernel_error(format!("set the rules of {}", bridge.name), error))
     }
 
@@ -157,8 +158,7 @@ impl Namespace {
     /// Removes a bridge with its rules. Does nothing if it does not exist.
     pub fn remove_bridge(&mut self, name: &str) -> Result<(), KernelError> {
         self.disconnect(name)?;
-        let removed = nft::remove(None, &[&table_name(name)]);
-        let removed = removed.and_then(|()| accept_in_docker(name, false));
+        let removed = firewall::bridge::remove(name);
         removed.map_err(|error| kernel_error(format!("remove the rules of {name}"), error))
     }
 }
@@ -179,148 +179,17 @@ fn set_link(socket: &mut Socket, bridge: &HostBridge) -> Result<(), RequestError
                 .index
         }
     };
-    socket.request(links::set_up(index, Vec::new()))?;
+    socket.request(links::set_up(index, vec![host::mark()]))?;
     for net in &bridge.gateways {
         socket.request(addresses::add_address(index, *net))?;
     }
-    let has_v6 = bridge.gateways.iter().any(|net| net.addr().is_ipv6());
-    for key in FORWARDING.iter().take(if has_v6 { 2 } else { 1 }) {
-        netns::set_sysctl(key, "1")?;
-    }
     // Packets that the host sends to a published port of its own 127.0.0.1 leave through the bridge.
-    let key = format!("ipv4/conf/{}/route_localnet", bridge.name);
-    netns::set_sysctl(&key, "1")?;
-    Ok(())
-}
-
-fn table_name(bridge: &str) -> String {
-    format!("networkdb-{bridge}")
-}
-
-/// Adds rules to Docker's chain that accept the forwarded packets of a bridge, or removes them. The rules of the bridge decide
-/// about them. Does nothing on a host without Docker.
-fn accept_in_docker(bridge: &str, is_accepted: bool) -> Result<(), RequestError> {
-    let Some(iptables) = program::find("iptables") else {
-        return Ok(());
-    };
-    let run = |args: &[&str]| {
-        let mut command = program::command(&iptables);
-        let output = command.arg("-w").args(args).output()?;
-        Ok::<_, RequestError>(output.status.success().then_some(output.stdout))
-    };
-    let Some(held) = run(&["-S", DOCKER_CHAIN])? else {
-        return Ok(());
-    };
-    let held = String::from_utf8_lossy(&held);
-    for direction in ["-i", "-o"] {
-        let rule = [direction, bridge, "-j", "ACCEPT"];
-        let is_held = held.contains(&format!("-A {DOCKER_CHAIN} {}", rule.join(" ")));
-        let change = match (is_accepted, is_held) {
-            (true, false) => "-I",
-            (false, true) => "-D",
-            (true, true) | (false, false) => continue,
-        };
-        run(&[&[change, DOCKER_CHAIN][..], &rule].concat())?
-            .ok_or_else(|| RequestError::custom("iptables cannot change the chain DOCKER-USER"))?;
+    netns::set_sysctl(&format!("ipv4/conf/{}/route_localnet", bridge.name), "1")?;
+    // A container must not give routes to the host.
+    netns::set_sysctl(&format!("ipv6/conf/{}/accept_ra", bridge.name), "0")?;
+    let is_off = |net: &IpNet| forwarding::is_off(net.addr().is_ipv6());
+    match bridge.gateways.iter().any(is_off) {
+        true => host::reconcile_forwarding(),
+        false => Ok(()),
     }
-    Ok(())
-}
-
-/// A chain of a table.
-#[derive(Debug)]
-struct Chain {
-    /// Its name. It contains a hash of all rules, so a changed rule creates the table again.
-    name: String,
-    hook: &'static str,
-    rules: Vec<String>,
-}
-
-impl HostBridge {
-    /// Returns the chains of the bridge's table.
-    ///
-    /// Packets to the outside get the address of the host. Packets from the outside and from other networks pass only if they
-    /// belong to a connection that a container has opened, or to a published port.
-    fn chains(&self) -> Vec<Chain> {
-        let name = &self.name;
-        let (enters, leaves) = (
-            format!("iifname != \"{name}\" oifname \"{name}\""),
-            format!("iifname \"{name}\" oifname != \"{name}\""),
-        );
-        let returns = format!("iifname \"{name}\" oifname \"{name}\"");
-        let mut forward = vec![
-            format!("{enters} ct state established,related accept"),
-            format!("{enters} ct status dnat accept"),
-            format!("{enters} drop"),
-        ];
-        if self.is_isolating {
-            forward.push(format!("{returns} ct status dnat accept"));
-            forward.push(format!("{returns} drop"));
-        }
-        let subnets = self.gateways.iter().map(|net| {
-            let (version, subnet) = (version(&net.addr()), net.trunc());
-            format!("{version} saddr {subnet}")
-        });
-        let subnets: Vec<String> = subnets.collect();
-        // Replies have to pass the host, which translates the address back.
-        let published = subnets.iter();
-        let published = published
-            .map(|subnet| format!("{subnet} oifname \"{name}\" ct status dnat masquerade"));
-        let mut postrouting: Vec<String> = published.collect();
-        postrouting.push(format!(
-            "oifname \"{name}\" ip saddr 127.0.0.0/8 masquerade"
-        ));
-        match self.is_internal {
-            true => forward.push(format!("{leaves} reject with icmpx type admin-prohibited")),
-            false => {
-                let outgoing = subnets.iter();
-                let outgoing =
-                    outgoing.map(|subnet| format!("{subnet} oifname != \"{name}\" masquerade"));
-                postrouting.extend(outgoing);
-            }
-        }
-        let ports: Vec<String> = self.ports.iter().map(ForwardedPort::rule).collect();
-        let chains = [
-            // `route_localnet` would let containers reach programs that listen on 127.0.0.1 only.
-            (
-                "loopback",
-                "type filter hook prerouting priority raw",
-                vec![format!("iifname \"{name}\" ip daddr 127.0.0.0/8 drop")],
-            ),
-            (
-                "prerouting",
-                "type nat hook prerouting priority dstnat",
-                ports.clone(),
-            ),
-            ("output", "type nat hook output priority -100", ports),
-            (
-                "forward",
-                "type filter hook forward priority filter",
-                forward,
-            ),
-            (
-                "postrouting",
-                "type nat hook postrouting priority srcnat",
-                postrouting,
-            ),
-        ];
-        let mut hasher = DefaultHasher::new();
-        chains.hash(&mut hasher);
-        let hash = hasher.finish();
-        let chains = chains.into_iter().map(|(name, hook, rules)| Chain {
-            name: format!("{name}-{hash:016x}"),
-            hook,
-            rules,
-        });
-        chains.collect()
-    }
-}
-
-/// Returns commands that create a table again.
-fn definition(table: &str, chains: &[Chain]) -> String {
-    let chains = chains.iter().map(|chain| {
-        let (name, hook, rules) = (&chain.name, chain.hook, chain.rules.join("\n"));
-        format!("chain {name} {{ {hook}; policy accept;\n{rules}\n}}\n")
-    });
-    let chains: String = chains.collect();
-    format!("table inet {table}\ndelete table inet {table}\ntable inet {table} {{\n{chains}}}\n")
 }

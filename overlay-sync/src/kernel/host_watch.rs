@@ -3,11 +3,14 @@
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixDatagram as Datagrams;
+use std::pin::pin;
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
+use tokio::time::sleep;
 
 use super::links::{Link, RTM_DELLINK, RTM_NEWLINK};
 use super::monitor::Sockets;
@@ -17,6 +20,9 @@ use super::socket::Frames;
 
 /// Multicast group for links (`RTNLGRP_LINK` in linux/rtnetlink.h).
 const LINKS: u32 = 1;
+
+/// Multicast groups for the forwarding of IPv4 and IPv6 (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).
+const SETTINGS: [u32; 2] = [24, 25];
 
 /// Size of the receive buffer.
 const RECEIVE_BYTES: usize = 16 * 1_024;
@@ -41,10 +47,35 @@ pub enum HostChange {
     Rules,
 }
 
+/// Changes of links and settings, and perhaps of rules.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct AnyChange {
+    /// Tables of other programs have changed.
+    pub(super) has_rules: bool,
+    /// Another program has changed ours.
+    pub(super) has_own_rules: bool,
+}
+
+impl AnyChange {
+    pub(super) const ALL: Self = Self {
+        has_rules: true,
+        has_own_rules: true,
+    };
+}
+
 impl HostWatch {
     /// Reports the changes from now on.
     pub fn open() -> io::Result<Self> {
-        let Sockets { links, rules } = Sockets::join(&[LINKS])?;
+        Self::join(&[LINKS])
+    }
+
+    /// Also reports the changes of forwarding.
+    pub(super) fn open_with_settings() -> io::Result<Self> {
+        Self::join(&[LINKS, SETTINGS[0], SETTINGS[1]])
+    }
+
+    fn join(groups: &[u32]) -> io::Result<Self> {
+        let Sockets { links, rules } = Sockets::join(groups)?;
         Ok(Self {
             links: asynchronous(&links)?,
             rules: rules.as_ref().map(asynchronous).transpose()?,
@@ -98,6 +129,55 @@ impl HostWatch {
             change = link => change,
             change = rule => change,
         }
+    }
+
+    /// Waits for any change, and adds those of the next `pause`.
+    pub(super) async fn any_changes(&mut self, pause: Duration) -> io::Result<AnyChange> {
+        let (mut change, mut generations) = (AnyChange::default(), Vec::new());
+        self.read_any(&mut change, &mut generations).await?;
+        let mut end = pin!(sleep(pause));
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut end => break,
+                read = self.read_any(&mut change, &mut generations) => read?,
+            }
+        }
+        // By now, this process has noted its own transactions.
+        let is_foreign = |number: &u32| !rules::is_own(self.namespace, *number);
+        change.has_own_rules |= generations.iter().any(is_foreign);
+        Ok(change)
+    }
+
+    /// Reads some messages. Collects the generations that have changed our tables.
+    async fn read_any(
+        &mut self,
+        change: &mut AnyChange,
+        generations: &mut Vec<u32>,
+    ) -> io::Result<()> {
+        let has_changed = &mut self.has_changed_rules;
+        let rule = async {
+            let Some(rules) = &self.rules else {
+                return std::future::pending().await;
+            };
+            let each = |kind, payload: &[u8]| match Message::parse(kind, payload) {
+                Some(Message::OurTable) => *has_changed = true,
+                Some(Message::Generation(number)) if std::mem::take(has_changed) => {
+                    generations.push(number)
+                }
+                Some(Message::Generation(_)) => {}
+                None => change.has_rules = true,
+            };
+            read(rules, each).await
+        };
+        let is_complete = tokio::select! {
+            is_complete = read(&self.links, |_, _| ()) => is_complete?,
+            is_complete = rule => is_complete?,
+        };
+        if !is_complete {
+            *change = AnyChange::ALL;
+        }
+        Ok(())
     }
 }
 

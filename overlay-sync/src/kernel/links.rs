@@ -186,6 +186,14 @@ impl Link {
         self.address == Mac::of_bridge(device.vni, device.local).bytes()
     }
 
+    pub(super) fn has_alias_text(&self, text: &str) -> bool {
+        self.alias.as_deref() == Some(text)
+    }
+
+    pub(super) fn is_bridge(&self) -> bool {
+        self.kind.as_deref() == Some("bridge")
+    }
+
     pub(super) fn has_alias(&self) -> bool {
         self.alias.is_some()
     }

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use tokio::sync::mpsc::Sender;
 
 use super::devices::{DeviceError, OpenNamespace};
+use super::firewall::{Firewall, Tunnels};
 use super::links::{self, Link, vxlan_name};
 use super::monitor::{Monitor, Unreported};
 use super::mounts::are_private;
@@ -35,6 +36,8 @@ pub struct NetlinkKernel {
     monitor: Option<Monitor>,
     /// The tunnel address, if no interface of this host has it.
     translated: Option<IpAddr>,
+    /// Devices and rows for the firewall, if it was asked for.
+    tunnels: Option<Tunnels>,
 }
 
 impl NetlinkKernel {
@@ -47,6 +50,7 @@ impl NetlinkKernel {
             in_use: BTreeMap::new(),
             monitor: None,
             translated: None,
+            tunnels: None,
         })
     }
 
@@ -74,6 +78,20 @@ impl NetlinkKernel {
     pub fn behind_nat(mut self, announced: IpAddr) -> Self {
         self.translated = Some(announced);
         self
+    }
+
+    /// Returns the firewall of this host, which follows the devices and rows from now on. It starts with those of an earlier run.
+    pub fn firewall(&mut self) -> Firewall {
+        let tunnels = self.tunnels.get_or_insert_default();
+        for network in self.namespaces.list().unwrap_or_default() {
+            // The data path reports a namespace that cannot be read.
+            if let Ok(Some(mut namespace)) = OpenNamespace::new(&self.namespaces, &network)
+                && let Ok(segments) = read_segments(&mut namespace, &network, self.translated)
+            {
+                tunnels.set(&network, &segments);
+            }
+        }
+        Firewall::new(tunnels.clone())
     }
 
     /// Returns the path of a network's namespace, for programs such as `nsenter --net=FILE`. The file need not exist.
@@ -306,7 +324,11 @@ impl NetlinkKernel {
 
 impl Kernel for NetlinkKernel {
     fn dump(&mut self, network: &NetworkId) -> Result<Actual, KernelError> {
-        self.read(network)
+        let actual = self.read(network)?;
+        if let Some(tunnels) = &self.tunnels {
+            tunnels.set(network, &actual.segments);
+        }
+        Ok(actual)
     }
 
     fn interfaces(&mut self, network: &NetworkId) -> Result<BTreeMap<u32, Interface>, KernelError> {
@@ -344,6 +366,11 @@ impl Kernel for NetlinkKernel {
             }
             first += run.len();
         }
+        if let Some(tunnels) = &self.tunnels {
+            let failed: BTreeSet<usize> = failures.iter().map(|failure| failure.index).collect();
+            let done = (0..).zip(ops).filter(|(at, _)| !failed.contains(at));
+            tunnels.apply(network, done.map(|(_, op)| op));
+        }
         failures
     }
 
@@ -361,6 +388,9 @@ impl Kernel for NetlinkKernel {
 
     fn networks(&mut self) -> Result<BTreeSet<NetworkId>, KernelError> {
         let found = self.namespaces.list();
+        if let (Some(tunnels), Ok(found)) = (&self.tunnels, &found) {
+            tunnels.retain(|network| found.contains(network) || self.in_use.contains_key(network));
+        }
         found.map_err(|error| kernel_error("list namespaces".to_owned(), error.into()))
     }
 

@@ -1,6 +1,6 @@
 //! Reserves ports of the host, so that no other program listens on a port whose packets a rule forwards.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::net::SocketAddr;
 
 use rustix::io::Errno;
@@ -12,33 +12,59 @@ use crate::record::Protocol;
 /// BPF instruction that drops a packet (`BPF_RET | BPF_K` in linux/bpf_common.h).
 const DROP: u16 = 0x06;
 
+/// Connections that wait for a relay.
+const BACKLOG: i32 = 128;
+
 /// A reserved port of the host. It is free again when this value is dropped.
 ///
 /// Without a socket, the kernel does not support the protocol, so that no program can use the port.
 #[derive(Debug)]
-pub(super) struct ReservedPort(#[expect(dead_code, reason = "keeps the port")] Option<Socket>);
+pub(super) struct ReservedPort(Option<Socket>);
 
 impl ReservedPort {
     /// Reserves a port on an address of the host, or on all addresses of its version.
     pub(super) fn new(protocol: Protocol, addr: SocketAddr) -> Result<Self, RequestError> {
-        match bind(protocol, addr) {
+        // Drops packets that arrive before the rules exist. Clients send them again instead of getting an error.
+        let filter = [SockFilter::new(DROP, 0, 0, 0)];
+        match bind(protocol, addr, &filter) {
             Ok(socket) => Ok(Self(Some(socket))),
-            Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                Err(RequestError::custom(&format!(
-                    "port {}/{} of this host is in use by another program",
-                    addr.port(),
-                    protocol.name()
-                )))
+            Err(error) if error.is(Errno::PROTONOSUPPORT) || error.is(Errno::AFNOSUPPORT) => {
+                Ok(Self(None))
             }
-            Err(error) => match Errno::from_io_error(&error) {
-                Some(Errno::PROTONOSUPPORT | Errno::AFNOSUPPORT) => Ok(Self(None)),
-                _ => Err(error.into()),
-            },
+            Err(error) => Err(error),
         }
+    }
+
+    /// Returns the number of the port.
+    pub(super) fn port(&self) -> Result<u16, RequestError> {
+        let socket = self.0.as_ref().ok_or(Errno::PROTONOSUPPORT)?;
+        let addr = socket.local_addr()?.as_socket();
+        Ok(addr.ok_or(Errno::AFNOSUPPORT)?.port())
     }
 }
 
-fn bind(protocol: Protocol, addr: SocketAddr) -> io::Result<Socket> {
+/// Opens a socket on a port of the host. The errors tell the operator what to change.
+pub(super) fn bind(
+    protocol: Protocol,
+    addr: SocketAddr,
+    filter: &[SockFilter],
+) -> Result<Socket, RequestError> {
+    let (ip, port, name) = (addr.ip(), addr.port(), protocol.name());
+    open(protocol, addr, filter).map_err(|error| {
+        RequestError::custom(&match Errno::from_io_error(&error) {
+            Some(Errno::ADDRINUSE) => {
+                format!("port {port}/{name} of this host is in use by another program")
+            }
+            Some(Errno::ADDRNOTAVAIL) => format!("this host does not have the address {ip}"),
+            Some(Errno::ACCESS) => {
+                format!("the agent needs the capability CAP_NET_BIND_SERVICE for port {port}")
+            }
+            _ => return error.into(),
+        })
+    })
+}
+
+fn open(protocol: Protocol, addr: SocketAddr, filter: &[SockFilter]) -> io::Result<Socket> {
     let kind = match protocol {
         Protocol::Udp => Type::DGRAM,
         Protocol::Tcp | Protocol::Sctp => Type::STREAM,
@@ -51,12 +77,13 @@ fn bind(protocol: Protocol, addr: SocketAddr) -> io::Result<Socket> {
     let is_stream = protocol != Protocol::Udp;
     // Connections of a program that used the port before may still exist.
     socket.set_reuse_address(is_stream)?;
-    // Drops packets that arrive before the rules exist. Clients send them again instead of getting an error.
-    socket.attach_filter(&[SockFilter::new(DROP, 0, 0, 0)])?;
+    if !filter.is_empty() {
+        socket.attach_filter(filter)?;
+    }
     socket.bind(&addr.into())?;
     if is_stream {
         // With `SO_REUSEADDR`, only a listening socket keeps other programs from binding the port.
-        socket.listen(1)?;
+        socket.listen(BACKLOG)?;
     }
     Ok(socket)
 }

@@ -90,7 +90,8 @@ pub(super) fn is_own(namespace: NamespaceId, generation: u32) -> bool {
     OWN.lock().contains(&(namespace, generation))
 }
 
-fn generation(socket: &mut Socket) -> Option<u32> {
+/// Returns the present generation.
+pub(super) fn generation(socket: &mut Socket) -> Option<u32> {
     let found = socket.get(GetGeneration, Message::parse);
     match found {
         Ok(Some(Message::Generation(number))) => Some(number),

@@ -30,8 +30,10 @@ const NEW: u16 = 0x100;
 
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_ID: u16 = 12;
+const CTA_ZONE: u16 = 18;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_IP_SRC: [u16; 2] = [1, 3];
@@ -44,6 +46,9 @@ const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 
 /// TCP states of an open connection, from `TCP_CONNTRACK_SYN_SENT` to `TCP_CONNTRACK_CLOSE_WAIT`.
 const OPEN: std::ops::RangeInclusive<u8> = 1..=5;
+
+/// Status of a connection that has seen a reply (`IPS_SEEN_REPLY`).
+const SEEN_REPLY: u8 = 2;
 
 /// Flag of an attribute that contains attributes (`NLA_F_NESTED` in linux/netlink.h).
 const NESTED: u16 = 0x8000;
@@ -70,6 +75,18 @@ struct Connection {
     /// Attributes that identify the connection in a delete request: the original tuple and the id.
     delete_attributes: Vec<u8>,
     is_open: bool,
+    is_answered: bool,
+}
+
+/// A tracked connection, as its client sees it.
+#[derive(Debug)]
+pub(in crate::kernel) struct Flow {
+    pub(in crate::kernel) protocol: u8,
+    pub(in crate::kernel) source: IpAddr,
+    pub(in crate::kernel) destination: SocketAddr,
+    /// The destination after its translation.
+    pub(in crate::kernel) answered_by: SocketAddr,
+    pub(in crate::kernel) is_answered: bool,
 }
 
 #[derive(Debug, Default)]
@@ -113,6 +130,25 @@ pub(in crate::kernel) fn delete_udp(
         }
         Ok(())
     })
+}
+
+/// Deletes the flows of the calling thread's namespace that `is_stale` selects.
+pub(in crate::kernel) fn delete_on_host(
+    is_stale: impl Fn(&Flow) -> bool,
+) -> Result<(), RequestError> {
+    let mut connections = Connections::open()?;
+    let mut stale = Vec::new();
+    // One dump has all families. Each one walks the table of all namespaces.
+    connections.send(GET, NLM_F_DUMP, 0, &[])?;
+    let listed = connections.receive(|kind, payload| {
+        let found = Connection::parse(payload).filter(|_| kind == NEW);
+        stale.extend(found.filter(|it| it.flow().is_some_and(|flow| is_stale(&flow))));
+    });
+    match listed {
+        // The kernel lacks the interface. The flows expire when their clients pause.
+        Err(error) if error.is(Errno::INVAL) => Ok(()),
+        listed => listed.and_then(|()| stale.iter().try_for_each(|it| connections.remove(it))),
+    }
 }
 
 impl Connections {
@@ -227,6 +263,7 @@ impl Connection {
             reply: Tuple::default(),
             delete_attributes: Vec::new(),
             is_open: true,
+            is_answered: false,
         };
         for (kind, value) in Attributes(payload.get(4..)?) {
             match kind {
@@ -235,12 +272,27 @@ impl Connection {
                     push_attribute(&mut connection.delete_attributes, kind | NESTED, value);
                 }
                 CTA_TUPLE_REPLY => connection.reply = Tuple::parse(value),
-                CTA_ID => push_attribute(&mut connection.delete_attributes, kind, value),
+                CTA_ID | CTA_ZONE => push_attribute(&mut connection.delete_attributes, kind, value),
+                CTA_STATUS => {
+                    connection.is_answered =
+                        value.last().is_some_and(|bits| bits & SEEN_REPLY != 0);
+                }
                 CTA_PROTOINFO => connection.is_open = is_open(value),
                 _ => {}
             }
         }
         Some(connection)
+    }
+
+    fn flow(&self) -> Option<Flow> {
+        let (original, reply) = (&self.original, &self.reply);
+        Some(Flow {
+            protocol: original.protocol,
+            source: original.source?,
+            destination: (original.destination?, original.destination_port).into(),
+            answered_by: (reply.source?, reply.source_port).into(),
+            is_answered: self.is_answered,
+        })
     }
 
     /// Returns the frontend and target that the connection may belong to. The caller checks that they exist.

@@ -234,7 +234,7 @@ impl KernelBalancer {
     /// Excludes packets of tunnels from connection tracking on this host while ports are published. `port` is the UDP
     /// port of all VXLAN devices.
     pub fn set_tunnel_port(&mut self, port: u16) {
-        self.uplink.tunnel_port = Some(port);
+        self.uplink.rules.tunnel_port = Some(port);
     }
 
     /// Removes our rules and links on the host, for all networks.

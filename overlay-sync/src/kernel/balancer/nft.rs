@@ -43,12 +43,25 @@ pub(in crate::kernel) fn list(
         }
         output => output?,
     };
-    let mut read: Value = serde_json::from_slice(&output)
+    parse_objects(&output).map(Some)
+}
+
+/// Reads all tables of the calling thread's namespace. There are none without the program.
+pub(in crate::kernel) fn list_all() -> Result<Vec<Value>, RequestError> {
+    match run(None, &["-j", "list", "ruleset"], "") {
+        Err(error) if error.to_string() == MISSING => Ok(Vec::new()),
+        output => parse_objects(&output?),
+    }
+}
+
+fn parse_objects(output: &[u8]) -> Result<Vec<Value>, RequestError> {
+    // Comments can have any bytes.
+    let mut read: Value = serde_json::from_str(&String::from_utf8_lossy(output))
         .map_err(|error| RequestError::custom(&format!("nft did not return JSON: {error}")))?;
     let Value::Array(objects) = read["nftables"].take() else {
         return Err(RequestError::custom("nft did not return a list of objects"));
     };
-    Ok(Some(objects))
+    Ok(objects)
 }
 
 /// Counts the rules of each chain in the output of [`list`].
@@ -70,12 +83,12 @@ pub(in crate::kernel) fn has_rules(objects: &[Value], wanted: &[(&str, usize)]) 
 }
 
 /// Returns the elements of a set or a map.
-pub(super) fn elements(set: &Value) -> impl Iterator<Item = &Value> {
+pub(in crate::kernel) fn elements(set: &Value) -> impl Iterator<Item = &Value> {
     set["elem"].as_array().into_iter().flatten()
 }
 
 /// Parses a protocol and a port number.
-pub(super) fn parse_port(value: &Value) -> Option<(Protocol, u16)> {
+pub(in crate::kernel) fn parse_port(value: &Value) -> Option<(Protocol, u16)> {
     let [protocol, port] = value["concat"].as_array()?.as_slice() else {
         return None;
     };

@@ -360,7 +360,10 @@ fn format_rule(frontend: &Frontend, service: &VirtualService) -> String {
         }
     };
     let elements = elements.join(", ");
-    format!("{protocol}dnat {family} to {by} map {{ {elements} }} comment \"{comment}\"")
+    // nft 0.9.8 does not see from the map that it has ports.
+    let has_ports = service.targets.keys().any(|target| target.port != 0);
+    let fields = if has_ports { " addr . port" } else { "" };
+    format!("{protocol}dnat {family}{fields} to {by} map {{ {elements} }} comment \"{comment}\"")
 }
 
 fn parse_chain_name(chain: &str) -> Option<u32> {

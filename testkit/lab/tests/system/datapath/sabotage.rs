@@ -199,7 +199,7 @@ const ON_HOST: [(&str, &str); 9] = [
     ),
     (
         "echo 0 >SYS/ipv4/ip_forward",
-        "grep -q 1 SYS/ipv4/ip_forward",
+        "grep -qv 0 SYS/ipv4/ip_forward",
     ),
     ("umount NAMESPACE", "stat -f -c %T NAMESPACE | grep -q nsfs"),
     (

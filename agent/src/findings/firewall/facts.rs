@@ -1,0 +1,201 @@
+//! Reads the firewall of this host. That runs programs, so it is done only after a change.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use networkdb::internal::NetworkDb;
+use overlay_sync::kernel::KernelError;
+use overlay_sync::kernel::firewall::{Obstacle, OtherRules, Refused, generation};
+use overlay_sync::probe::report::TunnelState;
+use overlay_sync::record::Protocol;
+use rustix::process::geteuid;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::super::facts::{DataPathSource, Facts, is_silent, next_check};
+use super::super::now;
+use super::remedy::Files;
+
+/// Limit on the other hosts for which the rules are followed. Those that do not answer come first.
+const PEERS_MAX: usize = 32;
+
+/// Longest wait for the rules. The last result is used until they are read.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval between two readings of what the kernel does not report.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Facts about the firewall.
+#[derive(Clone, Debug, Default)]
+pub(in crate::findings) struct FirewallFacts {
+    pub(super) obstacles: BTreeSet<Obstacle>,
+    pub(super) files: Files,
+    /// Reasons why our own rules are missing.
+    pub(super) errors: Vec<String>,
+    /// A live host whose tunnel is broken, and what the filter has dropped.
+    pub(super) refused: Option<(IpAddr, Refused)>,
+}
+
+/// Reads the facts.
+#[derive(Debug, Default)]
+pub(in crate::findings) struct Inspector {
+    facts: FirewallFacts,
+    rules: Option<Arc<OtherRules>>,
+    /// Generation of the rules and the ports at the last reading.
+    read: (Option<u32>, Vec<Ports>),
+    due: Option<Instant>,
+    running: Option<(Instant, JoinHandle<Result<Reading, KernelError>>)>,
+    has_failed: bool,
+    refused_due: Option<Instant>,
+}
+
+type Reading = (Arc<OtherRules>, BTreeSet<Obstacle>, Files);
+
+/// Ports that must be open between an address of this host and other hosts.
+#[derive(Clone, Debug, Eq, PartialEq)]
+struct Ports {
+    local: IpAddr,
+    peers: Vec<IpAddr>,
+    ports: Vec<(Protocol, u16)>,
+}
+
+impl Inspector {
+    /// Returns the facts. With `is_full`, they show every change so far.
+    pub(in crate::findings) async fn read(
+        &mut self,
+        (db, source): (&NetworkDb, Option<&DataPathSource>),
+        facts: &Facts,
+        is_full: bool,
+    ) -> FirewallFacts {
+        // Other agents may not read the rules.
+        let is_allowed = source.is_some() || geteuid().is_root();
+        if is_allowed && !db.advertised_addr().ip().is_loopback() {
+            self.finish().await;
+            self.start(needed_ports(db.advertised_addr(), source, facts), is_full);
+            self.finish().await;
+        }
+        if let Some(source) = source {
+            let errors = source.firewall.errors();
+            self.facts.errors = errors.iter().map(ToString::to_string).collect();
+            self.read_refused(source, facts, is_full).await;
+        }
+        self.facts.clone()
+    }
+
+    fn start(&mut self, ports: Vec<Ports>, is_full: bool) {
+        if self.running.is_some() || !is_full && self.due.is_some_and(|due| now() < due) {
+            return;
+        }
+        let generation = generation();
+        let is_same = generation.is_some() && generation == self.read.0;
+        if is_same && ports == self.read.1 && !is_full {
+            return;
+        }
+        self.read = (generation, ports.clone());
+        let known = self.rules.take().filter(|_| is_same);
+        let task = spawn_blocking(move || {
+            let rules = known.map_or_else(|| OtherRules::read().map(Arc::new), Ok)?;
+            let mut obstacles = BTreeSet::new();
+            for Ports {
+                local,
+                peers,
+                ports,
+            } in &ports
+            {
+                obstacles.extend(rules.obstacles(*local, peers, ports)?);
+            }
+            let files = Files::read(&obstacles);
+            Ok((rules, obstacles, files))
+        });
+        self.running = Some((now(), task));
+    }
+
+    async fn finish(&mut self) {
+        let Some((start, task)) = &mut self.running else {
+            return;
+        };
+        let left = READ_TIMEOUT.saturating_sub(now().saturating_duration_since(*start));
+        let Ok(done) = timeout(left, task).await else {
+            return;
+        };
+        let unreported = self.read.0.is_none().then(|| now() + PERIOD);
+        self.due = next_check(*start).max(unreported);
+        self.running = None;
+        match done {
+            Ok(Ok((rules, obstacles, files))) => {
+                (self.rules, self.has_failed) = (Some(rules), false);
+                (self.facts.obstacles, self.facts.files) = (obstacles, files);
+            }
+            Ok(Err(error)) if !self.has_failed => {
+                warn!(%error, "cannot check the firewall of this host");
+                self.has_failed = true;
+                self.facts.obstacles.clear();
+            }
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+
+    async fn read_refused(&mut self, source: &DataPathSource, facts: &Facts, is_full: bool) {
+        let is_down = |ip: &IpAddr| {
+            let mut silent = facts.others().filter(|member| is_silent(member));
+            silent.any(|member| member.addr.is_some_and(|addr| addr.ip() == *ip))
+        };
+        let broken = tunnels(facts).filter(|(_, is_broken)| *is_broken);
+        let Some(host) = broken.map(|(ip, _)| ip).find(|ip| !is_down(ip)) else {
+            (self.facts.refused, self.refused_due) = (None, None);
+            return;
+        };
+        if is_full || self.refused_due.is_none_or(|due| due <= now()) {
+            let firewall = source.firewall.clone();
+            // If it cannot be read, the finding about the tunnel stands alone.
+            let refused = spawn_blocking(move || firewall.refused().ok()).await;
+            self.facts.refused = refused.ok().flatten().map(|refused| (host, refused));
+            self.refused_due = Some(now() + PERIOD);
+        }
+    }
+}
+
+/// Returns the other ends of the tunnels, each with true if it is unreachable.
+fn tunnels(facts: &Facts) -> impl Iterator<Item = (IpAddr, bool)> {
+    let reports = facts.data_path.iter().flat_map(|path| &path.networks);
+    let tunnels = reports.flat_map(|report| report.tunnels.iter().flatten());
+    tunnels.filter_map(|it| Some((it.host.parse().ok()?, it.state == TunnelState::Unreachable)))
+}
+
+fn needed_ports(own: SocketAddr, source: Option<&DataPathSource>, facts: &Facts) -> Vec<Ports> {
+    let members = facts
+        .others()
+        .filter_map(|it| Some((it.addr?.ip(), is_silent(it))));
+    let seeds = facts.seeds.iter().map(|addr| (addr.ip(), true));
+    let members: Vec<(IpAddr, bool)> = members.chain(seeds).collect();
+    let gossip = Ports {
+        local: own.ip(),
+        peers: select(members.iter().copied()),
+        ports: vec![(Protocol::Tcp, own.port()), (Protocol::Udp, own.port())],
+    };
+    let vxlan = source.map(|source| {
+        let local = source.path.local();
+        // Tunnels on another address may have a network of their own.
+        let members = members.iter().copied().filter(|_| local == own.ip());
+        Ports {
+            local,
+            peers: select(tunnels(facts).chain(members)),
+            ports: vec![(Protocol::Udp, source.port)],
+        }
+    });
+    [gossip].into_iter().chain(vxlan).collect()
+}
+
+/// Selects hosts, first those in trouble.
+fn select(hosts: impl Iterator<Item = (IpAddr, bool)>) -> Vec<IpAddr> {
+    let sorted: BTreeSet<_> = hosts.map(|(ip, has_trouble)| (!has_trouble, ip)).collect();
+    let selected: BTreeSet<_> = sorted
+        .into_iter()
+        .take(PEERS_MAX)
+        .map(|(_, ip)| ip)
+        .collect();
+    selected.into_iter().collect()
+}

@@ -1,0 +1,124 @@
+//! Findings about the firewall of this host: rules of other programs that drop our packets, and our own filter of the tunnels.
+
+mod facts;
+mod remedy;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use agent::api::Kind;
+use overlay_sync::kernel::firewall::{Obstacle, Owner, Traffic};
+use overlay_sync::record::Protocol;
+
+pub(super) use self::facts::{FirewallFacts, Inspector};
+use super::facts::Facts;
+use super::tracker::Cause;
+use crate::names::line;
+
+/// Seconds in which the agent repairs its own rules.
+const REPAIR_SECONDS: u64 = 2;
+
+/// Senders of dropped packets that a finding names.
+const NAMED_MAX: usize = 5;
+
+/// Finds the firewalls that drop our packets for certain, and rules of ours that are missing.
+pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
+    let firewall = &facts.firewall;
+    let mut groups: BTreeMap<(bool, &Owner), Vec<&Obstacle>> = BTreeMap::new();
+    for obstacle in firewall.obstacles.iter().filter(|it| it.is_certain) {
+        let is_link = matches!(obstacle.traffic, Traffic::Link(_));
+        let group = groups.entry((is_link, &obstacle.owner));
+        group.or_default().push(obstacle);
+    }
+    for ((is_link, owner), obstacles) in groups {
+        let (name, traffic) = (describe(&obstacles), list_traffic(&obstacles));
+        let (kind, text) = match is_link {
+            false => (
+                Kind::Port,
+                format!(
+                    "the firewall of this host ({name}) closes {traffic}, which the hosts of the cluster need"
+                ),
+            ),
+            true => (
+                Kind::Kernel,
+                format!(
+                    "the firewall of this host ({name}) does not forward the packets of {traffic} between containers and the outside"
+                ),
+            ),
+        };
+        let remedy = remedy::open(&obstacles, &firewall.files);
+        let is_repaired = is_link && matches!(owner, Owner::Iptables(_));
+        let cause = Cause::new(kind, format!("firewall/{owner:?}"), text, remedy);
+        causes.push(cause.after(if is_repaired { REPAIR_SECONDS } else { 0 }));
+    }
+    for (number, error) in firewall.errors.iter().enumerate() {
+        let text = format!("this host cannot {}", line(error));
+        let remedy = match error.contains("is not installed") {
+            true => format!("run: {} install -y nftables", firewall.files.installer),
+            false => "remove the cause; the agent tries again".to_owned(),
+        };
+        let cause = Cause::new(Kind::Kernel, format!("firewall/{number}"), text, remedy);
+        causes.push(cause.after(REPAIR_SECONDS));
+    }
+    refused(facts, causes);
+}
+
+/// Returns the remedy for a port that is blocked between this host and another one, which is given by its description.
+pub(super) fn open_port(facts: &Facts, other: &str, protocol: Protocol, port: u16) -> String {
+    let firewall = &facts.firewall;
+    let own = firewall.obstacles.iter();
+    let own: Vec<&Obstacle> = own
+        .filter(|it| it.traffic == Traffic::Port(protocol, port))
+        .collect();
+    match own.is_empty() {
+        false => remedy::open(&own, &firewall.files),
+        true => format!(
+            "no rule of this host was found that closes it. Open {port}/{} in the firewalls between the hosts, such as a security group. \
+             For its own firewall, on {other} run: networkdb status",
+            protocol.name()
+        ),
+    }
+}
+
+/// Names the senders that the filter drops while a tunnel is broken. One of them may be the other end.
+fn refused(facts: &Facts, causes: &mut Vec<Cause>) {
+    let Some((host, refused)) = &facts.firewall.refused else {
+        return;
+    };
+    let senders: Vec<&IpAddr> = refused.senders.iter().take(NAMED_MAX).collect();
+    let Some(first) = senders.first() else {
+        return;
+    };
+    let named: Vec<String> = senders.iter().map(ToString::to_string).collect();
+    let host = facts.host(*host);
+    let text = format!(
+        "the tunnel to {host} is broken, and this host has dropped {} VXLAN packets because no member has their source: {}",
+        refused.packets,
+        named.join(", ")
+    );
+    let remedy = format!(
+        "if a NAT gives that source to the packets of {host}, exempt them, or there run: networkdb up --advertise-addr {first}"
+    );
+    causes.push(Cause::new(Kind::Tunnel, "firewall", text, remedy));
+}
+
+/// Names a firewall as its operator knows it.
+fn describe(obstacles: &[&Obstacle]) -> String {
+    let names = obstacles.iter().map(|it| match &it.owner {
+        Owner::Ufw => "ufw".to_owned(),
+        Owner::Firewalld => "firewalld".to_owned(),
+        Owner::Iptables(program) => format!("{program}, chain {}", it.chain),
+        Owner::Nftables(family, table) => format!("nftables, chain {family} {table} {}", it.chain),
+        _ => it.chain.clone(),
+    });
+    line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join("; "))
+}
+
+fn list_traffic(obstacles: &[&Obstacle]) -> String {
+    let names = obstacles.iter().filter_map(|it| match &it.traffic {
+        Traffic::Port(protocol, port) => Some(format!("{port}/{}", protocol.name())),
+        Traffic::Link(link) => Some(link.clone()),
+        _ => None,
+    });
+    line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", "))
+}

@@ -1,0 +1,237 @@
+//! Commands that open a firewall for our packets, now and after a reboot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
+use overlay_sync::program;
+
+use crate::names::{argument, line};
+
+/// Files that `nftables.service` loads, on Debian and on Red Hat.
+const NFTABLES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
+
+/// Files from which a host loads the rules of iptables and ip6tables, on Debian, Red Hat and Arch.
+const IPTABLES: [[&str; 2]; 3] = [
+    ["/etc/iptables/rules.v4", "/etc/iptables/rules.v6"],
+    ["/etc/sysconfig/iptables", "/etc/sysconfig/ip6tables"],
+    [
+        "/etc/iptables/iptables.rules",
+        "/etc/iptables/ip6tables.rules",
+    ],
+];
+
+/// The files from which this host loads its rules at boot.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Files {
+    /// Path, and the words in it without comments.
+    nftables: Option<(&'static str, Vec<String>)>,
+    /// For IPv4 and IPv6.
+    iptables: [Option<&'static str>; 2],
+    /// The package manager.
+    pub(super) installer: &'static str,
+}
+
+/// Commands for a firewall.
+#[derive(Debug, Default)]
+struct Commands {
+    /// Each follows those before it. None is repeated.
+    all: Vec<String>,
+    /// Options of `firewall-cmd`, by the option that selects their zone.
+    zones: BTreeMap<String, BTreeSet<String>>,
+    /// Commands that store the result.
+    last: BTreeSet<String>,
+    /// No file is known that would keep a rule.
+    is_transient: bool,
+}
+
+impl Files {
+    /// Looks for the files that these obstacles need.
+    pub(super) fn read(obstacles: &BTreeSet<Obstacle>) -> Self {
+        let mut installers = ["dnf", "zypper"].into_iter();
+        let installer = installers.find(|name| program::find(name).is_some());
+        let mut paths = NFTABLES.into_iter().filter(|_| !obstacles.is_empty());
+        let nftables = paths.find_map(|path| {
+            let text = fs::read_to_string(path).ok()?;
+            let lines = text.lines().filter_map(|line| line.split('#').next());
+            let words = lines.flat_map(|line| line.split([' ', '\t', '{', ';']));
+            Some((
+                path,
+                words
+                    .filter(|it| !it.is_empty())
+                    .map(str::to_owned)
+                    .collect(),
+            ))
+        });
+        let existing = |version: usize| {
+            let mut paths = IPTABLES.iter().map(|paths| paths[version]);
+            paths.find(|path| Path::new(path).exists())
+        };
+        Self {
+            nftables,
+            iptables: [existing(0), existing(1)],
+            installer: installer.unwrap_or("apt-get"),
+        }
+    }
+
+    /// Returns the file of nftables if it can be the source of a chain.
+    fn source_of(&self, table: &str, chain: &str) -> Option<&'static str> {
+        let (path, words) = self.nftables.as_ref()?;
+        let has = |word: &str| words.iter().any(|held| held == word);
+        (has("include") || has(table) && has(chain)).then_some(path)
+    }
+}
+
+/// Returns a remedy that ends with one command line.
+pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> String {
+    let mut commands = Commands::default();
+    // Positions of rules stay valid if the last one is used first.
+    let mut obstacles = obstacles.to_vec();
+    obstacles.sort_by_key(|it| std::cmp::Reverse(it.rule));
+    for obstacle in obstacles {
+        match &obstacle.owner {
+            Owner::Ufw => commands.ufw(obstacle),
+            Owner::Firewalld => commands.firewalld(obstacle),
+            Owner::Iptables(program) => commands.iptables(program, obstacle, files),
+            Owner::Nftables(family, table) => commands.nftables((family, table), obstacle, files),
+            _ => {}
+        }
+    }
+    for (zone, changes) in std::mem::take(&mut commands.zones) {
+        let changes = Vec::from_iter(changes).join(" ");
+        // A reload would discard the rules that are not permanent.
+        commands.add(format!("firewall-cmd --permanent {zone}{changes}"));
+        commands.add(format!("firewall-cmd {zone}{changes}"));
+    }
+    let note = match commands.is_transient {
+        true => {
+            "no file was found that loads these rules at boot, so also add the new ones where yours come from; "
+        }
+        false => "",
+    };
+    commands.all.extend(commands.last);
+    format!("{note}as root run: {}", line(&commands.all.join(" && ")))
+}
+
+impl Commands {
+    fn add(&mut self, command: String) {
+        if !self.all.contains(&command) {
+            self.all.push(command);
+        }
+    }
+
+    fn ufw(&mut self, obstacle: &Obstacle) {
+        let out = if obstacle.hook == Hook::Output {
+            "out "
+        } else {
+            ""
+        };
+        match &obstacle.traffic {
+            Traffic::Port(protocol, port) => {
+                let rule = format!("allow {out}{port}/{}", protocol.name());
+                if obstacle.chain.contains("-user-") {
+                    // `prepend` skips a rule if one for the same packets exists. `allow` replaces that one.
+                    self.add(format!(
+                        "ufw {rule} && ufw delete {rule} && ufw prepend {rule}"
+                    ));
+                } else {
+                    self.add(format!("ufw {rule}"));
+                }
+            }
+            Traffic::Link(link) => {
+                for side in ["in", "out"] {
+                    self.add(format!("ufw route allow {side} on {}", argument(link)));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn firewalld(&mut self, obstacle: &Obstacle) {
+        let chain = obstacle.chain.trim_start_matches("filter_");
+        let early = ["_deny", "_pre"]
+            .iter()
+            .find_map(|end| chain.strip_suffix(end));
+        let zone = early.unwrap_or(chain).strip_prefix("IN_");
+        let zone = zone.map(|zone| zone.trim_end_matches("_post"));
+        let zone = zone.filter(|zone| !zone.starts_with("policy_"));
+        let zone = zone.map_or(String::new(), |zone| format!("--zone={} ", argument(zone)));
+        let (zone, change) = match &obstacle.traffic {
+            Traffic::Port(protocol, port) if early.is_some() => {
+                let rule = format!("port port={port} protocol={} accept", protocol.name());
+                (
+                    zone,
+                    format!("--add-rich-rule='rule priority=-32768 {rule}'"),
+                )
+            }
+            Traffic::Port(protocol, port) => {
+                (zone, format!("--add-port={port}/{}", protocol.name()))
+            }
+            Traffic::Link(link) => (
+                "--zone=trusted ".to_owned(),
+                format!("--change-interface={}", argument(link)),
+            ),
+            _ => return,
+        };
+        self.zones.entry(zone).or_default().insert(change);
+    }
+
+    fn iptables(&mut self, program: &str, obstacle: &Obstacle, files: &Files) {
+        let chain = argument(&obstacle.chain);
+        let place = match obstacle.rule {
+            Some(number) => format!("-I {chain} {number}"),
+            None => format!("-A {chain}"),
+        };
+        let selectors = match &obstacle.traffic {
+            Traffic::Port(protocol, port) => vec![format!("-p {} --dport {port}", protocol.name())],
+            Traffic::Link(link) => ["-i", "-o"]
+                .map(|side| format!("{side} {}", argument(link)))
+                .into(),
+            _ => Vec::new(),
+        };
+        for selector in selectors {
+            self.add(format!("{program} {place} {selector} -j ACCEPT"));
+        }
+        match files.iptables[usize::from(program.starts_with("ip6"))] {
+            Some(path) => drop(self.last.insert(format!("{program}-save -f {path}"))),
+            None => self.is_transient = true,
+        }
+    }
+
+    fn nftables(&mut self, (family, table): (&str, &str), obstacle: &Obstacle, files: &Files) {
+        let chain = &obstacle.chain;
+        let verb = if obstacle.rule.is_some() {
+            "insert"
+        } else {
+            "add"
+        };
+        let selectors = match &obstacle.traffic {
+            Traffic::Port(protocol, port) => vec![format!("{} dport {port}", protocol.name())],
+            Traffic::Link(link) => ["iifname", "oifname"]
+                .map(|side| format!("{side} \"{link}\""))
+                .into(),
+            _ => Vec::new(),
+        };
+        let is_plain = |name: &str| {
+            name.bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"_-./".contains(&it))
+        };
+        // Programs other than `nft` can create any names. In a script they would not stay text.
+        if !is_plain(table) || !is_plain(chain) {
+            return self.add("nft list ruleset".to_owned());
+        }
+        let path = files.source_of(table, chain);
+        self.is_transient |= path.is_none();
+        for selector in selectors {
+            let rule = format!("{verb} rule {family} {table} {chain} {selector} accept");
+            self.add(format!("nft '{rule}'"));
+            if let Some(path) = path {
+                // The file must still load if it does not have the chain. Its last line may lack the line feed.
+                let exists =
+                    format!("add table {family} {table}; add chain {family} {table} {chain}");
+                self.add(format!("printf '\\n%s\\n' '{exists}; {rule}' >>{path}"));
+            }
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Tells the firewall of this host who the members are, and keeps its rules.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use libnetwork::cluster::Definitions;
+use networkdb::internal::NetworkDb;
+use networkdb::internal::node::{Closed, MemberState};
+use overlay_sync::Vni;
+use overlay_sync::kernel::firewall::Members;
+use tokio::time::sleep;
+
+use crate::findings::DataPathSource;
+
+/// Interval between two looks at the live members. No event reports a new address.
+const PERIOD: Duration = Duration::from_millis(200);
+
+/// The failed members are read after this many looks, and after each change of the live ones.
+const LOOKS: u32 = 10;
+
+/// Looks after a start within which the other members have answered.
+const START_LOOKS: u32 = 50;
+
+/// Keeps the rules until the node stops.
+pub(crate) async fn run(db: NetworkDb, definitions: Definitions, source: DataPathSource) {
+    tokio::select! {
+        () = source.firewall.run() => {}
+        _ = follow(&db, &definitions, &source) => {}
+    }
+}
+
+async fn follow(
+    db: &NetworkDb,
+    definitions: &Definitions,
+    source: &DataPathSource,
+) -> Result<(), Closed> {
+    let mut networks = definitions.watch_networks().await?;
+    let (mut members, mut live) = (Members::default(), Vec::new());
+    members.segments = segments(definitions, source.port);
+    let mut looks = 0_u32;
+    loop {
+        let peers = db.cluster_peers();
+        if peers != live || looks.is_multiple_of(LOOKS) {
+            live = peers;
+            let all = db.members().await?;
+            let addresses = |has_left: bool| {
+                let selected = all
+                    .iter()
+                    .filter(|it| (it.state == MemberState::Left) == has_left);
+                selected
+                    .filter_map(|it| Some(it.addr?.ip().to_canonical()))
+                    .collect()
+            };
+            (members.addresses, members.left) = (addresses(false), addresses(true));
+            if !members.is_complete && looks >= START_LOOKS {
+                // A node that has restarted knows failed hosts by their entries only.
+                let hosts = definitions.hosts().await?;
+                members.is_complete = hosts.iter().all(|host| host.address.is_some());
+            }
+            source.firewall.set_members(members.clone());
+        }
+        tokio::select! {
+            () = sleep(PERIOD) => looks = looks.wrapping_add(1),
+            changed = networks.changed() => {
+                changed?;
+                members.segments = segments(definitions, source.port);
+                source.firewall.set_members(members.clone());
+            }
+        }
+    }
+}
+
+fn segments(definitions: &Definitions, port: u16) -> BTreeSet<(u16, Vni)> {
+    let networks = definitions.known_networks();
+    let layouts = networks.iter().filter_map(|network| network.config().ok());
+    let segments = layouts.flat_map(|layout| layout.segments);
+    segments.map(|segment| (port, segment.vni)).collect()
+}

@@ -1,0 +1,133 @@
+//! The table of a bridge, `inet networkdb-BRIDGE`.
+
+use super::super::balancer::nft;
+use super::super::host_bridge::{ForwardedPort, HostBridge};
+use super::super::socket::RequestError;
+use super::table::{self, Chain, Table, header};
+use super::{TABLE_PREFIX, flows, host};
+
+// Chains that have rules only in some bridges.
+const INTERNAL: &str = "internal";
+const PUBLISHED: &str = "prerouting";
+
+/// Creates or replaces the rules of a bridge, unless they are complete. Tracked flows follow its published ports.
+pub(in crate::kernel) fn set(bridge: &HostBridge) -> Result<(), RequestError> {
+    table_of(bridge).set()?;
+    let ports: Vec<ForwardedPort> = translated(bridge).copied().collect();
+    flows::follow(&ports, &bridge.gateways)?;
+    host::reconcile()
+}
+
+/// Removes the rules of a bridge that no longer exists.
+pub(in crate::kernel) fn remove(bridge: &str) -> Result<(), RequestError> {
+    nft::remove(None, &[&table_name(bridge)])?;
+    host::reconcile()
+}
+
+/// Returns if the rules of a bridge keep its containers inside, and if they publish ports to other hosts.
+pub(super) fn read_purpose(bridge: &str) -> Result<(bool, bool), RequestError> {
+    let counts = table::count_rules(&table_name(bridge))?;
+    let has = |chain| counts.keys().any(|name| name.starts_with(chain));
+    Ok((has(INTERNAL), has(PUBLISHED)))
+}
+
+fn table_name(bridge: &str) -> String {
+    format!("{TABLE_PREFIX}{bridge}")
+}
+
+fn translated(bridge: &HostBridge) -> impl Iterator<Item = &ForwardedPort> {
+    bridge.ports.iter().filter(|port| !port.needs_relay())
+}
+
+/// Returns the table of a bridge.
+///
+/// Packets to the outside get the address of the host. Packets from the outside and from other networks pass only if they belong to
+/// a connection that a container has opened, or to a published port.
+fn table_of(bridge: &HostBridge) -> Table {
+    let name = &bridge.name;
+    let enters = format!("iifname != \"{name}\" oifname \"{name}\"");
+    let leaves = format!("iifname \"{name}\" oifname != \"{name}\"");
+    let returns = format!("iifname \"{name}\" oifname \"{name}\"");
+    let mut forward = vec![
+        format!("{enters} ct state established,related accept"),
+        format!("{enters} ct status dnat accept"),
+        format!("{enters} drop"),
+    ];
+    if bridge.is_isolating {
+        forward.push(format!("{returns} ct status dnat accept"));
+        forward.push(format!("{returns} drop"));
+    }
+    let mut postrouting = vec![format!(
+        "oifname \"{name}\" ip saddr 127.0.0.0/8 masquerade"
+    )];
+    for net in &bridge.gateways {
+        let subnet = format!("{} saddr {}", header(net.addr()), net.trunc());
+        // Replies have to pass the host, which translates the address back.
+        postrouting.push(format!(
+            "{subnet} oifname \"{name}\" ct status dnat masquerade"
+        ));
+        if !bridge.is_internal {
+            postrouting.push(format!("{subnet} oifname != \"{name}\" masquerade"));
+        }
+    }
+    let internal = format!("{leaves} reject with icmpx type admin-prohibited");
+    let internal = Vec::from_iter(bridge.is_internal.then_some(internal));
+    // `route_localnet` would let containers reach programs that listen on 127.0.0.1 only, and pose as the host.
+    let loopback =
+        ["daddr", "saddr"].map(|field| format!("iifname \"{name}\" ip {field} 127.0.0.0/8 drop"));
+    // A neighbour can send packets for 127.0.0.1 to this host, and the kernel refuses them only after the translation.
+    let public = translated(bridge).filter(|port| !port.host_ip.is_some_and(|ip| ip.is_loopback()));
+    let (public, all) = (
+        public.map(rule).collect(),
+        translated(bridge).map(rule).collect(),
+    );
+    // A packet from ::1 cannot leave the host. A refusal lets a client of `localhost` try 127.0.0.1 at once.
+    let of_any = translated(bridge).filter(|port| port.host_ip.is_none() && port.to.is_ipv6());
+    let refused = of_any.map(|port| {
+        let (protocol, port) = (port.protocol.name(), port.host_port);
+        format!("ip6 daddr ::1 {protocol} dport {port} reject")
+    });
+    let filter = "type filter hook forward priority filter";
+    let chains = vec![
+        Chain::new(
+            "loopback",
+            "type filter hook prerouting priority raw",
+            loopback.into(),
+        ),
+        Chain::new(
+            PUBLISHED,
+            "type nat hook prerouting priority dstnat",
+            public,
+        ),
+        Chain::new(
+            "refuse",
+            "type filter hook output priority -110",
+            refused.collect(),
+        ),
+        Chain::new("output", "type nat hook output priority -100", all),
+        Chain::new("forward", filter, forward),
+        Chain::new(INTERNAL, filter, internal),
+        Chain::new(
+            "postrouting",
+            "type nat hook postrouting priority srcnat",
+            postrouting,
+        ),
+    ];
+    Table {
+        name: table_name(name),
+        objects: "",
+        chains,
+    }
+}
+
+/// Returns the rule that translates the destination.
+fn rule(port: &ForwardedPort) -> String {
+    let (header, to) = (header(port.to.ip()), port.to);
+    let host = match port.host_ip {
+        Some(ip) => format!("{header} daddr {ip}"),
+        None if to.is_ipv4() => "meta nfproto ipv4 fib daddr type local".to_owned(),
+        None => "meta nfproto ipv6 fib daddr type local".to_owned(),
+    };
+    let (protocol, port) = (port.protocol.name(), port.host_port);
+    format!("{host} {protocol} dport {port} dnat {header} to {to}")
+}

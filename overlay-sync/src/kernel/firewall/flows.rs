@@ -1,0 +1,102 @@
+//! Makes tracked flows follow published ports.
+//!
+//! Rules translate only the first packet of a flow. A client that keeps sending keeps its entry, and so its old destination.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::super::addresses;
+use super::super::balancer::conntrack::{self, Flow};
+use super::super::host_bridge::ForwardedPort;
+use super::super::socket::{RequestError, Socket};
+use crate::record::Protocol;
+
+/// Published ports by protocol and port of the host.
+type Ports<'a> = BTreeMap<(u8, u16), Vec<&'a ForwardedPort>>;
+
+/// Deletes the flows that the rules would now translate in another way. `ports` are all that lead into `subnets`.
+pub(super) fn follow(ports: &[ForwardedPort], subnets: &[IpNet]) -> Result<(), RequestError> {
+    let local = addresses::list(&mut Socket::open()?, None)?;
+    let local: Vec<IpAddr> = local.iter().map(|(_, net)| net.addr()).collect();
+    let ports = by_number(ports);
+    conntrack::delete_on_host(|flow| is_stale(flow, &ports, subnets, &local))
+}
+
+/// Deletes the flows that an earlier container with these addresses has opened. Their replies would reach the new one.
+pub(in crate::kernel) fn forget(addresses: &[IpNet]) -> Result<(), RequestError> {
+    let has = |ip| addresses.iter().any(|net| net.addr() == ip);
+    conntrack::delete_on_host(|flow| has(flow.source) || has(flow.answered_by.ip()))
+}
+
+fn by_number(ports: &[ForwardedPort]) -> Ports<'_> {
+    let mut all = Ports::new();
+    for port in ports {
+        let number = (port.protocol.number(), port.host_port);
+        all.entry(number).or_default().push(port);
+    }
+    all
+}
+
+fn is_stale(flow: &Flow, ports: &Ports<'_>, subnets: &[IpNet], local: &[IpAddr]) -> bool {
+    let (ip, by) = (flow.destination.ip(), flow.answered_by);
+    let leads_here = by != flow.destination && subnets.iter().any(|net| net.contains(&by.ip()));
+    // The host may have lost the address of a flow that works.
+    let is_local = ip.is_loopback() || local.contains(&ip) || leads_here;
+    let candidates = ports.get(&(flow.protocol, flow.destination.port()));
+    let port = candidates
+        .into_iter()
+        .flatten()
+        .find(|port| match port.host_ip {
+            Some(host) => host == ip,
+            None => is_local && port.to.is_ipv4() == ip.is_ipv4(),
+        });
+    match port {
+        Some(port) if port.to == by => false,
+        // A program that had the port before can still serve its connections.
+        Some(port) => leads_here || port.protocol == Protocol::Udp || !flow.is_answered,
+        None => leads_here,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_flows_with_another_destination_are_stale() {
+        let port = |protocol| ForwardedPort {
+            protocol,
+            host_ip: None,
+            host_port: 53,
+            to: "172.20.0.2:5353".parse().unwrap(),
+        };
+        let ports = [port(Protocol::Udp), port(Protocol::Tcp)];
+        let (subnets, local) = (
+            ["172.20.0.1/24".parse().unwrap()],
+            ["192.0.2.1".parse().unwrap()],
+        );
+        for (protocol, destination, answered_by, is_answered, expected) in [
+            (17, "192.0.2.1:53", "172.20.0.2:5353", true, false),
+            (17, "192.0.2.1:53", "172.20.0.3:5353", true, true),
+            (17, "192.0.2.1:53", "192.0.2.1:53", true, true),
+            (17, "192.0.2.1:54", "172.20.0.2:5353", true, true),
+            (17, "192.0.2.9:53", "192.0.2.9:53", true, false),
+            (17, "192.0.2.1:54", "172.17.0.2:53", true, false),
+            (17, "172.20.0.2:53", "172.20.0.2:53", true, false),
+            (6, "192.0.2.1:53", "192.0.2.1:53", true, false),
+            (6, "192.0.2.1:53", "192.0.2.1:53", false, true),
+        ] {
+            let flow = Flow {
+                protocol,
+                source: "192.0.2.7".parse().unwrap(),
+                destination: destination.parse().unwrap(),
+                answered_by: answered_by.parse().unwrap(),
+                is_answered,
+            };
+            let found = is_stale(&flow, &by_number(&ports), &subnets, &local);
+            assert_eq!(found, expected, "{flow:?}");
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Turns the forwarding of the host on while our links need it, without making the host a router for others.
+//!
+//! The kernel forwards if its setting is not 0. We write [`OURS`], other programs write 1. So the setting itself shows who needs it,
+//! also after a restart. Docker reads our value as "off": it writes 1 and sets its own policy, as on a host without us.
+//!
+//! While the value is ours, a table drops the new connections that come from links of others.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{fs, io};
+
+use super::super::links::{self, Link};
+use super::super::netns;
+use super::super::socket::{RequestError, Socket};
+use super::host::OwnLink;
+use super::table::{self, Chain, Table};
+
+/// Value with which we turn forwarding on.
+const OURS: &str = "2";
+const OFF: &str = "0";
+
+const TABLE: &str = "networkdb-forwarding";
+
+/// Directory of the settings of the calling thread's namespace.
+const DIR: &str = "/proc/sys/net";
+
+/// The kernel changes this setting together with the forwarding of IPv4.
+const REDIRECTS: &str = "ipv4/conf/all/accept_redirects";
+
+const VERSIONS: [&str; 2] = ["ipv4", "ipv6"];
+
+/// Returns true if the host does not forward an IP version.
+pub(in crate::kernel) fn is_off(is_v6: bool) -> bool {
+    forwarding(VERSIONS[usize::from(is_v6)], "all").is_some_and(|value| value == OFF)
+}
+
+/// Turns forwarding on or off for each IP version, unless another program has turned it on.
+pub(super) fn reconcile(socket: &mut Socket, own: &[OwnLink]) -> Result<(), RequestError> {
+    let mut guarded = Vec::new();
+    for version in VERSIONS {
+        let mut subnets = own.iter().flat_map(|link| &link.subnets);
+        let is_needed = subnets.any(|net| net.addr().is_ipv6() == (version == "ipv6"));
+        match (forwarding(version, "all").as_deref(), is_needed) {
+            (Some(OFF | OURS), true) => guarded.push(version),
+            (Some(OURS), false) => switch(version, OFF)?,
+            _ => {}
+        }
+    }
+    if guarded.is_empty() {
+        return table::remove(TABLE);
+    }
+    let mut others = links::list_all(socket)?;
+    // The chain sees the bridge or the bond on which a packet arrives, not its port.
+    others.retain(|link| link.master == 0 && own.iter().all(|own| own.name != link.name));
+    guard(&guarded, &others).set()?;
+    for version in guarded {
+        if forwarding(version, "all").as_deref() == Some(OFF) {
+            switch(version, OURS)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the table that drops what the host would not forward without us.
+///
+/// It names the links, so one that another program creates while no agent runs is free.
+fn guard(versions: &[&str], others: &[Link]) -> Table {
+    let mut rules = vec![
+        "ct state established,related accept".to_owned(),
+        "ct status dnat accept".to_owned(),
+    ];
+    let others = others.iter().filter(|link| link.name != "lo");
+    for link in others.clone().filter(|link| link.is_bridge()) {
+        // With `br_netfilter`, the chain also sees the frames that a bridge passes between its ports.
+        if let Some(mac) = link.mac() {
+            let name = pattern(link);
+            rules.push(format!(
+                "iifname {name} oifname {name} ether daddr != {mac} accept"
+            ));
+        }
+    }
+    for version in versions {
+        // IPv4 can be turned on for single links.
+        let is_router = |link: &&Link| {
+            let value = forwarding(version, &link.name);
+            *version == "ipv4" && value.is_some_and(|value| value != OFF && value != OURS)
+        };
+        let closed = others.clone().filter(|link| !is_router(link));
+        rules.extend(closed.map(|link| {
+            format!(
+                "meta nfproto {version} iifname {} counter drop",
+                pattern(link)
+            )
+        }));
+    }
+    let hook = "type filter hook forward priority filter";
+    Table {
+        name: TABLE.to_owned(),
+        objects: "",
+        chains: vec![Chain::new("forward", hook, rules)],
+    }
+}
+
+/// Returns the name of a link for a rule. `nft` cannot quote every character, so a wildcard replaces the first odd one.
+fn pattern(link: &Link) -> String {
+    let is_odd = |c: char| !c.is_ascii_graphic() || "\"\\*".contains(c);
+    match link.name.split_once(is_odd) {
+        None => format!("\"{}\"", link.name),
+        // Matches no link.
+        Some(("", _)) => "\"/\"".to_owned(),
+        Some((start, _)) => format!("\"{start}*\""),
+    }
+}
+
+/// Changes the forwarding of the host, and undoes the side effects.
+///
+/// The kernel copies the value to each link. For IPv6 that value only selects the role of the link: a router ignores router
+/// advertisements, and loses the routes that it has from them.
+fn switch(version: &str, value: &str) -> io::Result<()> {
+    let mut kept = BTreeMap::new();
+    kept.extend(read(REDIRECTS).map(|held| (REDIRECTS.to_owned(), held)));
+    let mut advertised = Vec::new();
+    for entry in fs::read_dir(Path::new(DIR).join(version).join("conf"))? {
+        let link = entry?.file_name().to_string_lossy().into_owned();
+        let Some(held) = forwarding(version, &link).filter(|_| link != "all") else {
+            continue;
+        };
+        if held != OURS && (version == "ipv6" || held != OFF) {
+            kept.insert(format!("{version}/conf/{link}/forwarding"), held);
+        }
+        let key = format!("{version}/conf/{link}/accept_ra");
+        advertised.extend(read(&key).filter(|held| held == "1").map(|_| key));
+    }
+    // With this value, the routes stay.
+    advertised
+        .iter()
+        .try_for_each(|key| netns::set_sysctl(key, "2"))?;
+    let mut switched = netns::set_sysctl(&format!("{version}/conf/all/forwarding"), value);
+    let kept = kept.iter().map(|(key, held)| (key, held.as_str()));
+    for (key, held) in kept.chain(advertised.iter().map(|key| (key, "1"))) {
+        if read(key).is_some_and(|value| value != held) {
+            switched = switched.and(netns::set_sysctl(key, held));
+        }
+    }
+    switched
+}
+
+fn forwarding(version: &str, link: &str) -> Option<String> {
+    read(&format!("{version}/conf/{link}/forwarding"))
+}
+
+/// Reads a setting; returns `None` if the kernel lacks it.
+fn read(key: &str) -> Option<String> {
+    let value = fs::read_to_string(Path::new(DIR).join(key)).ok()?;
+    Some(value.trim().to_owned())
+}

@@ -1,0 +1,86 @@
+//! Our links on the host, and the state that all of them share. It follows from the links that exist.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+use netlink_packet_route::link::{InfoKind, LinkAttribute};
+use parking_lot::Mutex;
+
+use super::super::balancer::HOST_END;
+use super::super::socket::{RequestError, Socket};
+use super::super::{addresses, links};
+use super::{bridge, forwarding, iptables};
+
+/// Addresses outside all networks (RFC 5737, RFC 3849), which the default route leads to.
+pub(in crate::kernel) const OUTSIDE: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+/// Alias of our bridges. Their names look like those of Docker.
+const MARK: &str = "networkdb";
+
+/// Held while the shared state is compared and changed.
+static SHARED: Mutex<()> = Mutex::new(());
+
+/// A link through which this host forwards packets of containers.
+#[derive(Clone, Debug)]
+pub(super) struct OwnLink {
+    pub(super) name: String,
+    /// Its addresses, of the IP versions that it forwards.
+    pub(super) subnets: Vec<IpNet>,
+    pub(super) is_internal: bool,
+    pub(super) has_way_out: bool,
+    pub(super) has_ports: bool,
+}
+
+/// Returns the attribute that marks a bridge as ours.
+pub(in crate::kernel) fn mark() -> LinkAttribute {
+    LinkAttribute::IfAlias(MARK.to_owned())
+}
+
+/// Lists our links, also those of an earlier run.
+pub(super) fn own_links(socket: &mut Socket) -> Result<Vec<OwnLink>, RequestError> {
+    let mut found = links::list(socket, InfoKind::Bridge)?;
+    found.retain(|link| link.has_alias_text(MARK));
+    found.extend(links::get_named(socket, HOST_END)?);
+    let mut own = Vec::new();
+    for link in found {
+        let is_uplink = link.name == HOST_END;
+        let subnets = addresses::list(socket, Some(link.index))?.into_iter();
+        let subnets = subnets.map(|(_, net)| net).filter(|net| match net {
+            IpNet::V4(_) => true,
+            // The uplink has an IPv6 address on every host, so it does not show a need.
+            IpNet::V6(net) => !is_uplink && !net.addr().is_unicast_link_local(),
+        });
+        let (is_internal, has_ports) = match is_uplink {
+            true => (false, true),
+            false => bridge::read_purpose(&link.name)?,
+        };
+        own.push(OwnLink {
+            name: link.name,
+            subnets: subnets.collect(),
+            is_internal,
+            has_way_out: !is_uplink,
+            has_ports,
+        });
+    }
+    Ok(own)
+}
+
+/// Makes the forwarding of the host and our chain in iptables fit our links. Without links, nothing of them is left.
+pub(in crate::kernel) fn reconcile() -> Result<(), RequestError> {
+    let _shared = SHARED.lock();
+    let mut socket = Socket::open()?;
+    let own = own_links(&mut socket)?;
+    let forwarded = forwarding::reconcile(&mut socket, &own);
+    forwarded.and(iptables::reconcile(&own))
+}
+
+/// Does the part of [`reconcile`] that depends on the links and settings of other programs. It seldom runs a program.
+pub(in crate::kernel) fn reconcile_forwarding() -> Result<(), RequestError> {
+    let _shared = SHARED.lock();
+    let mut socket = Socket::open()?;
+    let own = own_links(&mut socket)?;
+    forwarding::reconcile(&mut socket, &own)
+}

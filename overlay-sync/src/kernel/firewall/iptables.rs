@@ -1,0 +1,256 @@
+//! Lets the packets of our links pass the policy `DROP` that Docker gives to the chain `FORWARD` of iptables.
+//!
+//! The jump to our chain is the last rule that a packet can reach, so `DOCKER-USER` and all other rules come first. On a host without
+//! Docker the policy is the operator's, and nothing is changed.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::super::balancer::HOST_END;
+use super::super::socket::RequestError;
+use super::host::OwnLink;
+use super::table;
+use crate::program;
+
+/// Our chain.
+const CHAIN: &str = "NETWORKDB-FORWARD";
+
+/// Docker's chain for the operator's rules.
+const DOCKER_CHAIN: &str = "DOCKER-USER";
+
+/// List the tables of the older kernel interface, for IPv4 and IPv6.
+const LEGACY_TABLES: [&str; 2] = [
+    "/proc/thread-self/net/ip_tables_names",
+    "/proc/thread-self/net/ip6_tables_names",
+];
+
+/// A variant of the program `iptables`.
+#[derive(Debug)]
+pub(super) struct Iptables {
+    pub(super) name: &'static str,
+    pub(super) is_v6: bool,
+    pub(super) is_legacy: bool,
+    path: PathBuf,
+}
+
+impl Iptables {
+    /// Returns the installed variants whose table `filter` exists. Running another one would create its table.
+    pub(super) fn in_use() -> Result<Vec<Self>, RequestError> {
+        let mut found = Vec::new();
+        for (is_v6, family, [plain, nft, legacy]) in [
+            (
+                false,
+                table::IPV4,
+                ["iptables", "iptables-nft", "iptables-legacy"],
+            ),
+            (
+                true,
+                table::IPV6,
+                ["ip6tables", "ip6tables-nft", "ip6tables-legacy"],
+            ),
+        ] {
+            let chains = table::chains(family, "filter")?;
+            let is_builtin = |name: &String| ["INPUT", "FORWARD", "OUTPUT"].contains(&&**name);
+            let variants = [
+                (
+                    nft,
+                    false,
+                    chains.iter().any(|it| is_builtin(it) || it == CHAIN),
+                ),
+                (legacy, true, has_legacy_table(is_v6)),
+            ];
+            for (name, is_legacy, _) in variants.into_iter().filter(|(.., exists)| *exists) {
+                // The operator knows the default variant by its plain name.
+                let is_same = |path: &PathBuf| {
+                    let target = fs::canonicalize(path).unwrap_or_default();
+                    target.to_string_lossy().contains("nft") != is_legacy
+                };
+                let default = program::find(plain)
+                    .filter(is_same)
+                    .map(|path| (plain, path));
+                let path = default.or_else(|| Some((name, program::find(name)?)));
+                found.extend(path.map(|(name, path)| Self {
+                    name,
+                    is_v6,
+                    is_legacy,
+                    path,
+                }));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns true if rules exist whose changes the kernel does not report.
+    pub(super) fn has_legacy_tables() -> bool {
+        has_legacy_table(false) || has_legacy_table(true)
+    }
+
+    /// Returns the table `filter` in the form of `iptables -S`. It is empty if `nft` has written rules that this program cannot show.
+    pub(super) fn list(&self) -> Result<String, RequestError> {
+        match self.run(&["-S"]) {
+            Err(error) if error.to_string().contains("incompatible") => Ok(String::new()),
+            listed => listed,
+        }
+    }
+
+    fn run(&self, args: &[&str]) -> Result<String, RequestError> {
+        let mut command = program::command(&self.path);
+        let output = command.args(["-w", "5"]).args(args).output()?;
+        if output.status.success() {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let error = String::from_utf8_lossy(&output.stderr);
+        let (name, args, error) = (self.name, args.join(" "), error.trim());
+        Err(RequestError::custom(&format!("{name} {args}: {error}")))
+    }
+}
+
+fn has_legacy_table(is_v6: bool) -> bool {
+    let names = fs::read_to_string(LEGACY_TABLES[usize::from(is_v6)]);
+    names.is_ok_and(|names| names.lines().any(|name| name == "filter"))
+}
+
+/// Accepts the packets of our links on a host with Docker. Removes our chain if there are no links or no Docker.
+pub(super) fn reconcile(own: &[OwnLink]) -> Result<(), RequestError> {
+    let links: Vec<&str> = own.iter().map(|link| link.name.as_str()).collect();
+    for program in Iptables::in_use()? {
+        let family = if program.is_v6 {
+            table::IPV6
+        } else {
+            table::IPV4
+        };
+        let is_concerned = |name: &String| name == CHAIN || name == DOCKER_CHAIN && !own.is_empty();
+        if !program.is_legacy && !table::chains(family, "filter")?.iter().any(is_concerned) {
+            continue;
+        }
+        for command in plan(&program.list()?, &links) {
+            program.run(&command.split(' ').collect::<Vec<_>>())?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the commands that turn a table, as `iptables -S` lists it, into one that accepts the packets of these links.
+fn plan(listed: &str, links: &[&str]) -> Vec<String> {
+    let has = |line: &str| listed.lines().any(|held| held == line);
+    let rules = |chain: &str| {
+        let start = format!("-A {chain} ");
+        let rules = listed.lines().filter_map(|line| line.strip_prefix(&start));
+        rules.collect::<Vec<&str>>()
+    };
+    let accepts = |link: &&str| ["-i", "-o"].map(|side| format!("{side} {link} -j ACCEPT"));
+    let has_docker = has(&format!("-N {DOCKER_CHAIN}"));
+    let wanted: Vec<String> = links
+        .iter()
+        .filter(|_| has_docker)
+        .flat_map(accepts)
+        .collect();
+    let (held, has_chain) = (rules(CHAIN), has(&format!("-N {CHAIN}")));
+    let mut commands = Vec::new();
+    if !wanted.is_empty() && !has_chain {
+        commands.push(format!("-N {CHAIN}"));
+    }
+    let missing = wanted.iter().filter(|rule| !held.contains(&rule.as_str()));
+    commands.extend(missing.map(|rule| format!("-A {CHAIN} {rule}")));
+    let jump = format!("-j {CHAIN}");
+    let mut forward = rules("FORWARD");
+    let place = (!wanted.is_empty()).then(|| jump_position(&forward));
+    let kept = place.map(|place| match place.checked_sub(1) {
+        Some(before) if forward[before] == jump => before,
+        Some(_) | None => {
+            commands.push(format!("-I FORWARD {} {jump}", place + 1));
+            forward.insert(place, &jump);
+            place
+        }
+    });
+    // By its text, the first one is deleted. A number could meet a rule that another program has just inserted.
+    for (at, _) in forward
+        .iter()
+        .enumerate()
+        .rev()
+        .filter(|(_, it)| **it == jump)
+    {
+        match kept {
+            Some(kept) if at == kept => {}
+            Some(kept) if at > kept => commands.push(format!("-D FORWARD {}", at + 1)),
+            Some(_) | None => commands.push(format!("-D FORWARD {jump}")),
+        }
+    }
+    let stale = held
+        .iter()
+        .filter(|rule| !wanted.iter().any(|it| it == *rule));
+    let stale: Vec<&&str> = stale.collect();
+    match wanted.is_empty() && has_chain {
+        true => commands.extend([format!("-F {CHAIN}"), format!("-X {CHAIN}")]),
+        false => commands.extend(stale.iter().map(|rule| format!("-D {CHAIN} {rule}"))),
+    }
+    // Release 86a5d80 has put the rules of its bridges before those of the operator.
+    let old = links
+        .iter()
+        .filter(|link| **link != HOST_END)
+        .flat_map(accepts);
+    let old = old.filter(|rule| has(&format!("-A {DOCKER_CHAIN} {rule}")));
+    commands.extend(old.map(|rule| format!("-D {DOCKER_CHAIN} {rule}")));
+    commands
+}
+
+/// Returns the number of rules that precede our jump: all, except for final ones that do the job of a policy.
+fn jump_position(forward: &[&str]) -> usize {
+    let is_final = |rule: &&str| {
+        let is_of_ufw = rule.starts_with("-j ufw") && rule.ends_with("-after-logging-forward");
+        is_of_ufw || *rule == "-j DROP" || rule.starts_with("-j REJECT")
+    };
+    let docker = format!("-j {DOCKER_CHAIN}");
+    let start = forward.iter().position(|rule| *rule == docker).unwrap_or(0);
+    let found = forward[start..].iter().position(is_final);
+    found.map_or(forward.len(), |at| start + at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DOCKER: &str = "-P FORWARD DROP\n-N DOCKER-USER\n-A FORWARD -j DOCKER-USER\n";
+    const OURS: &str = "-N NETWORKDB-FORWARD\n-A FORWARD -j NETWORKDB-FORWARD
+-A NETWORKDB-FORWARD -i br-1 -j ACCEPT\n-A NETWORKDB-FORWARD -o br-1 -j ACCEPT\n";
+
+    #[test]
+    fn policy_of_the_operator_is_not_overruled() {
+        assert!(plan("-P FORWARD DROP\n", &["br-1"]).is_empty());
+    }
+
+    #[test]
+    fn jump_follows_the_rules_of_others_and_precedes_a_final_one() {
+        assert!(plan(&format!("{DOCKER}{OURS}"), &["br-1"]).is_empty());
+        let later = format!("{DOCKER}{OURS}-A FORWARD -s 10.0.0.1/32 -j DROP\n-A FORWARD -j DROP");
+        let moved = [
+            "-I FORWARD 4 -j NETWORKDB-FORWARD",
+            "-D FORWARD -j NETWORKDB-FORWARD",
+        ];
+        assert_eq!(plan(&later, &["br-1"]), moved);
+    }
+
+    #[test]
+    fn rules_of_the_first_release_are_removed_last() {
+        let old =
+            format!("{DOCKER}-A DOCKER-USER -i br-1 -j ACCEPT\n-A DOCKER-USER -i br-2 -j ACCEPT");
+        let commands = plan(&old, &["br-1"]);
+        assert_eq!(
+            commands[3..],
+            [
+                "-I FORWARD 2 -j NETWORKDB-FORWARD",
+                "-D DOCKER-USER -i br-1 -j ACCEPT"
+            ]
+        );
+    }
+
+    #[test]
+    fn chain_goes_with_the_last_link() {
+        let removed = [
+            "-D FORWARD -j NETWORKDB-FORWARD",
+            "-F NETWORKDB-FORWARD",
+            "-X NETWORKDB-FORWARD",
+        ];
+        assert_eq!(plan(&format!("{DOCKER}{OURS}"), &[]), removed);
+    }
+}

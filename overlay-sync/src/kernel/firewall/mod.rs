@@ -1,0 +1,33 @@
+//! Our part of the firewall of the host. No other module changes the host's rules or its forwarding.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `bridge` | the table `networkdb-BRIDGE` of each bridge: isolation, the way out, published ports |
+//! | `ingress` | the table `networkdb-ingress`: published ports of services |
+//! | `flows` | tracked flows, which follow the published ports of both |
+//! | `tunnels` | the table `networkdb-tunnels`: VXLAN only from members |
+//! | `forwarding` | the settings that forward packets, and the table `networkdb-forwarding`, which keeps the host from routing for others |
+//! | `iptables` | the one chain in a table of another program: it overrules the policy that Docker sets |
+//! | `others` | reads the rules of other programs |
+//!
+//! Our tables only drop and translate. Packets that they accept must still pass the operator's rules. All state is in the kernel,
+//! so it works without an agent, and a later agent can take it over or remove it.
+
+pub(super) mod bridge;
+pub(super) mod flows;
+pub(super) mod forwarding;
+pub(super) mod host;
+pub(super) mod ingress;
+mod iptables;
+mod keeper;
+mod others;
+mod table;
+mod tunnels;
+
+pub use self::keeper::{Firewall, Members, clear};
+pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};
+pub use self::tunnels::Refused;
+pub(super) use self::tunnels::Tunnels;
+
+/// Start of the names of our tables.
+const TABLE_PREFIX: &str = "networkdb-";

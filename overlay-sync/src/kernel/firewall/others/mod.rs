@@ -1,0 +1,313 @@
+//! Reads the filter rules of other programs, and finds those that drop our packets.
+//!
+//! A packet must pass every table, so none of our rules can overrule another table. Only the operator can open it.
+
+mod iptables;
+mod nftables;
+mod ruleset;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+pub use self::ruleset::Hook;
+use self::ruleset::{Chains, Packet};
+use super::super::balancer::nft;
+use super::super::netlink::kernel_error;
+use super::super::socket::{RequestError, Socket};
+use super::super::{KernelError, addresses, links, rules};
+use super::host::{OUTSIDE, OwnLink, own_links};
+use super::iptables::Iptables;
+use crate::record::Protocol;
+
+/// Port of the connections that stand for those of containers.
+const WEB: u16 = 443;
+
+/// The filter rules of the other programs on this host.
+#[derive(Debug, Default)]
+pub struct OtherRules {
+    tables: Vec<(Owner, Option<bool>, Chains)>,
+    /// Our links that forward packets.
+    links: Vec<OwnLink>,
+}
+
+/// The program that an operator uses to change a table.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[non_exhaustive]
+pub enum Owner {
+    /// Uncomplicated Firewall.
+    Ufw,
+    /// firewalld.
+    Firewalld,
+    /// A program such as `iptables` or `ip6tables-legacy`.
+    Iptables(&'static str),
+    /// `nft`, with the family and the name of the table.
+    Nftables(String, String),
+}
+
+/// Packets that this host needs.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[non_exhaustive]
+pub enum Traffic {
+    /// Packets between this host and others, to a port.
+    Port(Protocol, u16),
+    /// Connections of containers to the outside and to their published ports, through a link of this host.
+    Link(String),
+}
+
+/// A chain of another program that drops packets of ours.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[non_exhaustive]
+pub struct Obstacle {
+    /// The program that has made the chain.
+    pub owner: Owner,
+    /// Direction of the packets.
+    pub hook: Hook,
+    /// Name of the chain.
+    pub chain: String,
+    /// Position of the rule that drops, from 1. `None` for the policy of the chain.
+    pub rule: Option<usize>,
+    /// The packets.
+    pub traffic: Traffic,
+    /// False if an earlier rule that is not understood may accept them.
+    pub is_certain: bool,
+}
+
+/// Returns a number that changes with each change of a rule, or `None` if the kernel has rules whose changes it does not count.
+#[must_use]
+pub fn generation() -> Option<u32> {
+    let generation = rules::generation(&mut Socket::open_netfilter().ok()?);
+    generation.filter(|_| !Iptables::has_legacy_tables())
+}
+
+impl OtherRules {
+    /// Reads the rules. It runs programs and blocks.
+    pub fn read() -> Result<Self, KernelError> {
+        let read = || {
+            let mut all = Self {
+                links: own_links(&mut Socket::open()?)?,
+                ..Self::default()
+            };
+            let mut tables = nftables::parse(&nft::list_all()?);
+            for program in Iptables::in_use()? {
+                let chains = iptables::parse(&program.list()?);
+                let family = if program.is_v6 { "ip6" } else { "ip" };
+                let same = tables.get_mut(&(family.to_owned(), "filter".to_owned()));
+                if let Some(same) = same.filter(|_| !program.is_legacy) {
+                    same.0.retain(|name, _| !chains.0.contains_key(name));
+                }
+                all.add(Owner::Iptables(program.name), Some(program.is_v6), chains);
+            }
+            all.add_tables(tables);
+            Ok(all)
+        };
+        read().map_err(|error| kernel_error("read the rules of the firewall".to_owned(), error))
+    }
+
+    fn add_tables(&mut self, tables: BTreeMap<nftables::TableId, Chains>) {
+        for ((family, name), chains) in tables {
+            let is_v6 = (family != "inet").then(|| family == "ip6");
+            if !name.starts_with(super::TABLE_PREFIX) {
+                self.add(Owner::Nftables(family, name), is_v6, chains);
+            }
+        }
+    }
+
+    fn add(&mut self, owner: Owner, is_v6: Option<bool>, chains: Chains) {
+        if chains.0.values().any(|chain| chain.hook.is_some()) {
+            self.tables.push((owner, is_v6, chains));
+        }
+    }
+
+    /// Finds the chains that drop packets to `ports` between this host, which has the address `local`, and `peers`. Without peers,
+    /// it finds those that drop the packets of any host. It also finds the chains that forward nothing for our links.
+    pub fn obstacles(
+        &self,
+        local: IpAddr,
+        peers: &[IpAddr],
+        ports: &[(Protocol, u16)],
+    ) -> Result<BTreeSet<Obstacle>, KernelError> {
+        if self.tables.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let packets = Routes::open().map(|mut routes| {
+            let mut packets = routes.between_hosts(local, peers, ports);
+            packets.extend(
+                self.links
+                    .iter()
+                    .flat_map(|link| routes.through(link, local)),
+            );
+            packets
+        });
+        let packets = packets.map_err(|error| kernel_error("read the routes".to_owned(), error))?;
+        let found = packets.iter();
+        Ok(found
+            .flat_map(|(traffic, packet)| self.judge(traffic, packet))
+            .collect())
+    }
+
+    fn judge(&self, traffic: &Traffic, packet: &Packet) -> Vec<Obstacle> {
+        let mut found = Vec::new();
+        let tables = self.tables.iter();
+        for (owner, _, chains) in tables.filter(|(_, is_v6, _)| *is_v6 != Some(!packet.is_v6)) {
+            for (dropper, is_certain) in chains.droppers(packet) {
+                // A rule that selects forwarded packets is the operator's decision about the containers.
+                // So is `StrictForwardPorts` of firewalld.
+                let is_default = dropper.is_default && dropper.chain != "filter_FORWARD_dnat";
+                if packet.hook != Hook::Forward || is_default {
+                    found.push(Obstacle {
+                        owner: owner.of_chain(chains, &dropper.chain, dropper.rule.is_none()),
+                        hook: packet.hook,
+                        chain: dropper.chain,
+                        rule: dropper.rule,
+                        traffic: traffic.clone(),
+                        is_certain,
+                    });
+                }
+            }
+        }
+        found
+    }
+}
+
+impl Owner {
+    /// Returns the front end that has written a rule or a policy in a table of this program.
+    fn of_chain(&self, chains: &Chains, chain: &str, is_policy: bool) -> Self {
+        let has = |name: &str| chains.0.contains_key(name);
+        let has_ufw = has("ufw-user-input") || has("ufw6-user-input");
+        match self {
+            Self::Nftables(_, table) if table == "firewalld" => Self::Firewalld,
+            Self::Iptables(_) if has("INPUT_ZONES") && !chain.starts_with("DOCKER") => {
+                Self::Firewalld
+            }
+            Self::Iptables(_) if has_ufw && (is_policy || chain.starts_with("ufw")) => Self::Ufw,
+            Self::Ufw | Self::Firewalld | Self::Iptables(_) | Self::Nftables(..) => self.clone(),
+        }
+    }
+}
+
+/// Builds packets with the links that they take on this host.
+#[derive(Debug)]
+struct Routes {
+    socket: Socket,
+    addresses: Vec<(u32, ipnet::IpNet)>,
+}
+
+impl Routes {
+    fn open() -> Result<Self, RequestError> {
+        let mut socket = Socket::open()?;
+        let addresses = addresses::list(&mut socket, None)?;
+        Ok(Self { socket, addresses })
+    }
+
+    fn name(&mut self, index: u32) -> Option<String> {
+        Some(links::get_index(&mut self.socket, index).ok()??.name)
+    }
+
+    fn link_with(&mut self, ip: IpAddr) -> Option<String> {
+        let (index, _) = self.addresses.iter().find(|(_, net)| net.addr() == ip)?;
+        self.name(*index)
+    }
+
+    /// Returns the link that leads to an address. Without a route, the kernel returns an error.
+    fn link_to(&mut self, ip: IpAddr) -> Option<String> {
+        let index = addresses::outgoing_link(&mut self.socket, ip).ok()??;
+        self.name(index)
+    }
+
+    fn between_hosts(
+        &mut self,
+        local: IpAddr,
+        peers: &[IpAddr],
+        ports: &[(Protocol, u16)],
+    ) -> Vec<(Traffic, Packet)> {
+        // Behind a NAT, no link has the address.
+        let own = self.link_with(local);
+        let mut ways: Vec<_> = peers
+            .iter()
+            .map(|ip| (Some(*ip), self.link_to(*ip)))
+            .collect();
+        if ways.is_empty() {
+            let outside = OUTSIDE[usize::from(local.is_ipv6())];
+            ways.push((None, own.clone().or_else(|| self.link_to(outside))));
+        }
+        let mut packets = Vec::new();
+        for (peer, link) in ways {
+            let is_v6 = peer.unwrap_or(local).is_ipv6();
+            let here = Some(local).filter(|ip| own.is_some() && ip.is_ipv6() == is_v6);
+            for (protocol, port) in ports {
+                let incoming = Packet {
+                    hook: Hook::Input,
+                    is_v6,
+                    source: peer,
+                    destination: here,
+                    protocol: *protocol,
+                    port: Some(*port),
+                    from_link: link.clone(),
+                    to_link: None,
+                    state: &["new"],
+                };
+                let outgoing = Packet {
+                    hook: Hook::Output,
+                    port: incoming.port,
+                    ..incoming.reversed(&["new"])
+                };
+                let traffic = Traffic::Port(*protocol, *port);
+                packets.extend([(traffic.clone(), incoming), (traffic, outgoing)]);
+            }
+        }
+        packets
+    }
+
+    fn through(&mut self, link: &OwnLink, local: IpAddr) -> Vec<(Traffic, Packet)> {
+        let mut packets = Vec::new();
+        for net in link.subnets.iter().filter(|_| !link.is_internal) {
+            let is_v6 = net.addr().is_ipv6();
+            let to_link = self.link_to(OUTSIDE[usize::from(is_v6)]);
+            let to_link =
+                to_link.or_else(|| self.link_with(local).filter(|_| local.is_ipv6() == is_v6));
+            if is_v6 && to_link.is_none() {
+                continue;
+            }
+            let outgoing = Packet {
+                hook: Hook::Forward,
+                is_v6,
+                source: net.hosts().find(|ip| *ip > net.addr()),
+                destination: None,
+                protocol: Protocol::Tcp,
+                port: Some(WEB),
+                from_link: Some(link.name.clone()),
+                to_link,
+                state: &["new"],
+            };
+            if link.has_ports {
+                let incoming = outgoing.reversed(&["new", "dnat"]);
+                packets.extend([incoming.reversed(&["established", "dnat"]), incoming]);
+            }
+            if link.has_way_out {
+                packets.extend([outgoing.reversed(&["established", "snat"]), outgoing]);
+            }
+        }
+        let traffic = Traffic::Link(link.name.clone());
+        packets
+            .into_iter()
+            .map(|it| (traffic.clone(), it))
+            .collect()
+    }
+}
+
+impl Packet {
+    /// Returns a packet in the other direction, to any port.
+    fn reversed(&self, state: &'static [&'static str]) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+            port: None,
+            from_link: self.to_link.clone(),
+            to_link: self.from_link.clone(),
+            state,
+            ..*self
+        }
+    }
+}

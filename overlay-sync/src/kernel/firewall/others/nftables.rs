@@ -1,0 +1,167 @@
+//! Parses the output of `nft -j list ruleset` (libnftables-json(5)).
+
+use std::collections::BTreeMap;
+
+use serde_json::Value as Json;
+
+use super::ruleset::{Chain, Chains, Field, Hook, Match, Rule, Value, Verdict};
+
+/// Statements that neither select packets nor decide about them.
+const NEUTRAL: [&str; 5] = ["counter", "log", "mangle", "notrack", "flow"];
+
+/// Family and name of a table.
+pub(super) type TableId = (String, String);
+
+/// Elements of named sets and maps, by table and name.
+type Sets<'a> = BTreeMap<(TableId, &'a str), &'a [Json]>;
+
+/// Parses the tables that filter IP packets.
+pub(super) fn parse(objects: &[Json]) -> BTreeMap<TableId, Chains> {
+    let of_kind = |kind| objects.iter().filter_map(move |object| object.get(kind));
+    let id = |object: &Json, table| (text(&object["family"]).into(), text(&object[table]).into());
+    let is_active = |table: &&Json| {
+        ["inet", "ip", "ip6"].contains(&text(&table["family"]))
+            && !table["flags"].to_string().contains("dormant")
+    };
+    let tables = of_kind("table").filter(is_active);
+    let mut tables: BTreeMap<TableId, Chains> = tables
+        .map(|table| (id(table, "name"), Chains::default()))
+        .collect();
+    let sets = of_kind("set").chain(of_kind("map"));
+    let sets: Sets<'_> = sets
+        .map(|set| ((id(set, "table"), text(&set["name"])), list(&set["elem"])))
+        .collect();
+    for chain in of_kind("chain") {
+        let hook = match (text(&chain["type"]), text(&chain["hook"])) {
+            ("filter", "input") => Some(Hook::Input),
+            ("filter", "forward") => Some(Hook::Forward),
+            ("filter", "output") => Some(Hook::Output),
+            _ => None,
+        };
+        let parsed = Chain {
+            hook,
+            has_drop_policy: chain["policy"] == "drop",
+            rules: Vec::new(),
+        };
+        if let Some(table) = tables.get_mut(&id(chain, "table")) {
+            table.0.insert(text(&chain["name"]).to_owned(), parsed);
+        }
+    }
+    for rule in of_kind("rule") {
+        let table = id(rule, "table");
+        let chains = tables.get_mut(&table);
+        if let Some(chain) = chains.and_then(|chains| chains.0.get_mut(text(&rule["chain"]))) {
+            let named = |name: &str| sets.get(&(table.clone(), name)).copied();
+            chain.rules.extend(parse_rule(list(&rule["expr"]), &named));
+        }
+    }
+    tables
+}
+
+fn text(value: &Json) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn list(value: &Json) -> &[Json] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns the elements of an anonymous or a named set, or a single value.
+fn elements<'a>(value: &'a Json, named: &dyn Fn(&str) -> Option<&'a [Json]>) -> &'a [Json] {
+    let value = value.get("set").unwrap_or(value);
+    let of_name = text(value).strip_prefix('@').and_then(named);
+    let of_list = value.as_array().map(Vec::as_slice);
+    of_name.or(of_list).unwrap_or(std::slice::from_ref(value))
+}
+
+/// Parses a rule. One with a map of verdicts becomes a rule for each element.
+fn parse_rule<'a>(statements: &'a [Json], named: &dyn Fn(&str) -> Option<&'a [Json]>) -> Vec<Rule> {
+    let mut matches = Vec::new();
+    for statement in statements {
+        if let Some(verdict) = parse_verdict(statement) {
+            return vec![Rule { matches, verdict }];
+        } else if let Some(map) = statement.get("vmap") {
+            let rules = elements(&map["data"], named).iter().map(|element| {
+                let key = parse_match(&map["key"], "==", elements(&element[0], named));
+                Rule {
+                    matches: [matches.clone(), key].concat(),
+                    verdict: parse_verdict(&element[1]).unwrap_or(Verdict::Accept),
+                }
+            });
+            return rules.collect();
+        } else if let Some(one) = statement.get("match") {
+            let values = elements(&one["right"], named);
+            matches.extend(parse_match(&one["left"], text(&one["op"]), values));
+        } else if !NEUTRAL.iter().any(|kind| statement.get(kind).is_some()) {
+            matches.push(Match::UNKNOWN);
+        }
+    }
+    Vec::new()
+}
+
+fn parse_verdict(statement: &Json) -> Option<Verdict> {
+    let (kind, value) = statement.as_object()?.iter().next()?;
+    let target = || text(&value["target"]).to_owned();
+    Some(match kind.as_str() {
+        // A program decides about packets in a queue.
+        "accept" | "queue" => Verdict::Accept,
+        "drop" | "reject" => Verdict::Drop,
+        "continue" => Verdict::Continue,
+        "return" => Verdict::Return,
+        "jump" => Verdict::Jump(target()),
+        "goto" => Verdict::Goto(target()),
+        _ => return None,
+    })
+}
+
+/// Parses a comparison. A field of a header implies its protocol.
+fn parse_match(left: &Json, operator: &str, values: &[Json]) -> Vec<Match> {
+    let (protocol, name) = (&left["payload"]["protocol"], &left["payload"]["field"]);
+    let implied = match text(protocol) {
+        "" | "th" | "ether" | "vlan" => None,
+        "ip" => Some(Match::word(Field::Version, "ipv4")),
+        "ip6" => Some(Match::word(Field::Version, "ipv6")),
+        other => Some(Match::word(Field::Protocol, other)),
+    };
+    let is_destination_type =
+        left["fib"]["result"] == "type" && elements(&left["fib"]["flags"], &|_| None) == ["daddr"];
+    let keys = (text(&left["meta"]["key"]), text(&left["ct"]["key"]));
+    let field = match (text(protocol), text(name), keys) {
+        _ if !["==", "!=", "in"].contains(&operator) => Field::Unknown,
+        ("ip" | "ip6", "saddr", _) => Field::Source,
+        ("ip" | "ip6", "daddr", _) => Field::Destination,
+        ("ip", "protocol", _) | ("ip6", "nexthdr", _) | (_, _, ("l4proto", _)) => Field::Protocol,
+        (_, "dport", _) => Field::Port,
+        (_, _, ("nfproto", _)) => Field::Version,
+        (_, _, ("iifname" | "iif", _)) => Field::In,
+        (_, _, ("oifname" | "oif", _)) => Field::Out,
+        (_, _, (_, "state" | "status")) => Field::State,
+        _ if is_destination_type => Field::DestinationType,
+        _ => Field::Unknown,
+    };
+    let compared = Match {
+        field,
+        values: values.iter().map(parse_value).collect(),
+        is_negated: operator == "!=",
+    };
+    implied.into_iter().chain([compared]).collect()
+}
+
+fn parse_value(value: &Json) -> Value {
+    // An element with a comment, a counter or a timeout.
+    let value = value.get("elem").map_or(value, |element| &element["val"]);
+    if let Some(number) = value.as_u64() {
+        Value::Numbers(number, number)
+    } else if let Some(word) = value.as_str().filter(|word| !word.starts_with('@')) {
+        match word.strip_suffix('*') {
+            Some(start) => Value::Prefix(start.to_owned()),
+            None => Value::parse(word),
+        }
+    } else if let Some(net) = value.get("prefix") {
+        Value::parse(&format!("{}/{}", text(&net["addr"]), net["len"]))
+    } else if let [first, last] = list(&value["range"]) {
+        parse_value(first).up_to(parse_value(last))
+    } else {
+        Value::Unknown
+    }
+}

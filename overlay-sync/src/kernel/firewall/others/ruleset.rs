@@ -1,0 +1,315 @@
+//! Decides if the filter rules of other programs drop a packet.
+//!
+//! Only common matches are understood, and parts of the packet can be unknown. A rule with such a match may apply or not, so both
+//! ways are followed. A packet is dropped for certain only if no way accepts it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+/// Limit on nested jumps, as in the kernel (`NFT_JUMP_STACK_SIZE`), with room for `goto`.
+const DEPTH_MAX: usize = 32;
+
+/// Place at which the kernel filters packets.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[non_exhaustive]
+pub enum Hook {
+    /// Packets to this host.
+    Input,
+    /// Packets through this host.
+    Forward,
+    /// Packets of this host.
+    Output,
+}
+
+/// The chains of one table.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Chains(pub(super) BTreeMap<String, Chain>);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Chain {
+    /// `None` if only rules lead to it.
+    pub(super) hook: Option<Hook>,
+    pub(super) has_drop_policy: bool,
+    pub(super) rules: Vec<Rule>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Rule {
+    pub(super) matches: Vec<Match>,
+    pub(super) verdict: Verdict,
+}
+
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Verdict {
+    Continue,
+    Accept,
+    Drop,
+    Return,
+    Jump(String),
+    Goto(String),
+}
+
+/// Compares a field with values, of which one must fit.
+#[derive(Clone, Debug)]
+pub(super) struct Match {
+    pub(super) field: Field,
+    pub(super) values: Vec<Value>,
+    pub(super) is_negated: bool,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Field {
+    Version,
+    Source,
+    Destination,
+    DestinationType,
+    Protocol,
+    Port,
+    In,
+    Out,
+    /// State and status of the connection.
+    State,
+    Unknown,
+}
+
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Value {
+    Addresses(IpAddr, IpAddr),
+    Numbers(u64, u64),
+    Word(String),
+    Prefix(String),
+    Unknown,
+}
+
+/// A packet. `None` stands for any value.
+#[derive(Clone, Debug)]
+pub(super) struct Packet {
+    pub(super) hook: Hook,
+    pub(super) is_v6: bool,
+    pub(super) source: Option<IpAddr>,
+    pub(super) destination: Option<IpAddr>,
+    pub(super) protocol: crate::record::Protocol,
+    pub(super) port: Option<u16>,
+    pub(super) from_link: Option<String>,
+    pub(super) to_link: Option<String>,
+    /// Words such as `new` and `dnat`.
+    pub(super) state: &'static [&'static str],
+}
+
+/// A rule or a policy that drops a packet.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Dropper {
+    /// It drops all that no earlier rule has accepted.
+    pub(super) is_default: bool,
+    pub(super) chain: String,
+    /// Position of the rule, from 1. `None` for the policy.
+    pub(super) rule: Option<usize>,
+    /// No match that is not understood leads to it.
+    is_direct: bool,
+}
+
+/// All that can become of a packet in a chain.
+#[derive(Clone, Debug, Default)]
+struct Outcomes {
+    is_accepted: bool,
+    returns: bool,
+    droppers: BTreeSet<Dropper>,
+}
+
+impl Value {
+    /// Parses a number, an address, a subnet or a word.
+    pub(super) fn parse(text: &str) -> Self {
+        if let Ok(number) = text.parse() {
+            Self::Numbers(number, number)
+        } else if let Ok(ip) = text.parse() {
+            Self::Addresses(ip, ip)
+        } else if let Ok(net) = text.parse::<IpNet>() {
+            Self::Addresses(net.network(), net.broadcast())
+        } else {
+            Self::Word(text.to_owned())
+        }
+    }
+
+    /// Returns the values from this one to another.
+    pub(super) fn up_to(self, last: Self) -> Self {
+        match (self, last) {
+            (Self::Numbers(first, _), Self::Numbers(_, last)) => Self::Numbers(first, last),
+            (Self::Addresses(first, _), Self::Addresses(_, last)) => Self::Addresses(first, last),
+            _ => Self::Unknown,
+        }
+    }
+}
+
+impl Match {
+    pub(super) const UNKNOWN: Self = Self {
+        field: Field::Unknown,
+        values: Vec::new(),
+        is_negated: false,
+    };
+
+    pub(super) fn word(field: Field, word: &str) -> Self {
+        Self {
+            field,
+            values: vec![Value::parse(word)],
+            is_negated: false,
+        }
+    }
+
+    /// Returns `None` if the answer is not known.
+    fn fits(&self, packet: &Packet) -> Option<bool> {
+        let mut is_known = self.field != Field::Unknown;
+        for value in &self.values {
+            match packet.has(self.field, value) {
+                Some(true) => return Some(!self.is_negated),
+                Some(false) => {}
+                None => is_known = false,
+            }
+        }
+        is_known.then_some(self.is_negated)
+    }
+}
+
+impl Packet {
+    fn has(&self, field: Field, value: &Value) -> Option<bool> {
+        let is_word = |own: &str| match value {
+            Value::Word(word) => Some(word == own),
+            Value::Prefix(start) => Some(own.starts_with(start)),
+            Value::Addresses(..) | Value::Numbers(..) | Value::Unknown => None,
+        };
+        let is_number = |own: u64| match value {
+            Value::Numbers(first, last) => Some((*first..=*last).contains(&own)),
+            Value::Addresses(..) | Value::Word(_) | Value::Prefix(_) | Value::Unknown => None,
+        };
+        let is_address = |own: Option<IpAddr>| match value {
+            Value::Addresses(first, last) => match own {
+                Some(own) => Some((*first..=*last).contains(&own)),
+                // The unknown address is that of a host in the cluster.
+                None if first.is_multicast() || first.is_loopback() => Some(false),
+                None if first.to_canonical() == IpAddr::from([127, 0, 0, 0]) => Some(false),
+                None => None,
+            },
+            Value::Numbers(..) | Value::Word(_) | Value::Prefix(_) | Value::Unknown => None,
+        };
+        let is_link = |own: &Option<String>| match own {
+            Some(own) => is_word(own),
+            None => is_word("lo")
+                .filter(|is_loopback| *is_loopback)
+                .map(|_| false),
+        };
+        match (field, self.hook) {
+            (Field::Version, _) => is_word(if self.is_v6 { "ipv6" } else { "ipv4" }),
+            (Field::Source, _) => is_address(self.source),
+            (Field::Destination, _) => is_address(self.destination),
+            (Field::DestinationType, Hook::Input) => is_word("local"),
+            (Field::DestinationType, Hook::Forward | Hook::Output) => is_word("unicast"),
+            (Field::Protocol, _) => {
+                is_word(self.protocol.name()).or_else(|| is_number(self.protocol.number().into()))
+            }
+            (Field::Port, _) => is_number(self.port?.into()),
+            (Field::In, Hook::Output) | (Field::Out, Hook::Input) => Some(false),
+            (Field::In, _) => is_link(&self.from_link),
+            (Field::Out, _) => is_link(&self.to_link),
+            (Field::State, _) => {
+                let mut words = self.state.iter();
+                words.try_fold(false, |has, word| Some(has || is_word(word)?))
+            }
+            (Field::Unknown, _) => None,
+        }
+    }
+}
+
+impl Rule {
+    fn fits(&self, packet: &Packet) -> Option<bool> {
+        let mut fits = Some(true);
+        for one in &self.matches {
+            match one.fits(packet) {
+                Some(false) => return Some(false),
+                Some(true) => {}
+                None => fits = None,
+            }
+        }
+        fits
+    }
+}
+
+impl Chains {
+    /// Returns what drops a packet, for each chain of its hook, and true if that is certain.
+    pub(super) fn droppers(&self, packet: &Packet) -> Vec<(Dropper, bool)> {
+        let mut known = BTreeMap::new();
+        let hooked = self.0.iter().filter(|(_, it)| it.hook == Some(packet.hook));
+        let found = hooked.filter_map(|(name, chain)| {
+            let mut outcomes = self.follow(name, packet, &mut known, 0);
+            if outcomes.returns && chain.has_drop_policy {
+                outcomes.droppers.insert(Dropper {
+                    is_default: true,
+                    chain: name.clone(),
+                    rule: None,
+                    is_direct: true,
+                });
+            }
+            let may_pass = outcomes.is_accepted || outcomes.returns && !chain.has_drop_policy;
+            let likely = outcomes.droppers.into_iter();
+            let likely = likely.max_by_key(|it| (it.is_direct, it.is_default))?;
+            (likely.is_direct || !may_pass).then_some((likely, !may_pass))
+        });
+        found.collect()
+    }
+
+    fn follow<'a>(
+        &'a self,
+        name: &'a str,
+        packet: &Packet,
+        known: &mut BTreeMap<&'a str, Outcomes>,
+        depth: usize,
+    ) -> Outcomes {
+        if let Some(outcomes) = known.get(name) {
+            return outcomes.clone();
+        }
+        let mut all = Outcomes::default();
+        let Some(chain) = self.0.get(name).filter(|_| depth < DEPTH_MAX) else {
+            all.is_accepted = true;
+            return all;
+        };
+        let mut reaches_end = true;
+        for (number, rule) in (1..).zip(&chain.rules) {
+            let fits = rule.fits(packet);
+            if fits == Some(false) {
+                continue;
+            }
+            let mut one = Outcomes::default();
+            let mut continues = false;
+            match &rule.verdict {
+                Verdict::Continue => continues = true,
+                Verdict::Accept => one.is_accepted = true,
+                Verdict::Return => one.returns = true,
+                Verdict::Drop => drop(one.droppers.insert(Dropper {
+                    is_default: rule.matches.is_empty(),
+                    chain: name.to_owned(),
+                    rule: Some(number),
+                    is_direct: true,
+                })),
+                Verdict::Goto(to) => one = self.follow(to, packet, known, depth + 1),
+                Verdict::Jump(to) => {
+                    one = self.follow(to, packet, known, depth + 1);
+                    continues = std::mem::take(&mut one.returns);
+                }
+            }
+            all.is_accepted |= one.is_accepted;
+            all.returns |= one.returns;
+            all.droppers
+                .extend(one.droppers.into_iter().map(|it| Dropper {
+                    is_direct: it.is_direct && fits.is_some(),
+                    ..it
+                }));
+            if fits.is_some() && !continues {
+                reaches_end = false;
+                break;
+            }
+        }
+        all.returns |= reaches_end;
+        known.insert(name, all.clone());
+        all
+    }
+}

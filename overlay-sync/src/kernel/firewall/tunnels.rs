@@ -1,0 +1,311 @@
+//! The table `inet networkdb-tunnels`, which accepts VXLAN with our VNIs from members only. Other VNIs on the port are not touched.
+//!
+//! It also keeps containers from sending such packets to members, because they would leave with the address of this host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use networkdb::NetworkId;
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::sync::Notify;
+
+use super::super::balancer::nft;
+use super::super::socket::RequestError;
+use super::super::{ActualSegment, Op};
+use super::table::{self, Chain, Table, set_of};
+use crate::mac::Mac;
+use crate::vni::Vni;
+
+pub(super) const TABLE: &str = "networkdb-tunnels";
+
+/// The sets `refused…` have the latest senders of dropped packets.
+const OBJECTS: &str = "set members4 { type ipv4_addr; }
+set members6 { type ipv6_addr; }
+set refused4 { type ipv4_addr; size 256; flags dynamic, timeout; timeout 30s; }
+set refused6 { type ipv6_addr; size 256; flags dynamic, timeout; timeout 30s; }
+counter dropped { }";
+
+/// The VNI in a packet, by its bits after the start of the UDP header (RFC 7348, section 5).
+const VNI: &str = "@th,96,24";
+
+/// VXLAN packets that this host has dropped because no member has sent them.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Refused {
+    /// Their number since the networks of this host last changed.
+    pub packets: u64,
+    /// Their senders in the last half minute.
+    pub senders: BTreeSet<IpAddr>,
+}
+
+/// The VXLAN devices of this host and the hosts that their rows lead to. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(in crate::kernel) struct Tunnels {
+    devices: Arc<Mutex<Devices>>,
+    pub(super) changed: Arc<Notify>,
+}
+
+#[derive(Debug, Default)]
+struct Devices {
+    /// UDP port and rows of each device.
+    all: BTreeMap<(NetworkId, Vni), (u16, BTreeMap<Mac, IpAddr>)>,
+    /// Number of rows that lead to each host.
+    hosts: BTreeMap<IpAddr, usize>,
+    /// A device or a host was added or removed.
+    has_changed: bool,
+}
+
+/// Desired contents of the table.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(super) struct Filter {
+    /// VNIs of the devices of this host, by UDP port.
+    pub(super) local: BTreeMap<u16, BTreeSet<Vni>>,
+    /// VNIs that any member can have, by UDP port.
+    pub(super) known: BTreeMap<u16, BTreeSet<Vni>>,
+    pub(super) members: BTreeSet<IpAddr>,
+}
+
+impl Tunnels {
+    /// Replaces the devices of a network by those that were read from the kernel.
+    pub(in crate::kernel) fn set(
+        &self,
+        network: &NetworkId,
+        segments: &BTreeMap<Vni, ActualSegment>,
+    ) {
+        self.change(|devices| {
+            let exists = |vni| segments.get(&vni).is_some_and(|it| it.device.is_some());
+            devices.retain(|of, vni| of != network || exists(vni));
+            for (vni, segment) in segments {
+                let Some(device) = &segment.device else {
+                    continue;
+                };
+                let key = (network.clone(), *vni);
+                let held = devices.add(key.clone(), device.port).keys();
+                let gone = held.filter(|mac| !segment.fdb.contains_key(mac));
+                let gone: Vec<Mac> = gone.copied().collect();
+                for (mac, row) in &segment.fdb {
+                    // A learned row would keep a former member in.
+                    devices.set_row(&key, *mac, row.is_permanent.then_some(row.vtep));
+                }
+                for mac in gone {
+                    devices.set_row(&key, mac, None);
+                }
+            }
+        });
+    }
+
+    /// Notes operations that have succeeded.
+    pub(in crate::kernel) fn apply<'a>(
+        &self,
+        network: &NetworkId,
+        ops: impl Iterator<Item = &'a Op>,
+    ) {
+        self.change(|devices| {
+            let key = |vni: &Vni| (network.clone(), *vni);
+            for op in ops {
+                match op {
+                    Op::SetDevice(device) => drop(devices.add(key(&device.vni), device.port)),
+                    Op::RemoveDevice(gone) => {
+                        devices.retain(|of, vni| (of, vni) != (network, *gone))
+                    }
+                    Op::RemoveNamespace => devices.retain(|of, _| of != network),
+                    Op::SetFdb { vni, mac, vtep } => devices.set_row(&key(vni), *mac, Some(*vtep)),
+                    Op::RemoveFdb { vni, mac } => devices.set_row(&key(vni), *mac, None),
+                    Op::CreateNamespace
+                    | Op::RepairNamespace(_)
+                    | Op::SetPort { .. }
+                    | Op::SetNeighbour { .. }
+                    | Op::RemoveNeighbour { .. }
+                    | Op::Unlearn { .. } => {}
+                }
+            }
+        });
+    }
+
+    /// Forgets the networks that no longer have a namespace.
+    pub(in crate::kernel) fn retain(&self, exists: impl Fn(&NetworkId) -> bool) {
+        self.change(|devices| devices.retain(|network, _| exists(network)));
+    }
+
+    /// Returns the filter that the devices and their rows need.
+    pub(super) fn filter(&self) -> Filter {
+        let (devices, mut filter) = (self.devices.lock(), Filter::default());
+        for ((_, vni), (port, _)) in &devices.all {
+            filter.local.entry(*port).or_default().insert(*vni);
+        }
+        filter.known = filter.local.clone();
+        filter.members = devices.hosts.keys().copied().collect();
+        filter
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Devices)) {
+        let mut devices = self.devices.lock();
+        change(&mut devices);
+        if std::mem::take(&mut devices.has_changed) {
+            self.changed.notify_one();
+        }
+    }
+}
+
+impl Devices {
+    /// Adds a device unless it is known, and returns its rows.
+    fn add(&mut self, key: (NetworkId, Vni), port: u16) -> &BTreeMap<Mac, IpAddr> {
+        let (held, rows) = self.all.entry(key).or_default();
+        self.has_changed |= std::mem::replace(held, port) != port;
+        rows
+    }
+
+    fn retain(&mut self, is_kept: impl Fn(&NetworkId, Vni) -> bool) {
+        let gone = self
+            .all
+            .extract_if(.., |(network, vni), _| !is_kept(network, *vni));
+        for (_, (_, rows)) in gone.collect::<Vec<_>>() {
+            self.has_changed = true;
+            rows.into_values().for_each(|host| self.release(host));
+        }
+    }
+
+    fn set_row(&mut self, device: &(NetworkId, Vni), mac: Mac, host: Option<IpAddr>) {
+        let Some((_, rows)) = self.all.get_mut(device) else {
+            return;
+        };
+        let before = match host.filter(|host| !host.is_unspecified()) {
+            Some(host) => {
+                let count = self.hosts.entry(host).or_default();
+                self.has_changed |= *count == 0;
+                *count += 1;
+                rows.insert(mac, host)
+            }
+            None => rows.remove(&mac),
+        };
+        if let Some(before) = before {
+            self.release(before);
+        }
+    }
+
+    fn release(&mut self, host: IpAddr) {
+        let count = self.hosts.entry(host).or_insert(1);
+        *count -= 1;
+        if *count == 0 {
+            self.hosts.remove(&host);
+            self.has_changed = true;
+        }
+    }
+}
+
+impl Filter {
+    /// Writes the table in one transaction. The counter stays if only members have changed.
+    pub(super) fn write(&self) -> Result<(), RequestError> {
+        if self.known.is_empty() {
+            return table::remove(TABLE);
+        }
+        let table = self.table();
+        let mut script = match table.is_intact()? {
+            true => String::new(),
+            false => table.definition(),
+        };
+        for (set, is_v6) in [("members4", false), ("members6", true)] {
+            script.push_str(&format!("flush set inet {TABLE} {set}\n"));
+            let members = self.members.iter().filter(|ip| ip.is_ipv6() == is_v6);
+            if members.clone().next().is_some() {
+                script.push_str(&format!(
+                    "add element inet {TABLE} {set} {}\n",
+                    set_of(members)
+                ));
+            }
+        }
+        nft::apply(None, &script)
+    }
+
+    fn table(&self) -> Table {
+        let select = |(port, vnis): (&u16, &BTreeSet<Vni>)| {
+            let vnis = set_of(vnis.iter().map(|vni| vni.number()));
+            [("ip", 4), ("ip6", 6)].map(|(ip, version)| {
+                let foreign =
+                    format!("udp dport {port} {ip} saddr != @members{version} {VNI} {vnis}");
+                (foreign, ip, version)
+            })
+        };
+        let input = self
+            .local
+            .iter()
+            .flat_map(select)
+            .flat_map(|(foreign, ip, version)| {
+                // A rule ends at an update that fails because the set is full.
+                [
+                    format!("{foreign} update @refused{version} {{ {ip} saddr }}"),
+                    format!("{foreign} counter name dropped drop"),
+                ]
+            });
+        let forward = self
+            .known
+            .iter()
+            .flat_map(select)
+            .map(|(foreign, ip, version)| {
+                format!("{foreign} {ip} daddr @members{version} counter name dropped drop")
+            });
+        Table {
+            name: TABLE.to_owned(),
+            objects: OBJECTS,
+            chains: vec![
+                Chain::new(
+                    "input",
+                    "type filter hook input priority filter + 20",
+                    input.collect(),
+                ),
+                Chain::new(
+                    "forward",
+                    "type filter hook forward priority filter + 20",
+                    forward.collect(),
+                ),
+            ],
+        }
+    }
+}
+
+/// Reads the members that the table accepts, and what it has dropped.
+pub(super) fn read() -> Result<(BTreeSet<IpAddr>, Refused), RequestError> {
+    if table::chains(table::INET, TABLE)?.is_empty() {
+        return Ok(Default::default());
+    }
+    let objects = nft::list(None, TABLE)?.unwrap_or_default();
+    let addresses = |start: &str| {
+        let sets = objects.iter().filter_map(|object| object.get("set"));
+        let sets = sets.filter(|set| set["name"].as_str().is_some_and(|it| it.starts_with(start)));
+        let address = |it: &Value| it.as_str().or(it["elem"]["val"].as_str())?.parse().ok();
+        sets.flat_map(nft::elements).filter_map(address).collect()
+    };
+    let packets = objects
+        .iter()
+        .find_map(|it| it["counter"]["packets"].as_u64());
+    let refused = Refused {
+        packets: packets.unwrap_or_default(),
+        senders: addresses("refused"),
+    };
+    Ok((addresses("members"), refused))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_is_a_member_while_a_row_leads_to_it() {
+        let (tunnels, network) = (Tunnels::default(), NetworkId::new("n").unwrap());
+        let (vni, vtep) = (Vni::new(4_096).unwrap(), IpAddr::from([192, 0, 2, 1]));
+        tunnels.change(|devices| drop(devices.add((network.clone(), vni), 4_789)));
+        let [one, two] = [1, 2].map(|last| Mac::new([2, 0, 0, 0, 0, last]).unwrap());
+        let after = |ops: &[Op]| {
+            tunnels.apply(&network, ops.iter());
+            Vec::from_iter(tunnels.filter().members)
+        };
+        let set = |mac| Op::SetFdb { vni, mac, vtep };
+        assert_eq!(after(&[set(one), set(one), set(two)]), [vtep]);
+        assert_eq!(after(&[Op::RemoveFdb { vni, mac: one }]), [vtep]);
+        assert!(after(&[Op::RemoveFdb { vni, mac: two }]).is_empty());
+        assert!(after(&[set(one), Op::RemoveNamespace]).is_empty());
+        assert_eq!(tunnels.filter(), Filter::default());
+    }
+}

@@ -1,0 +1,205 @@
+# Hosts with firewalls of other programs. Each remedy of `status` is run. Host 1 is 10.77.0.2.
+
+load ../helpers
+load ../firewall
+
+setup() {
+    export HOSTS
+    add_hosts
+    # Host 1 has files of its own, because the firewalls store their rules.
+    local dir=$BATS_TEST_TMPDIR
+    nsenter --net="/run/netns/tk-$HOSTS-1" unshare --mount bash -ec 'mount --make-rprivate /
+        for own in /run /var/lib /var/log; do mount -t tmpfs tmpfs $own; done
+        mkdir /run/{changes,work,dbus}
+        mount -t overlay -o lowerdir=/etc,upperdir=/run/changes,workdir=/run/work overlay /etc
+        echo $$ >"$0/pid"
+        exec sleep infinity' "$dir" 3>&- &
+    eventually test -s "$dir/pid"
+}
+
+teardown() {
+    down
+}
+
+# Runs a command on host 1.
+first() {
+    nsenter -t "$(cat "$BATS_TEST_TMPDIR/pid")" --net --mount -- "$@"
+}
+
+# Succeeds if the status of host 1 has a text: reports TEXT
+reports() {
+    fails_with "$1" first networkdb status
+}
+
+# Waits for a finding of host 1, and runs its remedy: mend TEXT
+mend() {
+    local command
+    eventually reports "$1"
+    command=$(first curl -s localhost:2000/v1/status | python3 -c 'import json, sys
+print(next(it["remedy"] for it in json.load(sys.stdin)["findings"] if sys.argv[1] in it["text"]).split("run: ", 1)[1])' "$1")
+    echo "remedy: $command"
+    first sh -c "$command"
+}
+
+# Succeeds if the overlay, the published port and the way out work, and both hosts say so.
+all_works() {
+    eventually on 2 networkdb run --network app --name client -- timeout 2 bash -c '[ "$(cat </dev/tcp/web/80)" = web ]'
+    eventually receives web 10.77.0.2/8080 on 3
+    eventually first networkdb run --network app --name out -- timeout 2 bash -c ': </dev/tcp/10.77.0.4/80'
+    eventually first networkdb status
+    eventually on 2 networkdb status
+}
+
+# Starts a server on host 3, and a cluster on host 1.
+start() {
+    on 3 python3 -m http.server 80 >/dev/null 2>&1 3>&- &
+    first networkdb up
+}
+
+# Lets host 2 join, and starts a container with a published port on host 1.
+join_and_publish() {
+    first networkdb token | grep -o '[^ ]*$' | tail -n 1 | on 2 networkdb up --join -
+    first networkdb network create app
+    first networkdb run --network app --name web --publish 8080:80 -- python3 -c "
+import socket
+server = socket.create_server(('', 80))
+while True:
+    with server.accept()[0] as client:
+        client.sendall(b'web')" >/dev/null 2>&1 3>&- &
+    eventually receives web 127.0.0.1/8080 first
+}
+
+# Opens a firewall that drops by default, and loads its stored rules again: journey NAME RELOAD_COMMAND
+journey() {
+    start
+    mend "($1) closes 4789/udp, 7947/tcp, 7947/udp"
+    eventually first networkdb status
+    join_and_publish
+    run -1 first networkdb run --network app --name out -- sh -c "timeout 2 bash -c ': </dev/tcp/10.77.0.4/80' || exit 1"
+    mend 'does not forward the packets of br-'
+    all_works
+    first sh -ec "$2"
+    all_works
+}
+
+@test "ufw" {
+    first ufw --force enable
+    journey ufw 'ufw reload; nft flush ruleset; ufw --force enable'
+    first sh -ec 'ufw delete allow 4789/udp; ufw deny from 10.77.0.3 to any port 4000:5000 proto udp; ufw deny 4789/udp'
+    mend '(ufw) closes 4789/udp'
+    first ufw default deny outgoing
+    mend '(ufw) closes 4789/udp, 7947/tcp, 7947/udp'
+    all_works
+}
+
+@test "firewalld" {
+    first dbus-daemon --system --nofork --nopidfile 3>&- &
+    eventually first test -S /run/dbus/system_bus_socket
+    first firewalld --nofork --nopid >/dev/null 2>&1 3>&- &
+    eventually first firewall-cmd --state
+    first sh -ec 'firewall-cmd --permanent --zone=work --add-interface=eth0; firewall-cmd --reload'
+    journey firewalld 'firewall-cmd --reload'
+    first firewall-cmd --zone=work --add-rich-rule='rule port port=4789 protocol=udp drop'
+    mend '(firewalld) closes 4789/udp'
+    all_works
+}
+
+@test "nftables" {
+    first sh -c 'cat >/etc/nftables.conf; nft -f /etc/nftables.conf' <<'END'
+flush ruleset
+table inet filter {
+    chain input {
+        type filter hook input priority filter;
+        ct state vmap { established : accept, related : accept, invalid : drop }
+        iif lo accept
+        tcp dport { 22, 80-90 } accept
+        counter reject
+    }
+    chain forward { type filter hook forward priority filter; policy drop; }
+}
+END
+    journey 'nftables, chain inet filter input' 'nft -f /etc/nftables.conf'
+}
+
+# Runs the journey with a variant of iptables: with_iptables PROGRAM
+with_iptables() {
+    first sh -ec "$1 -P INPUT DROP; $1 -A INPUT -i lo -j ACCEPT; $1 -A INPUT -m state --state ESTABLISHED -j ACCEPT
+        $1 -A FORWARD -j REJECT; mkdir -p /etc/iptables; $1-save >/etc/iptables/rules.v4"
+    journey "$1, chain INPUT" "$1 -F; $1-restore /etc/iptables/rules.v4"
+}
+
+@test "iptables" {
+    with_iptables iptables
+}
+
+@test "iptables with the older interface of the kernel" {
+    with_iptables iptables-legacy
+}
+
+@test "a port that is closed elsewhere leads to the host whose firewall has the rule" {
+    start
+    join_and_publish
+    on 2 networkdb run --network app --name idle -- sleep infinity >/dev/null 2>&1 3>&- &
+    all_works
+    first nft 'add table ip own; add chain ip own in { type filter hook input priority 5; }
+        add rule ip own in ip saddr 10.77.0.3 udp dport 4789 drop'
+    eventually fails_with 'at 10.77.0.2 run: networkdb status' on 2 networkdb status
+    reports 'also add the new ones where yours come from'
+    mend 'closes 4789/udp'
+    all_works
+}
+
+@test "dropped VXLAN is named if a tunnel is broken" {
+    start
+    join_and_publish
+    on 2 networkdb run --network app --name idle -- sleep infinity >/dev/null 2>&1 3>&- &
+    all_works
+    on 2 ip address add 10.77.0.99/32 dev eth0
+    on 2 nft 'add table ip own; add chain ip own out { type filter hook postrouting priority 100; }
+        add rule ip own out udp dport 4789 ip saddr set 10.77.0.99'
+    eventually reports 'no member has their source: 10.77.0.99'
+    command=$(first networkdb status | grep -o 'networkdb [a-z; ]*--advertise-addr 10.77.0.99' | head -n 1)
+    on 2 sh -c "$command"
+    all_works
+}
+
+@test "a program that turns forwarding on later gets it, also after leave" {
+    add_lan 2
+    on 3 ip route add 192.168.70.0/24 via 10.77.0.3
+    on 2 sh -ec 'networkdb up; networkdb network create app; networkdb run --network app --name once -- true'
+    is_unreachable 192.168.70.2 on 3
+    on 2 sysctl -qw net.ipv4.ip_forward=1
+    eventually on 3 ping -c 1 -W 1 192.168.70.2
+    on 2 networkdb leave
+    on 3 ping -c 1 -W 1 192.168.70.2
+}
+
+@test "a bridge of another program still passes frames between its ports" {
+    on 2 sh -ec 'ip link add machines up type bridge; sysctl -qw net.bridge.bridge-nf-call-iptables=1'
+    for number in 1 2; do
+        ip netns add "$HOSTS-vm$number"
+        on 2 ip link add "tap$number" up master machines type veth peer eth0 netns "$HOSTS-vm$number"
+        inside "vm$number" sh -ec "ip address add 192.168.71.$number/24 dev eth0; ip link set eth0 up"
+    done
+    on 2 sh -ec 'networkdb up; networkdb network create app; networkdb run --network app --name once -- true'
+    on 2 nft list table inet networkdb-forwarding | grep machines
+    eventually reaches vm1 192.168.71.2
+}
+
+@test "Docker that starts later sets its policy, and the containers of both get out" {
+    load ../engine
+    start_engine 2
+    stop_docker 2 TERM
+    # As after a reboot.
+    at 2 sh -ec 'nft flush ruleset; ip link del docker0; sysctl -qw net.ipv4.ip_forward=0'
+    at 2 sh -ec 'networkdb up; networkdb network create app; networkdb run --network app --name out -- ping -c 1 10.77.0.4'
+    start_docker 2
+    at 2 iptables -S FORWARD | grep -x -- '-P FORWARD DROP'
+    eventually at 2 networkdb run --network app --name out -- ping -c 1 -W 1 10.77.0.4
+    at 2 docker run --rm box ping -c 1 10.77.0.4
+    eventually at 2 networkdb status
+    at 2 networkdb leave
+    at 2 docker run --rm box ping -c 1 10.77.0.4
+    prints_no 'NETWORKDB|networkdb' at 2 nft list ruleset
+    stop_engines 2
+}
