@@ -5,11 +5,15 @@ use std::path::PathBuf;
 
 use diagnostic::{Call, Method};
 use ipnet::IpNet;
-use libnetwork::controller::{self, PublishedPort};
+use libnetwork::controller::{self, PortRange, PublishedPort};
 use libnetwork::{Controller, Name};
 use networkdb::NetworkId;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
+
+/// Limit on the published ports of a container.
+const PORTS_MAX: usize = 1_024;
 
 /// The containers of this host that are attached to networks.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
@@ -64,8 +68,13 @@ pub struct NewAttachedEndpoint {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub aliases: Vec<Name>,
-    /// Ports of the host that lead to the container, as `[ADDRESS:]HOST_PORT:PORT[/PROTOCOL]`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// Ports of the host that lead to the container, as `[[ADDRESS:][HOST_PORT]:]PORT[/PROTOCOL]`. Ports can be ranges. Without
+    /// a port of the host, the agent chooses one.
+    #[serde(
+        default,
+        deserialize_with = "ranges",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     #[schema(value_type = Vec<String>)]
     pub ports: Vec<PublishedPort>,
 }
@@ -109,4 +118,17 @@ impl AttachedEndpoint {
             netns: endpoint.namespace,
         }
     }
+}
+
+/// Reads published ports, each of which can be a range.
+fn ranges<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PublishedPort>, D::Error> {
+    let mut ports = Vec::new();
+    for text in Vec::<String>::deserialize(from)? {
+        ports.extend(text.parse::<PortRange>().map_err(D::Error::custom)?.ports());
+        if ports.len() > PORTS_MAX {
+            let text = format!("a container has at most {PORTS_MAX} published ports");
+            return Err(D::Error::custom(text));
+        }
+    }
+    Ok(ports)
 }

@@ -1,7 +1,7 @@
 //! `networkdb attach`, `detach` and `run`: containers and programs on the networks of the cluster.
 
 use std::io::ErrorKind;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode, ExitStatus};
@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
 use diagnostic::{Client, ClientError};
 use ipnet::IpNet;
+use libnetwork::controller::PortRange;
 use libnetwork::sandbox::SandboxOptions;
 use libnetwork::{Name, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
@@ -38,12 +39,12 @@ pub(crate) async fn attach(args: &AttachArgs) -> Result<ExitCode> {
         netns: std::path::absolute(&args.netns).context("--netns")?,
         ip: args.ip,
         aliases: args.aliases.clone(),
-        ports: args.publish.clone(),
+        ports: args.publish.iter().flat_map(PortRange::ports).collect(),
     };
     let name = args.name.clone();
     let name = name.unwrap_or_else(|| name_of(&args.netns).unwrap_or_else(|| usage_error()));
     match agent::call(&client, &new.attach(&args.network, &name)).await {
-        Ok(endpoint) => print_endpoint(&endpoint, args.output),
+        Ok(endpoint) => print_endpoint(&print_ports(endpoint, &args.publish), args.output),
         Err(error) => Ok(report(&client, error)),
     }
 }
@@ -84,10 +85,10 @@ pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
         netns: sandbox.key(),
         ip: args.ip,
         aliases: args.aliases.clone(),
-        ports: args.publish.clone(),
+        ports: args.publish.iter().flat_map(PortRange::ports).collect(),
     };
     let endpoint = match agent::call(&client, &new.attach(&args.network, &args.name)).await {
-        Ok(endpoint) => endpoint,
+        Ok(endpoint) => print_ports(endpoint, &args.publish),
         Err(error) => {
             report(&client, error);
             return Ok(EXIT_SANDBOX.into());
@@ -160,6 +161,22 @@ fn usage_error() -> ! {
     Args::command()
         .error(clap::error::ErrorKind::MissingRequiredArgument, text)
         .exit()
+}
+
+/// Shows the published ports if one was chosen. Standard output belongs to the command or to the addresses.
+#[expect(
+    clippy::print_stderr,
+    reason = "a message for the user that is no error"
+)]
+fn print_ports(endpoint: AttachedEndpoint, asked: &[PortRange]) -> AttachedEndpoint {
+    if asked.iter().any(PortRange::leaves_choice) {
+        for port in &endpoint.ports {
+            let host = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+            let host = SocketAddr::new(host, port.host_port);
+            eprintln!("{}/{} -> {host}", port.port, port.protocol.name());
+        }
+    }
+    endpoint
 }
 
 fn print_endpoint(endpoint: &AttachedEndpoint, output: OutputFormat) -> Result<ExitCode> {

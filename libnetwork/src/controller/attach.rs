@@ -12,7 +12,9 @@ use tokio::join;
 use tokio::sync::MutexGuard;
 use tracing::warn;
 
-use super::{AttachError, DetachError, Endpoint, HOST, Host, NewEndpoint, NoEndpoint, Stored};
+use super::{
+    AttachError, DetachError, Endpoint, HOST, Host, NewEndpoint, NoEndpoint, PublishedPort, Stored,
+};
 use crate::drivers::{Driver, Gateway, Network, is_running};
 
 /// The program that runs the container of a new endpoint.
@@ -28,7 +30,7 @@ impl Host {
     pub(super) async fn attach(
         self: &Arc<Self>,
         network: &str,
-        new: NewEndpoint,
+        mut new: NewEndpoint,
         owner: Owner,
     ) -> Result<Endpoint, AttachError> {
         let (network, driver) = self.network(network).await?;
@@ -39,7 +41,7 @@ impl Host {
             Some(Stored::Attached(existing)) => {
                 let is_same = existing.is_in(&namespace_id);
                 let is_connected = is_same && driver.is_connected(&network, &existing).await?;
-                if is_connected && existing.ports == new.ports {
+                if is_connected && PublishedPort::fulfil(&existing.ports, &new.ports) {
                     return Ok(existing);
                 }
                 if is_connected || !is_same && is_running(&existing) {
@@ -64,6 +66,7 @@ impl Host {
         }
         self.remove_ended(&new.ports).await?;
         self.check_ports((&network, &*driver), &new.ports)?;
+        self.choose_ports(&mut new.ports)?;
         let ip = new.ip;
         let mut endpoint = self.new_endpoint(&network, new, namespace_id, owner);
         endpoint.uses_gateway = !endpoint.is_of_engine && needs_gateway(&network, &*driver);

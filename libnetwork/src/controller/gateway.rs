@@ -4,14 +4,28 @@
 //! default route and published ports use it. It is an endpoint like others, but not listed. It is removed with the last endpoint
 //! that needs it.
 
+use std::net::Ipv6Addr;
 use std::sync::Arc;
 
+use ipnet::Ipv6Net;
+
 use super::{AttachError, DetachError, Endpoint, GATEWAY, Host, NewNetwork, Stored};
+use crate::addresses::Subnets;
 use crate::controller::CreateError;
 use crate::definitions::Name;
 use crate::drivers::{Driver, Gateway, Network, port_name};
 
+/// Private subnet (RFC 4193) of the gateway on a host with IPv6. The host translates it, so all hosts have the same one.
+const IPV6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd6e, 0x9c41, 0x27d3, 0, 0, 0, 0, 0), 64);
+
 impl Host {
+    /// Adds IPv6 to a new gateway network if the cluster uses it. The host may have no other way out.
+    pub(super) fn add_gateway_subnet(&self, network: &Name, subnets: Subnets) -> Subnets {
+        let is_needed = network.as_str() == GATEWAY && self.db.advertised_addr().is_ipv6();
+        let both = Subnets::new(subnets.iter().chain([IPV6.into()]));
+        both.ok().filter(|_| is_needed).unwrap_or(subnets)
+    }
+
     /// Returns the gateway network with its driver. Creates it when it is needed for the first time.
     pub(super) async fn gateway_network(&self) -> Result<(Network, Arc<dyn Driver>), AttachError> {
         if self.networks.find(GATEWAY).is_none() {

@@ -223,6 +223,7 @@ impl Host {
         }
         let subnets = new.subnets.or_else(|| self.networks.free_subnet());
         let id = self.new_id(new.name.as_str());
+        let subnets = subnets.map(|subnets| self.add_gateway_subnet(&new.name, subnets));
         let network = Network {
             id: NetworkId::new(id.as_str()).expect("32 characters"),
             name: new.name,

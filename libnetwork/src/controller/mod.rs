@@ -17,6 +17,7 @@ mod local;
 mod locks;
 mod names;
 mod namespaces;
+mod port_range;
 mod ports;
 mod steps;
 mod upkeep;
@@ -45,7 +46,8 @@ pub use self::names::{EndpointRecords, HeldByShim};
 #[doc(hidden)]
 pub use self::namespaces::Namespaces;
 use self::namespaces::OfKernel;
-pub use self::ports::{PortError, PublishedPort};
+pub use self::port_range::{PortError, PortRange};
+pub use self::ports::PublishedPort;
 pub use self::steps::DriverInfo;
 use crate::cluster::leases::disk;
 use crate::dns::{container_key, zone_key};

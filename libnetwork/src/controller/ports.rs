@@ -6,12 +6,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
-use overlay_sync::kernel::host_bridge::ForwardedPort;
+use overlay_sync::kernel::host_bridge::{ForwardedPort, free_port};
 use overlay_sync::record::Protocol;
 use serde::{Deserialize, Serialize};
 
+use super::port_range::{PortError, PortRange};
 use super::{AttachError, Endpoint, GATEWAY, Host};
 use crate::drivers::{Driver, Gateway, Network, is_running};
+
+/// Limit on the attempts to find a port that no other container has.
+const CHOICES_MAX: usize = 100;
 
 /// A port of the host that leads to a container. Written as `8080:80`, `127.0.0.1:8080:80` or `53:53/udp`.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -21,44 +25,17 @@ pub struct PublishedPort {
     pub protocol: Protocol,
     /// Address of the host; `None` for all.
     pub host_ip: Option<IpAddr>,
-    /// Port of the host.
+    /// Port of the host. With 0, the controller chooses a free one.
     pub host_port: u16,
     /// Port of the container.
     pub port: u16,
 }
 
-/// A text is no published port.
-#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("{0:?} is no published port; expected [ADDRESS:]HOST_PORT:PORT[/PROTOCOL], as in 8080:80")]
-pub struct PortError(String);
-
 impl FromStr for PublishedPort {
     type Err = PortError;
 
     fn from_str(text: &str) -> Result<Self, PortError> {
-        let parse = || {
-            let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-            let (host, port) = ports.rsplit_once(':')?;
-            let (ip, host_port) = match host.rsplit_once(':') {
-                Some((ip, host_port)) => {
-                    let bare = ip
-                        .strip_prefix('[')
-                        .and_then(|ip| ip.strip_suffix(']'))
-                        .map(|ip| ip.parse().map(IpAddr::V6));
-                    let ip = bare.unwrap_or_else(|| ip.parse().map(IpAddr::V4));
-                    (Some(ip.ok()?), host_port)
-                }
-                None => (None, host),
-            };
-            let number = |text: &str| text.parse::<u16>().ok().filter(|number| *number > 0);
-            Some(Self {
-                protocol: Protocol::from_name(protocol)?,
-                host_ip: ip.filter(|ip| !ip.is_unspecified()),
-                host_port: number(host_port)?,
-                port: number(port)?,
-            })
-        };
-        parse().ok_or_else(|| PortError(text.to_owned()))
+        text.parse::<PortRange>()?.single()
     }
 }
 
@@ -89,28 +66,71 @@ impl fmt::Display for PublishedPort {
 impl PublishedPort {
     /// Returns true if two containers cannot have these ports at the same time.
     fn excludes(&self, other: &Self) -> bool {
-        let is_same_ip =
-            self.host_ip.is_none() || other.host_ip.is_none() || self.host_ip == other.host_ip;
+        let ips = [self, other].map(|port| port.host_ip.filter(|ip| !ip.is_unspecified()));
+        let is_same_ip = ips.contains(&None) || ips[0] == ips[1];
         is_same_ip && (self.protocol, self.host_port) == (other.protocol, other.host_port)
     }
 
-    /// Returns the port for each address of a container that it fits.
-    fn forwarded(self, addresses: &[IpNet]) -> impl Iterator<Item = ForwardedPort> {
-        let fits = move |ip: &IpAddr| {
-            self.host_ip
-                .is_none_or(|host| host.is_ipv4() == ip.is_ipv4())
+    /// Returns true if these are the ports that were asked for.
+    pub(super) fn fulfil(held: &[Self], asked: &[Self]) -> bool {
+        let fits = |(held, asked): (&Self, &Self)| {
+            let any = Self {
+                host_port: 0,
+                ..*held
+            };
+            [*held, any].contains(asked)
         };
-        let addresses = addresses.iter().map(IpNet::addr).filter(fits);
-        addresses.map(move |ip| ForwardedPort {
+        held.len() == asked.len() && held.iter().zip(asked).all(fits)
+    }
+
+    /// Returns the port for each address of a container that it fits. An IPv6 address of the host also fits a container without one.
+    fn forwarded(self, addresses: &[IpNet]) -> Vec<ForwardedPort> {
+        let to = |host_ip, ip: IpAddr| ForwardedPort {
             protocol: self.protocol,
-            host_ip: self.host_ip,
+            host_ip,
             host_port: self.host_port,
             to: (ip, self.port).into(),
-        })
+        };
+        let ips = || addresses.iter().map(IpNet::addr);
+        let has_v6 = ips().any(|ip| ip.is_ipv6());
+        let is_any = self.host_ip.is_none_or(|host| host.is_unspecified());
+        let fits = |ip: &IpAddr| match self.host_ip {
+            Some(host @ IpAddr::V4(_)) => !host.is_unspecified() && ip.is_ipv4(),
+            Some(IpAddr::V6(_)) => !has_v6 || !is_any && ip.is_ipv6(),
+            None => false,
+        };
+        let of_any = ips().filter(|_| is_any).map(|ip| to(None, ip));
+        of_any
+            .chain(ips().filter(fits).map(|ip| to(self.host_ip, ip)))
+            .collect()
     }
 }
 
 impl Host {
+    /// Gives a free port of the host to each port that has none.
+    pub(super) fn choose_ports(&self, ports: &mut [PublishedPort]) -> Result<(), AttachError> {
+        for at in 0..ports.len() {
+            for _ in 0..CHOICES_MAX {
+                if ports[at].host_port != 0 {
+                    break;
+                }
+                let host_port = free_port(ports[at].protocol, ports[at].host_ip)?;
+                let chosen = PublishedPort {
+                    host_port,
+                    ..ports[at]
+                };
+                let has_it = |held: &[PublishedPort]| held.iter().any(|it| it.excludes(&chosen));
+                if !has_it(ports) && !self.endpoints.any(|other| has_it(&other.ports)) {
+                    ports[at] = chosen;
+                }
+            }
+            if ports[at].host_port == 0 {
+                return Err(AttachError::Other("no port of this host is free".into()));
+            }
+        }
+        Ok(())
+    }
+
     /// Refuses ports that a container of a network cannot have.
     pub(super) fn check_ports(
         &self,
@@ -183,6 +203,7 @@ mod tests {
             ("8080:80", "8080:80/tcp"),
             ("53:5353/udp", "53:5353/udp"),
             ("127.0.0.1:8080:80", "127.0.0.1:8080:80/tcp"),
+            ("80", "0:80/tcp"),
             ("0.0.0.0:8080:80", "8080:80/tcp"),
             ("[::1]:8080:80/tcp", "[::1]:8080:80/tcp"),
         ];
@@ -190,18 +211,7 @@ mod tests {
             assert_eq!(port(text).to_string(), expected);
             assert_eq!(port(expected), port(text));
         }
-        for text in [
-            "",
-            "80",
-            "80:",
-            ":80",
-            "0:80",
-            "8080:80/icmp",
-            "::1:8080:80",
-            "x:80:80",
-        ] {
-            assert!(text.parse::<PublishedPort>().is_err(), "{text}");
-        }
+        assert!("8000-8001:80-81".parse::<PublishedPort>().is_err());
     }
 
     #[test]
@@ -218,9 +228,23 @@ mod tests {
             "10.0.0.2/24".parse().unwrap(),
             "fd00::2/64".parse().unwrap(),
         ];
-        let forwarded = |text| port(text).forwarded(&addresses).map(|it| it.to.to_string());
-        let both = ["10.0.0.2:80", "[fd00::2]:80"];
-        assert!(forwarded("8080:80").eq(both));
-        assert!(forwarded("127.0.0.1:8080:80").eq([both[0]]));
+        let forwarded = |text, addresses| {
+            let all = port(text).forwarded(addresses).into_iter();
+            let all = all.map(|it| format!("{:?} {}", it.host_ip, it.to.ip()));
+            all.collect::<Vec<_>>().join(", ")
+        };
+        let (both, v4) = (&addresses[..], &addresses[..1]);
+        assert_eq!(forwarded("1:80", both), "None 10.0.0.2, None fd00::2");
+        assert_eq!(forwarded("[::]:1:80", both), "None 10.0.0.2, None fd00::2");
+        assert_eq!(
+            forwarded("[::]:1:80", v4),
+            "None 10.0.0.2, Some(::) 10.0.0.2"
+        );
+        assert_eq!(
+            forwarded("127.0.0.1:1:80", both),
+            "Some(127.0.0.1) 10.0.0.2"
+        );
+        assert_eq!(forwarded("[fd01::1]:1:80", both), "Some(fd01::1) fd00::2");
+        assert_eq!(forwarded("[fd01::1]:1:80", v4), "Some(fd01::1) 10.0.0.2");
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use diagnostic::flags::ServerArgs;
 use libnetwork::Name;
-use libnetwork::controller::PublishedPort;
+use libnetwork::controller::PortRange;
 
 use super::networks::{OutputFormat, name};
 
@@ -27,9 +27,9 @@ pub(crate) struct AttachArgs {
     /// Address of the endpoint [default: a free one]
     #[arg(long)]
     pub(crate) ip: Option<IpAddr>,
-    /// Port of the host that leads to the endpoint
-    #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/PROTOCOL]")]
-    pub(crate) publish: Vec<PublishedPort>,
+    /// Port of the host that leads to the endpoint, or a range such as 8000-8002. Without HOST_PORT, a free one is chosen and printed
+    #[arg(short, long, value_name = "[[IP:][HOST_PORT]:]PORT[/PROTOCOL]")]
+    pub(crate) publish: Vec<PortRange>,
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     pub(crate) output: OutputFormat,
@@ -63,9 +63,9 @@ pub(crate) struct RunArgs {
     /// Address of the endpoint [default: a free one]
     #[arg(long)]
     pub(crate) ip: Option<IpAddr>,
-    /// Port of the host that leads to the endpoint
-    #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/PROTOCOL]")]
-    pub(crate) publish: Vec<PublishedPort>,
+    /// Port of the host that leads to the endpoint, or a range such as 8000-8002. Without HOST_PORT, a free one is chosen and printed
+    #[arg(short, long, value_name = "[[IP:][HOST_PORT]:]PORT[/PROTOCOL]")]
+    pub(crate) publish: Vec<PortRange>,
     /// The command with its arguments
     #[arg(required = true, last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
