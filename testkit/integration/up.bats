@@ -51,7 +51,7 @@ members() {
     printf '#!/bin/sh\nexec %s -F /dev/null -i %s -o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no "$@"\n' \
         "$(command -v ssh)" "$dir/key" >"$dir/bin/ssh"
     chmod +x "$dir/bin/ssh"
-    on 1 env PATH="$dir/bin:$PATH" networkdb add root@host2 root@host3
+    on 1 env PATH="$dir/bin:$PATH" networkdb add root@host2 root@host3:22 --advertise-addr eth0 | grep -F 'is up. Its address is 10.77.0.4'
     [ "$(members 1)" = 3 ]
     serve_and_fetch 1 3
     run ! on 1 env PATH="$dir/bin:$PATH" networkdb add root@nowhere

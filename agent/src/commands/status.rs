@@ -23,7 +23,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
         match timeout(TIMEOUT, client.call(&Status::get())).await {
             Ok(status) => Ok(status?),
             Err(_) => bail!(
-                "no answer within {} s; run: systemctl restart networkdb",
+                "no answer within {} s; run: networkdb down && networkdb up",
                 TIMEOUT.as_secs()
             ),
         }

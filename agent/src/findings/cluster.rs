@@ -1,12 +1,14 @@
 //! Findings about the cluster and about the database of this node.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent::api::Kind;
 use networkdb::internal::node::MemberStatus;
 use overlay_sync::record::Protocol;
 
+use super::RESTART;
 use super::facts::{Facts, is_silent};
 use super::firewall;
 use super::tables::{get, request};
@@ -39,7 +41,7 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
             "this node, {}, has left the cluster",
             shown(facts.me.as_str())
         );
-        let remedy = request("'http://localhost/join?members=HOST'");
+        let remedy = join_request(facts.last_member.or(facts.seeds.first().copied()));
         causes.push(Cause::new(Kind::Left, "", text, remedy));
         return;
     }
@@ -58,7 +60,10 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
             "this node is alone: no member answers at {}",
             seeds.join(", ")
         );
-        let remedy = request("'http://localhost/join?members=HOST', which prints the reason");
+        let remedy = format!(
+            "for the reason, {}",
+            join_request(facts.seeds.first().copied())
+        );
         causes.push(Cause::new(Kind::Alone, "", text, remedy).after(DOWN_SECONDS));
     } else if others.len() > 1 && others.iter().all(is_gone) {
         let count = others.len();
@@ -77,6 +82,14 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     clocks(&others, causes);
 }
 
+/// Returns the command that joins the cluster of a member.
+fn join_request(member: Option<SocketAddr>) -> String {
+    let member = member.map_or("HOST".to_owned(), |addr| addr.to_string());
+    // curl would expand brackets.
+    let member = member.replace('[', "%5B").replace(']', "%5D");
+    request(&format!("'http://localhost/join?members={member}'"))
+}
+
 /// Finds nodes with other settings, and returns their number.
 fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
     let refused = facts.node.refused.iter();
@@ -85,7 +98,8 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
     for node in refused {
         let host = facts.host(node.addr);
         let text = format!("messages of {host} are refused: {}", node.reason);
-        let remedy = "use the same --key-file, --cluster and version on both, then run: systemctl restart networkdb";
+        let remedy =
+            format!("use the same --key-file, --cluster and version on both, then {RESTART}");
         causes.push(Cause::new(Kind::Refused, node.addr, text, remedy));
         count += 1;
     }
@@ -121,13 +135,10 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
             "its host answers, but no agent runs there",
             format!("on {name} run: networkdb up"),
         ),
-        (Some(TcpAnswer::Hangs), true) => down(
-            "its agent hangs",
-            format!("on {name} run: systemctl restart networkdb"),
-        ),
+        (Some(TcpAnswer::Hangs), true) => down("its agent hangs", format!("on {name} {RESTART}")),
         (Some(TcpAnswer::Silent) | None, true) => down(
             "its host does not answer",
-            format!("check the machine and the network, run: ping {ip}"),
+            format!("check the machine and the network, run: ping -c 3 {ip}"),
         ),
     }
 }
@@ -139,7 +150,7 @@ fn silent(facts: &Facts, causes: &mut Vec<Cause>) {
         let text = format!(
             "{name} is up but does not answer requests, so no network and no service can be created, and hosts get no more addresses"
         );
-        let remedy = format!("on {name} run: systemctl restart networkdb");
+        let remedy = format!("on {name} {RESTART}");
         causes.push(Cause::new(Kind::Silent, format!("{node:?}"), text, remedy));
     }
 }
@@ -162,7 +173,9 @@ fn shared_ids(others: &[&MemberStatus], facts: &Facts, causes: &mut Vec<Cause>) 
             shown(name),
             addrs.join(" and ")
         );
-        let remedy = "give one of them another --node-id and a new --state-dir, then run there: systemctl restart networkdb";
+        let remedy = format!(
+            "give one of them another --node-id and a new --state-dir, then there {RESTART}"
+        );
         causes.push(Cause::new(Kind::NodeId, name, text, remedy).after(8));
     }
 }
@@ -226,7 +239,7 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
             used >> 20,
             limit >> 20
         );
-        let remedy = "delete entries, or raise --memory-max on all hosts and run: systemctl restart networkdb";
+        let remedy = format!("delete entries, or raise --memory-max on all hosts and {RESTART}");
         causes.push(Cause::new(Kind::Memory, "", text, remedy));
     }
     for limit in &facts.limits {

@@ -21,7 +21,7 @@ const CHANGE_SECONDS: u64 = 5;
 /// Largest number of findings about the records of one network.
 const RECORDS_MAX: usize = 20;
 
-const RESTART: &str = "run: systemctl restart networkdb";
+const RESTART: &str = super::RESTART;
 
 /// Finds causes in the state of the data path.
 pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
@@ -48,7 +48,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         .filter(|_| facts.tables.has_services)
     {
         let text = format!("services are not balanced on this host: {}", line(reason));
-        let remedy = "run: apt-get install nftables; systemctl restart networkdb";
+        let remedy = "run: apt-get install nftables && networkdb down && networkdb up";
         causes.push(Cause::new(Kind::Balancer, "", text, remedy));
     }
     for difference in &path.differences {

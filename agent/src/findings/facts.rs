@@ -67,6 +67,8 @@ pub(super) struct Facts {
     pub(super) seeds: Vec<SocketAddr>,
     /// Names among them that have no address.
     pub(super) unresolved: Vec<String>,
+    /// Another member that was up when this node last had one.
+    pub(super) last_member: Option<SocketAddr>,
     pub(super) address: AddressFacts,
     /// First syncs that are not done.
     pub(super) syncs: Vec<(NetworkId, JoinProgress)>,
@@ -131,6 +133,7 @@ pub(super) struct Reader {
     join: Vec<String>,
     seeds: Vec<SocketAddr>,
     unresolved: Vec<String>,
+    last_member: Option<SocketAddr>,
     address: watch::Receiver<AddressState>,
     /// A member has answered a probe during this run.
     was_reached: bool,
@@ -185,6 +188,7 @@ impl Reader {
             seeds: Vec::new(),
             unresolved: Vec::new(),
             address: watch::channel(AddressState::default()).1,
+            last_member: None,
             was_reached: false,
             returns: Returns::default(),
             tcp: Some(TcpProbes::default()),
@@ -224,6 +228,8 @@ impl Reader {
             .iter()
             .filter(|member| member.id != me && member.state != MemberState::Left)
             .collect();
+        let up = others.iter().find(|member| !is_silent(member));
+        self.last_member = up.and_then(|it| it.addr).or(self.last_member);
         let tcp = self.tcp.as_mut().map(|tcp| tcp.update(&others));
         self.resolve_seeds(others.is_empty()).await;
         let data_path = self.read_data_path(is_full).await;
@@ -243,6 +249,7 @@ impl Reader {
             firewall: FirewallFacts::default(),
             returns: self.returns.update(&me, &members, now()),
             unresolved: self.unresolved.clone(),
+            last_member: self.last_member,
             address: AddressFacts {
                 advertised: self.db.advertised_addr(),
                 seen_at: self.db.seen_at(),

@@ -41,6 +41,9 @@ use crate::containers::HostEndpoints;
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// End of a remedy that restarts an agent, with or without systemd.
+const RESTART: &str = "run: networkdb down && networkdb up";
+
 /// Capacity of the queue of requests. When it is full, clients wait.
 const REQUESTS_MAX: usize = 16;
 

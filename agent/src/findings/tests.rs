@@ -66,6 +66,7 @@ fn facts() -> Facts {
         tcp: BTreeMap::new(),
         seeds: Vec::new(),
         unresolved: Vec::new(),
+        last_member: None,
         address: address::AddressFacts {
             advertised: ([192, 0, 2, 1], 7_946).into(),
             seen_at: None,

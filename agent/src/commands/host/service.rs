@@ -13,9 +13,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::fs::statvfs;
 use rustix::net::sockopt::socket_peercred;
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::Home;
+use crate::print_error;
 
 /// Exists while systemd runs.
 const SYSTEMD: &str = "/run/systemd/system";
@@ -187,27 +188,45 @@ pub(super) fn agent(home: &Home) -> Command {
     command
 }
 
-/// Stops the agent. Returns false if none runs.
+/// Stops the agent, by force if it hangs. Returns false if none runs.
 pub(super) fn stop(home: &Home) -> Result<bool> {
     let agent = agent_process(home)?;
     if has_systemd() && (is_packaged() || is_written()) {
         run("systemctl", &["stop", AGENT_UNIT])?;
-    } else if let Some(agent) = agent {
-        kill_process(agent, Signal::TERM)?;
     }
     let Some(agent) = agent else {
         return Ok(false);
     };
-    let mut waited = Duration::ZERO;
-    while test_kill_process(agent).is_ok() {
-        ensure!(
-            waited < END_MAX,
+    // A unit has ended by now. `networkdb up --foreground` uses none.
+    for signal in [Signal::TERM, Signal::KILL] {
+        if ends_by(agent, signal) {
+            return Ok(true);
+        }
+        print_error(&format!(
             "the agent (process {agent}) has not ended after {END_MAX:?}"
-        );
+        ));
+    }
+    bail!("the agent cannot be stopped")
+}
+
+/// Sends a signal to a process that runs. Returns true when it has ended, false if it does not in time.
+fn ends_by(process: Pid, signal: Signal) -> bool {
+    // A process without a parent that waits for it remains as a zombie.
+    let runs = || {
+        let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+        let state = stat.rsplit_once(") ").map(|(_, rest)| rest);
+        state.is_some_and(|state| !state.starts_with('Z'))
+    };
+    if runs() {
+        // Both fail only if it has ended. A stopped process needs the second one.
+        let _sent = [signal, Signal::CONT].map(|it| kill_process(process, it));
+    }
+    let mut waited = Duration::ZERO;
+    while runs() && waited < END_MAX {
         sleep(END_PERIOD);
         waited += END_PERIOD;
     }
-    Ok(true)
+    !runs()
 }
 
 /// Removes the units, except those of a package.

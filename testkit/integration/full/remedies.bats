@@ -1,0 +1,65 @@
+# The commands that `networkdb status` prints mend their faults. The tests of addresses, firewalls and networks run further ones.
+
+load ../helpers
+load ../profiles
+load ../cluster
+
+# Waits for a finding on a host, and runs its command on another one or the same: mend TEXT HOST [PLACE]
+mend() {
+    local remedy
+    eventually reports "$1" on "$2"
+    remedy=$(on "$2" networkdb status | grep -F -- "$1" | sed -n '1s/^bad: .*run: //p')
+    echo "remedy: ${remedy:?}"
+    on "${3:-$2}" sh -c "$remedy"
+    works 1 2 3
+}
+
+# Prints the process of a host's agent: agent HOST
+agent() {
+    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/'
+}
+
+@test "an agent is down" {
+    cluster
+    kill -KILL "$(agent 2)"
+    mend 'no agent runs there' 1 2
+}
+
+@test "an agent hangs" {
+    cluster
+    kill -STOP "$(agent 2)"
+    mend 'its agent hangs' 1 2
+}
+
+@test "a host has another key" {
+    cluster
+    on 2 sh -c 'cd /var/lib/networkdb; cp -p gossip.key right; networkdb keygen >gossip.key; networkdb down && networkdb up'
+    eventually reports 'are refused' on 1
+    on 2 mv /var/lib/networkdb/right /var/lib/networkdb/gossip.key
+    mend 'are refused' 1 2
+}
+
+@test "a node has left through Docker's call" {
+    on 1 networkdb up
+    join 2
+    on 2 curl -s 'localhost:2000/leave?members=10.77.0.3'
+    eventually reports 'has left the cluster' on 2
+    run_remedies on 2
+    containers 1 2
+}
+
+@test "a record is invalid" {
+    cluster
+    network=$(on 1 networkdb network create app --subnet 10.50.0.0/24)
+    on 1 curl -s "localhost:2000/createentry?nid=$network&tname=overlay_peer_table&key=it%27s%20bad&value=eA=="
+    mend "it's bad" 1
+}
+
+@test "nft is missing" {
+    cluster
+    on 2 sh -c "networkdb down; PATH=/nowhere $(command -v networkdb) up"
+    # The package exists, so the test leaves out its installation.
+    eventually reports 'run: apt-get install nftables && networkdb down && networkdb up' on 2
+    on 2 sh -c 'networkdb down && networkdb up'
+    works 1 2 3
+}
