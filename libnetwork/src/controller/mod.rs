@@ -219,6 +219,16 @@ impl Controller {
     /// Returns the networks and endpoints of this host that could not be repaired.
     #[must_use]
     pub fn faults(&self) -> Vec<Fault> {
+        let db = &self.0.db;
+        if !db.is_attached(&disk::network_of(db.id())) {
+            let text = "this host cannot attach containers: its node has left the cluster or its own network, which had its state";
+            let remedy = "run: networkdb down && networkdb up";
+            return vec![Fault::new(
+                crate::Subject::Program("agent".to_owned()),
+                text.to_owned(),
+                remedy,
+            )];
+        }
         let mut objects = BTreeSet::new();
         self.0.endpoints.each(|key, stored| {
             objects.insert(stored.id().to_string());

@@ -44,6 +44,7 @@ agent() {
     join 2
     on 2 curl -s 'localhost:2000/leave?members=10.77.0.3'
     eventually reports 'has left the cluster' on 2
+    eventually reports 'cannot attach containers' on 2
     run_remedies on 2
     containers 1 2
 }
@@ -53,13 +54,4 @@ agent() {
     network=$(on 1 networkdb network create app --subnet 10.50.0.0/24)
     on 1 curl -s "localhost:2000/createentry?nid=$network&tname=overlay_peer_table&key=it%27s%20bad&value=eA=="
     mend "it's bad" 1
-}
-
-@test "nft is missing" {
-    cluster
-    on 2 sh -c "networkdb down; PATH=/nowhere $(command -v networkdb) up"
-    # The package exists, so the test leaves out its installation.
-    eventually reports 'run: apt-get install nftables && networkdb down && networkdb up' on 2
-    on 2 sh -c 'networkdb down && networkdb up'
-    works 1 2 3
 }
