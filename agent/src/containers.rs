@@ -86,11 +86,13 @@ impl HostEndpoints {
         let started = self.started.borrow().clone();
         let of_controller = started.controller.iter().flat_map(Controller::faults);
         let of_docker = started.docker.iter().flat_map(Docker::faults);
+        let own = started.controller.as_ref().map(Controller::networks);
         started
             .fault
             .into_iter()
             .chain(of_controller)
             .chain(of_docker)
+            .chain(self.definitions.hidden_routes(&own.unwrap_or_default()))
             .collect()
     }
 

@@ -336,6 +336,7 @@ async fn serve_containers(
         Arc::new(Bridge::default()),
     ];
     let controller = Controller::start(db, drivers, shim).await?;
+    tokio::spawn(controller.clone().follow_mtus(definitions.clone(), path));
     let docker = of_docker.map(|(shim, held)| (Docker::new(&controller, definitions, shim), held));
     started.send_modify(|it| {
         it.controller = Some(controller.clone());

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use libnetwork::NetworkDefinition;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::HeldByShim;
 use networkdb::NetworkId;
@@ -265,21 +264,7 @@ impl RunningDataPath {
     /// Passes the layouts of the cluster's networks to the data path, now and after each change.
     pub(crate) fn follow(&self, definitions: &Definitions) {
         let (path, definitions) = (self.source.path.clone(), definitions.clone());
-        tokio::spawn(async move {
-            let Ok(mut changes) = definitions.watch_networks().await else {
-                return;
-            };
-            loop {
-                let networks = definitions.known_networks();
-                let layout =
-                    |network: &NetworkDefinition| Some((network.id(), network.config().ok()?));
-                let layouts = networks.iter().filter_map(layout).collect();
-                let is_set = path.set_definitions(layouts).await;
-                if is_set.is_err() || changes.changed().await.is_err() {
-                    return;
-                }
-            }
-        });
+        tokio::spawn(definitions.serve_data_path(path, self.source.port));
     }
 
     /// Applies the network layouts of a reload. Returns an error if one of them is refused; the others are applied.

@@ -132,6 +132,14 @@ impl Subnets {
         })
     }
 
+    /// Returns the smallest MTU of IPv6 (RFC 8200) if there is such a subnet, else that of IPv4 (RFC 791).
+    pub(crate) fn mtu_min(self) -> u32 {
+        match self.iter().any(|subnet| subnet.addr().is_ipv6()) {
+            true => 1_280,
+            false => 68,
+        }
+    }
+
     /// Returns the offset of an address, `None` if it is in no subnet.
     #[must_use]
     pub fn offset_of(self, ip: IpAddr) -> Option<u32> {

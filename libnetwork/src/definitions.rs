@@ -22,7 +22,8 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 pub use self::options::{NetworkOptions, OptionsError};
-use crate::addresses::{Subnets, overlap};
+use crate::addresses::Subnets;
+use crate::underlay::{CLUSTER_RANGES, SUBNET_PREFIX, free_subnet, subnet_of, subnets_in};
 
 /// Names of networks that container engines or the agents create themselves.
 const RESERVED_NAMES: [&str; 6] = [
@@ -37,16 +38,14 @@ const RESERVED_NAMES: [&str; 6] = [
 /// Field of a record with the [`NetworkOptions`]. Release 86a5d80 keeps it as an unknown one.
 const OPTIONS: &str = "options";
 
+/// Field of a record with the [default MTU](NetworkDefinition::default_mtu). Release 86a5d80 ignores it.
+const DEFAULT_MTU: &str = "default_mtu";
+
 /// Limit on the length of a name.
 const NAME_MAX: usize = 128;
 
 /// Lowest VNI that is chosen for a network. Docker's own overlays count up from 4,096 in the same range.
 const VNI_MIN: u32 = 1 << 20;
-
-/// Default subnets have this prefix length: room for 40 hosts with 50 containers each.
-const SUBNET_PREFIX: u8 = 20;
-/// Number of default subnets, which are in 10.0.0.0/8.
-const SUBNETS: u32 = 1 << (SUBNET_PREFIX - 8);
 
 /// Name of a network or a service: letters, digits, `_`, `.` and `-`. As in Docker, it begins with a letter or digit.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -115,7 +114,7 @@ pub struct NetworkDefinition {
     pub vni: Vni,
     /// Its subnets.
     pub subnets: Subnets,
-    /// MTU of the containers, in bytes. Default: the MTU of the underlay minus the encapsulation overhead.
+    /// MTU of the containers, in bytes. Default: [`NetworkDefinition::default_mtu`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
     /// Containers reach only each other, and nothing outside of the network.
@@ -196,6 +195,33 @@ impl NetworkDefinition {
             self.unknown.insert(OPTIONS.to_owned(), value);
         }
         Ok(self)
+    }
+
+    /// Returns the MTU of a network for which the operator has set none: the largest one that all hosts allowed when it was
+    /// created or changed. Without it, each host uses the largest one that it allows itself.
+    #[must_use]
+    pub fn default_mtu(&self) -> Option<u32> {
+        let mtu = u32::try_from(self.unknown.get(DEFAULT_MTU)?.as_u64()?).ok();
+        mtu.filter(|mtu| self.mtu.is_none() && *mtu >= self.mtu_min())
+    }
+
+    /// Returns the smallest MTU that its subnets allow.
+    #[must_use]
+    pub fn mtu_min(&self) -> u32 {
+        self.subnets.mtu_min()
+    }
+
+    pub(crate) fn with_default_mtu(mut self, mtu: Option<u32>) -> Self {
+        self.unknown.remove(DEFAULT_MTU);
+        let field = mtu.map(|mtu| (DEFAULT_MTU.to_owned(), mtu.into()));
+        self.unknown.extend(field);
+        self
+    }
+
+    /// Returns the MTU on a host that allows `available` bytes.
+    pub(crate) fn mtu_within(&self, available: u32) -> u32 {
+        let wanted = self.mtu.or(self.default_mtu());
+        wanted.map_or(available, |wanted| wanted.min(available))
     }
 
     /// Returns the configuration for the data path, or why there is none.
@@ -337,30 +363,16 @@ impl Networks {
 
     /// Returns the subnet of a new network for which the creator gave none, `None` if no subnet is left.
     ///
-    /// `occupied` has the addresses of all members and the routes of this host. No member's address and no route is within
-    /// the subnet. A larger route, such as that of a VPN to 10.0.0.0/8, contains the subnet only if there is no other.
+    /// `occupied` has the addresses of all members and the routes of all hosts. None of them is within the subnet. It is in
+    /// 10.0.0.0/8, or in 100.64.0.0/11 if routes cover that. A larger route contains the subnet only if there is no other.
     #[must_use]
     pub fn default_subnet(&self, name: &Name, occupied: &[IpNet]) -> Option<Ipv4Net> {
-        let is_free = |subnet: &Ipv4Net| {
-            let subnet = IpNet::V4(*subnet);
-            let mut used = self.0.values().flat_map(|other| other.subnets.iter());
-            let mut occupied = occupied.iter();
-            !used.any(|other| overlap(&subnet, &other))
-                && !occupied.any(|other| subnet.contains(other))
-        };
-        let is_in_route = |subnet: &Ipv4Net| {
-            let mut routes = occupied.iter().filter(|route| route.prefix_len() > 0);
-            routes.any(|route| route.contains(&IpNet::V4(*subnet)))
-        };
-        let candidates = || {
-            let subnets = name.candidates(SUBNETS).filter_map(|number| {
-                let first = (10 << 24) | (number << (32 - SUBNET_PREFIX));
-                Ipv4Net::new(first.into(), SUBNET_PREFIX).ok()
-            });
-            subnets.filter(is_free)
-        };
-        let preferred = candidates().find(|subnet| !is_in_route(subnet));
-        preferred.or_else(|| candidates().next())
+        let used: Vec<IpNet> = self.iter().flat_map(|other| other.subnets.iter()).collect();
+        let candidates = CLUSTER_RANGES.into_iter().flat_map(|range| {
+            let numbers = name.candidates(subnets_in(range));
+            numbers.map(move |number| subnet_of(range, number))
+        });
+        free_subnet(candidates, &used, occupied)
     }
 
     /// Returns why a container cannot be attached to a network. `attached` has the networks that it is in.
@@ -395,7 +407,8 @@ impl Networks {
 
 /// Returns true for a subnet that [`Networks::default_subnet`] can return.
 pub(crate) fn is_default_subnet(subnet: IpNet) -> bool {
-    matches!(subnet, IpNet::V4(subnet) if subnet.prefix_len() == SUBNET_PREFIX && subnet.addr().octets()[0] == 10)
+    let mut ranges = CLUSTER_RANGES.into_iter().map(IpNet::V4);
+    subnet.prefix_len() == SUBNET_PREFIX && ranges.any(|range| range.contains(&subnet))
 }
 
 /// Refuses to remove a network while hosts are attached to it, failed ones included, or services are defined in it.

@@ -1,6 +1,7 @@
 //! The hosts of a cluster with their versions, and the gate for new features.
 //!
-//! Each host publishes a record with its name, version and capabilities. A host without a valid record runs release 86a5d80,
+//! Each host publishes a record with its name, version, capabilities and [underlay](crate::underlay).
+//! A host without a valid record runs release 86a5d80,
 //! which has no capabilities. A feature that such a host would violate calls [`Hosts::require`] first.
 //!
 //! A record names the epoch of its host, which rises with each start. So it does not count after a downgrade, although the old
@@ -14,6 +15,8 @@ use networkdb::NodeId;
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use serde::{Deserialize, Serialize};
+
+use crate::underlay::Underlay;
 
 /// Version of a host without a record.
 pub const FIRST_VERSION: &str = "86a5d80";
@@ -39,6 +42,8 @@ pub(crate) struct HostRecord {
     pub(crate) capabilities: BTreeSet<String>,
     /// Epoch of the host when it wrote the record.
     pub(crate) epoch: Epoch,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) underlay: Option<Underlay>,
 }
 
 /// A host of the cluster.
@@ -57,6 +62,8 @@ pub struct Host {
     pub version: String,
     /// Names of its capabilities.
     pub capabilities: BTreeSet<String>,
+    /// Its own network, `None` if it has no record or no data path.
+    pub underlay: Option<Underlay>,
 }
 
 /// All hosts that have not left and were not removed, sorted by id. Failed and stopped ones count, because they may return.
@@ -104,6 +111,7 @@ impl HostRecord {
             version,
             capabilities: capabilities.into(),
             epoch,
+            underlay: None,
         }
     }
 
@@ -121,6 +129,7 @@ impl Host {
         record: Option<HostRecord>,
     ) -> Self {
         let record = record.filter(|record| member.is_none_or(|member| !record.is_stale(member)));
+        let underlay = record.as_ref().and_then(|record| record.underlay.clone());
         let (name, version, capabilities) = match record {
             Some(record) => (Some(record.name), record.version, record.capabilities),
             None => (None, FIRST_VERSION.to_owned(), BTreeSet::new()),
@@ -132,6 +141,7 @@ impl Host {
             name,
             version,
             capabilities,
+            underlay,
         }
     }
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Range;
 
+use ipnet::IpNet;
+
 use crate::addresses::{Block, Subnets};
 use crate::definitions::{NetworkDefinition, NetworkOptions, is_default_subnet};
 use crate::pool::FixedAddressError;
@@ -15,8 +17,8 @@ pub(crate) struct Layout {
     /// Offsets of the address ranges, or of the whole subnet.
     range: Range<u32>,
     has_range: bool,
-    /// Offsets of gateways, and of auxiliary addresses with their names.
-    reserved: BTreeMap<u32, Option<String>>,
+    /// Gateways, and auxiliary addresses with their names, by offset.
+    reserved: BTreeMap<u32, Vec<(IpAddr, Option<String>)>>,
     /// Automatic addresses begin at the start of the range, because the operator may have planned fixed ones above them.
     pub(crate) is_sequential: bool,
 }
@@ -38,13 +40,17 @@ impl Layout {
         let named = options.reserved.iter();
         let named = named.map(|(name, ip)| (*ip, Some(name.clone())));
         let gateways = options.gateways_of(subnets).map(|it| (it.addr(), None));
-        let reserved = named.chain(gateways);
-        let reserved = reserved.filter_map(|(ip, name)| Some((subnets.offset_of(ip)?, name)));
+        let mut reserved: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+        for (ip, name) in gateways.chain(named) {
+            if let Some(offset) = subnets.offset_of(ip) {
+                reserved.entry(offset).or_default().push((ip, name));
+            }
+        }
         Self {
             subnets,
             range: options.range(subnets),
             has_range: !options.ranges.is_empty(),
-            reserved: reserved.collect(),
+            reserved,
             is_sequential,
         }
     }
@@ -53,11 +59,19 @@ impl Layout {
     pub(crate) fn offset_of(&self, ip: IpAddr) -> Result<u32, FixedAddressError> {
         let offset = self.subnets.offset_of(ip);
         let offset = offset.ok_or(FixedAddressError::Outside(ip))?;
-        match self.reserved.get(&offset).cloned().flatten() {
-            Some(name) => Err(FixedAddressError::Auxiliary { ip, name }),
-            None if self.is_usable(offset) => Ok(offset),
-            None => Err(FixedAddressError::Reserved(ip)),
+        if self.is_usable(offset) {
+            return Ok(offset);
         }
+        let reserved = self.reserved.get(&offset).map_or(&[][..], Vec::as_slice);
+        let is_boundary = |it: &IpNet| it.addr() == it.network() || it.addr() == it.broadcast();
+        let boundaries = self.subnets.addresses(offset).filter(is_boundary);
+        let boundaries = boundaries.map(|it| (it.addr(), None));
+        let causes = reserved.iter().cloned().chain(boundaries);
+        Err(match causes.min_by_key(|(other, _)| *other != ip) {
+            Some((other, _)) if other != ip => FixedAddressError::Paired { ip, other },
+            Some((_, Some(name))) => FixedAddressError::Auxiliary { ip, name },
+            Some((_, None)) | None => FixedAddressError::Reserved(ip),
+        })
     }
 
     /// Returns true if a container, a service or a balancer can have an offset.
@@ -90,5 +104,30 @@ impl Layout {
     pub(crate) fn needs_upgrade(&self, offset: u32) -> bool {
         let is_in_range = self.has_range && self.range.contains(&offset);
         offset == 1 || (self.subnets.vips().contains(&offset) && !is_in_range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::addresses::tests::subnets;
+    use crate::definitions::options::tests::options;
+
+    #[test]
+    fn refusal_names_the_address_that_is_reserved() {
+        let options = options("gateway=10.0.0.254 printer=fd00::9");
+        let layout = Layout::new(subnets(&["10.0.0.0/24", "fd00::/64"]), &options, true);
+        for (ip, reason) in [
+            ("10.0.0.254", "it is the gateway"),
+            ("fd00::1", "it is the gateway"),
+            ("fd00::9", "auxiliary address \"printer\""),
+            ("10.0.0.1", "and fd00::1 is reserved"),
+            ("10.0.0.9", "and fd00::9 is reserved"),
+            ("fd00::fe", "and 10.0.0.254 is reserved"),
+            ("fd00::ff", "and 10.0.0.255 is reserved"),
+        ] {
+            let refused = layout.offset_of(ip.parse().unwrap()).unwrap_err();
+            assert!(refused.to_string().contains(reason), "{refused}");
+        }
     }
 }

@@ -10,6 +10,7 @@
 //! * [`cluster`]: the definitions and addresses of a running cluster, with I/O.
 //! * [`definitions`]: networks that outlive the host that created them; their names, VNIs and subnets.
 //! * [`hosts`]: the versions of all hosts, and the gate for features that old ones would violate.
+//! * [`underlay`]: the routes and MTUs of the hosts, which default subnets and MTUs have to fit.
 //! * [`dns`]: the names of containers.
 //! * [`services`]: names with a virtual IP (VIP) in a network.
 //! * [`addresses`]: the layout of a subnet. Hosts lease *blocks* of it.
@@ -40,6 +41,7 @@ mod released;
 pub mod resolvconf;
 pub mod sandbox;
 pub mod services;
+pub mod underlay;
 
 pub use addresses::{Block, Subnets};
 pub use controller::Controller;

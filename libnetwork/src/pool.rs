@@ -72,6 +72,16 @@ pub enum FixedAddressError {
         /// Its name.
         name: String,
     },
+    /// A container with it would also get an address of the other family, and that one is reserved.
+    #[error(
+        "{ip} cannot be used: a container has the same offset in both subnets, and {other} is reserved"
+    )]
+    Paired {
+        /// The address.
+        ip: IpAddr,
+        /// The reserved address.
+        other: IpAddr,
+    },
     /// A service has it.
     #[error("service {} has the VIP {ip}", .service.escape_debug())]
     Vip {

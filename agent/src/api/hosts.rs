@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use diagnostic::Call;
+use ipnet::IpNet;
 use libnetwork::hosts;
 use networkdb::NodeName;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,18 @@ pub struct Host {
     /// Rules that its agent follows. A feature that needs one is refused until all hosts have it.
     #[schema(value_type = Vec<String>)]
     pub capabilities: BTreeSet<String>,
+    /// Largest MTU of a container that its interfaces allow; absent if it has published none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub mtu: Option<u32>,
+    /// Its UDP port for VXLAN; absent if it has published none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub data_path_port: Option<u16>,
+    /// Up to 128 of its routes; absent if it has published none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, required = false)]
+    pub routes: Vec<IpNet>,
 }
 
 impl Hosts {
@@ -58,6 +71,9 @@ impl From<hosts::Hosts> for Hosts {
             up: host.is_up,
             version: host.version,
             capabilities: host.capabilities,
+            mtu: host.underlay.as_ref().and_then(|it| it.mtu),
+            data_path_port: host.underlay.as_ref().and_then(|it| it.port),
+            routes: host.underlay.map(|it| it.routes).unwrap_or_default(),
         });
         let hosts = hosts.collect();
         Self { hosts }

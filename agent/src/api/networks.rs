@@ -13,7 +13,7 @@ use overlay_sync::Vni;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::definitions::{self, NetworkDefinition, NewNetwork};
+use super::definitions::{self, NetworkDefinition, NetworkSettings, NewNetwork};
 
 /// The networks of the cluster, and those of this host.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
@@ -47,6 +47,14 @@ pub struct NetworkDetails {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(required = false)]
     pub driver_options: BTreeMap<String, String>,
+    /// MTU of a network without `mtu`: the largest one that all hosts allowed when it was created or changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub default_mtu: Option<u32>,
+    /// Problems of a network that was just created or changed; absent if there are none, and in other answers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
 }
 
 /// A network to create. A network of this host has no VNI, MTU, labels, ranges, gateways and auxiliary addresses.
@@ -119,7 +127,41 @@ impl NetworkDetails {
             gateways: options.gateways,
             aux_addresses: options.reserved,
             driver_options: options.driver,
+            default_mtu: None,
+            warnings: Vec::new(),
         }
+    }
+
+    /// Requests to replace the settings of a network, given by id or name.
+    #[must_use]
+    pub fn put(network: &str, settings: &NetworkSettings) -> Call<Self> {
+        Call::new(Method::PUT, &["definitions", "networks", network]).with_body(settings)
+    }
+
+    /// Describes the settings of a request that this network does not have, `None` if it has all.
+    #[must_use]
+    pub fn lacks(&self, wanted: &NetworkSettings) -> Option<String> {
+        let (own, mut flags) = (&self.definition, Vec::new());
+        let name = &own.name;
+        if wanted.internal && !own.internal {
+            return Some(format!(
+                "network {name} exists and is not internal; remove it first"
+            ));
+        }
+        if let Some(mtu) = wanted
+            .mtu
+            .filter(|it| Some(*it) != own.mtu.or(self.default_mtu))
+        {
+            flags.push(format!("--mtu {mtu}"));
+        }
+        let mut labels = wanted.labels.iter();
+        if labels.any(|(name, value)| own.labels.get(name) != Some(value)) {
+            flags.push("--label NAME=VALUE".to_owned());
+        }
+        (!flags.is_empty()).then(|| {
+            let flags = flags.join(" ");
+            format!("network {name} exists with other settings; to change them, run: networkdb network update {name} {flags}")
+        })
     }
 }
 
@@ -165,8 +207,11 @@ impl From<NetworkDefinition> for NetworkDetails {
 
 impl From<libnetwork::NetworkDefinition> for NetworkDetails {
     fn from(definition: libnetwork::NetworkDefinition) -> Self {
-        let options = definition.options();
-        Self::new(definition.into(), options)
+        let (options, default_mtu) = (definition.options(), definition.default_mtu());
+        Self {
+            default_mtu,
+            ..Self::new(definition.into(), options)
+        }
     }
 }
 

@@ -16,7 +16,9 @@ pub(crate) use self::agent::{
 };
 pub(crate) use self::containers::{AttachArgs, DetachArgs, EngineAction, EngineArgs, RunArgs};
 pub(crate) use self::host::{AddArgs, UpArgs};
-pub(crate) use self::networks::{CreateNetworkArgs, NetworkAction, NetworkArgs, OutputFormat};
+pub(crate) use self::networks::{
+    CreateNetworkArgs, NetworkAction, NetworkArgs, OutputFormat, UpdateNetworkArgs,
+};
 
 /// Connects containers on many hosts, without a server to run. Shows a demo if no command is given.
 #[derive(Debug, Parser)]

@@ -1,8 +1,9 @@
-//! `networkdb network`: creates, lists, shows and removes networks.
+//! `networkdb network`: creates, changes, lists, shows and removes networks.
 
+use std::fmt;
 use std::process::ExitCode;
 
-use agent::api::definitions::{NetworkDefinition, NewNetwork};
+use agent::api::definitions::{NetworkDefinition, NetworkSettings, NewNetwork, overlay};
 use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
@@ -11,23 +12,39 @@ use diagnostic::{Client, ClientError};
 use libnetwork::Subnets;
 use serde::Serialize;
 
-use crate::commands::args::{Args, CreateNetworkArgs, NetworkAction, OutputFormat};
+use crate::commands::args::{
+    Args, CreateNetworkArgs, NetworkAction, OutputFormat, UpdateNetworkArgs,
+};
 use crate::names::line;
 use crate::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;
 
+/// A request that the agent would accept without doing what the user wants. Nothing has changed.
+#[derive(Debug)]
+struct Refused(String);
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Refused {}
+
 /// Runs the command.
 pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
     let server = match action {
         NetworkAction::Create(args) => &args.server,
+        NetworkAction::Update(args) => &args.server,
         NetworkAction::Ls(args) => &args.server,
         NetworkAction::Inspect(args) | NetworkAction::Rm(args) => &args.server,
     };
     let client = server.client()?;
     let done = match action {
         NetworkAction::Create(args) => create(&client, args).await,
+        NetworkAction::Update(args) => update(&client, args).await,
         NetworkAction::Ls(args) => list(&client, args.output).await,
         NetworkAction::Inspect(args) => inspect(&client, &args.networks, args.output).await,
         NetworkAction::Rm(args) => remove(&client, &args.networks, args.output).await,
@@ -35,6 +52,10 @@ pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
     let Err(error) = done else {
         return Ok(ExitCode::SUCCESS);
     };
+    if let Some(Refused(reason)) = error.downcast_ref() {
+        print_error(reason);
+        return Ok(ExitCode::FAILURE);
+    }
     match error.downcast_ref() {
         Some(ClientError::Refused(problem)) => {
             print_error(&problem.to_string());
@@ -70,9 +91,51 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
         }
     }
     let network = agent::call(client, &new.create()).await?;
-    match args.output {
+    let wanted = NetworkSettings {
+        mtu: new.mtu,
+        internal: new.internal,
+        labels: new.labels,
+    };
+    if let Some(reason) = network.lacks(&wanted) {
+        return Err(Refused(reason).into());
+    }
+    print_written(&network, args.output)
+}
+
+async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
+    let network = agent::call(client, &NetworkDetails::get(&args.network)).await?;
+    let NetworkDefinition {
+        id,
+        name,
+        driver,
+        mtu,
+        internal,
+        mut labels,
+        ..
+    } = network.definition;
+    if driver != overlay() {
+        let reason = format!("network {name} belongs to this host, and has no MTU and no labels");
+        return Err(Refused(reason).into());
+    }
+    labels.retain(|name, _| !args.removed_labels.contains(name));
+    labels.extend(args.labels.iter().cloned());
+    let settings = NetworkSettings {
+        mtu: args.mtu.or(mtu).filter(|mtu| *mtu > 0),
+        internal,
+        labels,
+    };
+    let changed = agent::call(client, &NetworkDetails::put(id.as_str(), &settings)).await?;
+    print_written(&changed, args.output)
+}
+
+/// Prints a network that was created or changed, and its warnings.
+fn print_written(network: &NetworkDetails, output: OutputFormat) -> Result<()> {
+    for warning in &network.warnings {
+        print_error(&format!("warning: {}", line(warning)));
+    }
+    match output {
         OutputFormat::Text => print_line(network.definition.id.as_str()),
-        OutputFormat::Json => print_json(&network)?,
+        OutputFormat::Json => print_json(network)?,
     }
     Ok(())
 }
@@ -136,7 +199,7 @@ async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> 
         for (name, value) in &details.driver_options {
             print_line(&format!("  option:   {}={}", line(name), line(value)));
         }
-        if let Some(mtu) = network.mtu {
+        if let Some(mtu) = network.mtu.or(details.default_mtu) {
             print_line(&format!("  MTU:      {mtu}"));
         }
         print_line(&format!("  internal: {}", network.internal));

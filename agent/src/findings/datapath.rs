@@ -12,6 +12,7 @@ use super::facts::{DataPathFacts, Facts, is_silent};
 use super::firewall;
 use super::tables::delete_entry;
 use super::tracker::Cause;
+use super::underlay::Defined;
 use crate::names::{argument, line, shown};
 use crate::shim::Trouble;
 
@@ -132,7 +133,9 @@ fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>
             line(reason)
         );
         let remedy = "correct its layout in the config file, then run: systemctl reload networkdb";
-        causes.push(Cause::new(Kind::Layout, id, text, remedy));
+        // A larger MTU is refused until the containers have followed.
+        let seconds = if report.syncs.is_some() { 2 } else { 0 };
+        causes.push(Cause::new(Kind::Layout, id, text, remedy).after(seconds));
     }
     if report.is_overridden {
         let text = format!(
@@ -184,6 +187,15 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
         let mut members = facts.others();
         let is_down = members.any(|it| it.addr.is_some_and(|it| it.ip() == ip) && is_silent(it));
         let (host, subject) = (facts.host(ip), format!("{}/{ip}", report.network));
+        let underlay = &facts.tables.underlay;
+        // Another port, or a host that is too small, is a finding of its own.
+        let has_other_port = underlay.ports.get(&ip).is_some_and(|it| *it != path.port);
+        if has_other_port
+            || tunnel.state == TunnelState::MtuMismatch
+                && underlay.too_large.contains(&report.network)
+        {
+            continue;
+        }
         if tunnel.state == TunnelState::Unreachable && !is_down {
             let port = path.port;
             let text = format!(
@@ -192,31 +204,46 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
             let remedy = firewall::open_port(facts, &host, Protocol::Udp, port);
             causes.push(Cause::new(Kind::Tunnel, subject, text, remedy).after(4));
         } else if tunnel.state == TunnelState::MtuMismatch {
-            let (text, remedy) = mtu_mismatch(tunnel, &host);
+            let (text, remedy) =
+                mtu_mismatch(tunnel, &host, underlay.networks.get(&report.network));
             let text = format!("network {name}: {text}");
+            let remedy = match is_searching(tunnel) {
+                true => "wait some seconds, until the largest size is known".to_owned(),
+                false => remedy,
+            };
             causes.push(Cause::new(Kind::Mtu, subject, text, remedy).after(2));
         }
     }
 }
 
-fn mtu_mismatch(tunnel: &TunnelReport, host: &str) -> (String, String) {
-    let mtu = tunnel.mtu;
-    if let Some(other) = tunnel.mtu_of_host.filter(|other| *other != mtu) {
-        let text = format!("the MTU is {mtu} on this host and {other} on {host}");
-        let least = mtu.min(other);
-        let remedy = format!(
-            "set \"mtu\": {least} in its layout on all hosts, then run: systemctl reload networkdb"
-        );
-        return (text, remedy);
-    }
-    let passes = tunnel.mtu_passes.unwrap_or_default();
-    let text = format!(
-        "packets of {mtu} bytes, its MTU, do not reach the containers of {host}; {passes} bytes do"
-    );
-    let remedy = format!(
-        "raise the MTU between the hosts, or set \"mtu\": {passes} in its layout on all hosts and run: systemctl reload networkdb"
-    );
+fn mtu_mismatch(tunnel: &TunnelReport, host: &str, defined: Option<&Defined>) -> (String, String) {
+    let (mtu, passes) = (tunnel.mtu, tunnel.mtu_passes.unwrap_or_default());
+    let other = tunnel.mtu_of_host.filter(|other| *other != mtu);
+    let (text, fits) = match other {
+        Some(other) => (
+            format!("the MTU is {mtu} on this host and {other} on {host}"),
+            mtu.min(other),
+        ),
+        None => (
+            format!(
+                "packets of {mtu} bytes, its MTU, do not reach the containers of {host}; {passes} bytes do"
+            ),
+            passes,
+        ),
+    };
+    let remedy = match defined {
+        Some(network) => network.lower_mtu(fits),
+        None => format!(
+            "set \"mtu\": {fits} in its layout on all hosts, then run: systemctl reload networkdb"
+        ),
+    };
     (text, remedy)
+}
+
+/// Returns true while the probes look for the largest packet that passes. Until then, no MTU can be advised.
+fn is_searching(tunnel: &TunnelReport) -> bool {
+    let bounds = tunnel.mtu_passes.zip(tunnel.mtu_lost);
+    tunnel.mtu_of_host == Some(tunnel.mtu) && bounds.is_some_and(|(passes, lost)| lost > passes + 1)
 }
 
 /// Finds records of endpoints that cannot be used, or that claim one address.

@@ -20,6 +20,7 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 mod tracker;
+pub(crate) mod underlay;
 
 use std::time::{Duration, Instant};
 

@@ -12,6 +12,7 @@ use percent_encoding::utf8_percent_encode;
 
 use super::records::Records;
 use super::tracker::Cause;
+use super::underlay::{self, UnderlayFacts};
 use super::{definitions, overlap};
 use crate::names::{line, shown};
 
@@ -21,6 +22,7 @@ pub(super) struct TableFacts {
     pub(super) causes: Vec<Cause>,
     /// True if endpoints belong to services.
     pub(super) has_services: bool,
+    pub(super) underlay: UnderlayFacts,
 }
 
 /// Entries of one owner in a network.
@@ -85,6 +87,7 @@ pub(super) fn walk(
             definitions::ignored_by_old_hosts(network, &unprotected, &old, &mut facts.causes);
         }
     }
+    facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
     definitions::conflicts(&networks, &mut facts.causes);
     definitions::orphans(&networks, &services, &mut facts.causes);
     definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);

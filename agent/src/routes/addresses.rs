@@ -126,6 +126,7 @@ pub(crate) fn assign_problem(error: AssignError) -> Problem {
         AssignError::Fixed(
             FixedAddressError::Outside(_)
             | FixedAddressError::Reserved(_)
+            | FixedAddressError::Paired { .. }
             | FixedAddressError::Auxiliary { .. },
         ) => Problem::unusable_address(error),
         AssignError::Fixed(_)

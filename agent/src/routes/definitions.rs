@@ -11,14 +11,17 @@ use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
 use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions, VipRequest};
-use libnetwork::definitions::NetworkOptions;
+use libnetwork::definitions::{NetworkDefinition, NetworkOptions};
 use libnetwork::hosts::Capability;
+use libnetwork::underlay::HIDES_ROUTES;
+use networkdb::WriteError;
 use networkdb::internal::engine::ConsentError;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::containers::HostEndpoints;
+use crate::findings::underlay::{hidden_routes, mtu_problem};
 
 /// Path parameters of a network.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -91,6 +94,7 @@ async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkList>,
 ///
 /// With the driver `overlay`, all live hosts have to accept it, and know it afterwards. If there is a network with the name, the
 /// driver, and the VNI, the subnets and the address options if they are given, that is returned as it is.
+/// `warnings` names settings that it lacks, routes of hosts that it hides, and hosts that are too small for it.
 #[utoipa::path(post, path = "/v1/definitions/networks", tag = "definitions", operation_id = "createNetworkDefinition",
     request_body = NetworkRequest, responses(
     (status = 200, description = "The network exists.", body = NetworkDetails),
@@ -111,8 +115,7 @@ async fn create_network(
         check_options(&all.definitions, &new, &options).await?;
     }
     if new.driver != definitions::overlay() {
-        let (status, Json(network)) = all.host.create_network(new).await?;
-        return Ok((status, Json(network.into())));
+        return create_on_host(&all, new).await;
     }
     if !new.icc {
         return Err(Problem::shape(
@@ -136,11 +139,12 @@ async fn create_network(
             new.name
         )));
     }
-    let settings = cluster::NetworkSettings {
+    let wanted = NetworkSettings {
         mtu: new.mtu,
         internal: new.internal,
         labels: new.labels,
     };
+    let settings = of_cluster(wanted.clone());
     let new = cluster::NewNetwork {
         name: new.name,
         vni: new.vni,
@@ -148,7 +152,14 @@ async fn create_network(
         settings,
     };
     let created = all.definitions.create_network_with(&new, &options).await;
-    let created = created.map_err(create_problem)?;
+    let (created, unstored) = match created {
+        Err(CreateError::Consent(ConsentError::Write(WriteError::NotStored { reason }))) => {
+            let definition = all.definitions.network(new.name.as_str()).await;
+            let (definition, is_new) = (definition.map_err(change_problem)?, true);
+            (Created { definition, is_new }, Some(reason))
+        }
+        created => (created.map_err(create_problem)?, None),
+    };
     let (found, subnets) = (created.definition.options(), created.definition.subnets);
     if has_options && !found.has_addresses_of(&options, subnets) {
         let name = new.name;
@@ -156,7 +167,59 @@ async fn create_network(
             format!("network {name} exists with other ranges, gateways or auxiliary addresses");
         return Err(Problem::defined(text));
     }
-    Ok(reply(created))
+    let mut details = with_warnings(&all.definitions, &created.definition, unstored).await?;
+    details.warnings.extend(details.lacks(&wanted));
+    Ok((reply::<_, NetworkDetails>(created).0, Json(details)))
+}
+
+/// Creates a network of this host.
+async fn create_on_host(
+    all: &Networks,
+    new: definitions::NewNetwork,
+) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
+    // The operator may choose the subnet of the gateway, but containers need it as their way out.
+    if new.name.as_str() == "networkdb-gateway" && (new.internal || new.driver != "bridge") {
+        return Err(Problem::shape(
+            "the name networkdb-gateway is reserved for a bridge that is not internal",
+        ));
+    }
+    let (status, Json(network)) = all.host.create_network(new).await?;
+    let hosts = all.definitions.hosts().await?;
+    let own = hosts.iter().filter(|host| host.id == *all.host.db.id());
+    let own = own.cloned().collect();
+    let hidden = hidden_routes(network.name.as_str(), network.subnets, &own, true);
+    let mut details = NetworkDetails::from(network);
+    details.warnings.extend(hidden);
+    Ok((status, Json(details)))
+}
+
+/// Describes a network that was just written. `unstored` is the error of the disk, if there was one.
+async fn with_warnings(
+    cluster: &Definitions,
+    network: &NetworkDefinition,
+    unstored: Option<String>,
+) -> Result<NetworkDetails, Problem> {
+    let (hosts, name) = (cluster.hosts().await?, network.name.as_str());
+    let mut details = NetworkDetails::from(network.clone());
+    if !network.labels.contains_key(HIDES_ROUTES) {
+        let hidden = hidden_routes(name, network.subnets, &hosts, true);
+        details.warnings.extend(hidden);
+    }
+    let mtu = mtu_problem(network, &cluster.known_networks(), &hosts);
+    let mtu = mtu.map(|(text, remedy)| format!("{text}; {remedy}"));
+    let unstored = unstored.map(|reason| {
+        format!("network {name} exists in the cluster, but is not on the disk of this host yet: {reason}")
+    });
+    details.warnings.extend(mtu.into_iter().chain(unstored));
+    Ok(details)
+}
+
+fn of_cluster(settings: NetworkSettings) -> cluster::NetworkSettings {
+    cluster::NetworkSettings {
+        mtu: settings.mtu,
+        internal: settings.internal,
+        labels: settings.labels,
+    }
 }
 
 /// Refuses address options that a network cannot have, or that a host would ignore.
@@ -214,14 +277,15 @@ async fn change_network(
     PathParams(path): PathParams<NetworkPath>,
     JsonBody(settings): JsonBody<NetworkSettings>,
 ) -> Result<Json<NetworkDetails>, Problem> {
-    let settings = cluster::NetworkSettings {
-        mtu: settings.mtu,
-        internal: settings.internal,
-        labels: settings.labels,
+    let (cluster, settings) = (&all.definitions, of_cluster(settings));
+    let (changed, unstored) = match cluster.change_network(&path.network, &settings).await {
+        Err(ChangeError::Write(WriteError::NotStored { reason })) => {
+            (cluster.network(&path.network).await, Some(reason))
+        }
+        changed => (changed, None),
     };
-    let changed = all.definitions.change_network(&path.network, &settings);
-    let changed = changed.await;
-    Ok(Json(changed.map_err(change_problem)?.into()))
+    let changed = changed.map_err(change_problem)?;
+    Ok(Json(with_warnings(cluster, &changed, unstored).await?))
 }
 
 /// Removes a network from the cluster or from this host.
@@ -242,8 +306,11 @@ async fn remove_network(
                 // Its last container may have been removed a moment ago.
                 docker.settle().await;
             }
-            let removed = all.definitions.remove_network(&path.network).await;
-            removed.map_err(change_problem)?;
+            match all.definitions.remove_network(&path.network).await {
+                // The cluster has lost the network, and the disk is a finding.
+                Err(ChangeError::Write(WriteError::NotStored { .. })) => {}
+                removed => removed.map_err(change_problem)?,
+            }
         }
     }
     Ok(StatusCode::NO_CONTENT)

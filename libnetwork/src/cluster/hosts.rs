@@ -41,9 +41,36 @@ impl Definitions {
         require(&self.node, capability).await
     }
 
+    /// Returns the hosts, for a decision that depends on their underlays. Waits up to 1.5 s for the records of hosts that have
+    /// just joined, but only once for each, because an old one never publishes any.
+    pub(super) async fn settled_hosts(&self) -> Result<Hosts, Closed> {
+        let (me, mut pauses) = (self.node.id(), 0);
+        loop {
+            let mut hosts: Vec<Host> = self.hosts().await?.iter().cloned().collect();
+            let Some(own) = self.local.borrow().as_ref().map(|it| it.underlay.clone()) else {
+                return Ok(hosts.into_iter().collect());
+            };
+            let with_record = hosts.iter().filter(|host| host.name.is_some());
+            let with_record: BTreeSet<&NodeId> = with_record.map(|host| &host.id).collect();
+            // A new member is attached a moment after it has joined.
+            let live = self.node.cluster_peers().into_iter().map(|peer| peer.id);
+            let missing: BTreeSet<NodeId> = live.filter(|id| !with_record.contains(id)).collect();
+            if pauses == PUBLISH_PAUSES || missing.is_subset(&self.awaited.lock()) {
+                *self.awaited.lock() = missing;
+                if let Some(host) = hosts.iter_mut().find(|host| host.id == *me) {
+                    host.underlay = Some(own);
+                }
+                return Ok(hosts.into_iter().collect());
+            }
+            pauses += 1;
+            sleep(PAUSE).await;
+        }
+    }
+
     /// Writes the record of this host, unless the table has it.
     pub(super) async fn publish_host(&self, status: NodeStatus) -> Result<(), WriteError> {
-        let record = HostRecord::new(status.hostname, self.version.to_string(), status.epoch);
+        let mut record = HostRecord::new(status.hostname, self.version.to_string(), status.epoch);
+        record.underlay = self.local.borrow().as_ref().map(|it| it.underlay.clone());
         let value = serde_json::to_vec(&record).expect("texts and numbers are JSON");
         let (me, records) = (self.node.id(), records(&self.node));
         let stored = records.get(&key(me)).ok().flatten();
@@ -137,7 +164,7 @@ fn key(host: &NodeId) -> String {
 }
 
 /// Returns the records, those of failed hosts included. Ignores invalid ones, and those that another host has written.
-fn known_records(db: &NetworkDb) -> BTreeMap<NodeId, HostRecord> {
+pub(super) fn known_records(db: &NetworkDb) -> BTreeMap<NodeId, HostRecord> {
     let mut records = BTreeMap::new();
     each_record(db.store(), &table(), "", |record, value| {
         let owner = &record.owner().node;

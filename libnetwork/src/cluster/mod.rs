@@ -9,6 +9,7 @@ mod hosts;
 pub mod leases;
 mod networks;
 mod services;
+mod underlay;
 mod upkeep;
 
 use std::collections::BTreeSet;
@@ -22,6 +23,8 @@ use networkdb::{
     WriteError,
 };
 use overlay_sync::network::NetworkConfigError;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::decoded::Decoded;
@@ -64,6 +67,10 @@ pub struct Definitions {
     version: Arc<str>,
     /// Networks that this host was attached to when it started.
     resumed: Arc<[NetworkId]>,
+    /// The network of this host, `None` without a data path.
+    pub(crate) local: watch::Sender<Option<underlay::Local>>,
+    /// Live hosts without a record that this one has waited for.
+    awaited: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 /// A definition that was created, or that existed.
@@ -194,6 +201,8 @@ impl Definitions {
             cluster: cluster(),
             version: hosts::LIBRARY_VERSION.into(),
             resumed: node.networks().into(),
+            local: watch::Sender::new(None),
+            awaited: Arc::default(),
         })
     }
 

@@ -1,16 +1,17 @@
 //! Calls that create, change and remove networks.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 use networkdb::{Closed, Entry, Mirror, NetworkError, WriteError};
 use overlay_sync::Vni;
+use overlay_sync::kernel::routes::Routes;
+use tracing::warn;
 
 use super::{ChangeError, CreateError, Created, Definitions, Proposal, Undefined};
 use crate::addresses::Subnets;
 use crate::definitions::{Name, NetworkDefinition, NetworkOptions, Networks, check_removal};
+use crate::hosts::Hosts;
 
 /// A network to create. The host chooses what is not given.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -28,7 +29,7 @@ pub struct NewNetwork {
 /// The settings of a network that can change.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct NetworkSettings {
-    /// MTU of the containers, in bytes. Default: the MTU of the underlay minus the encapsulation overhead.
+    /// MTU of the containers, in bytes. Default: the largest one that all hosts allow at this moment.
     pub mtu: Option<u32>,
     /// Containers reach only each other, and nothing outside of the network.
     pub internal: bool,
@@ -49,7 +50,7 @@ impl NewNetwork {
         &self,
         options: &NetworkOptions,
         known: &Networks,
-        occupied: &[IpNet],
+        (hosts, occupied): (&Hosts, &[IpNet]),
     ) -> Result<Proposal<NetworkDefinition>, CreateError> {
         if let Some(existing) = known.iter().find(|other| self.is_defined_by(other)) {
             return Ok(Proposal::Exists(existing.clone(), existing.id().into()));
@@ -77,7 +78,7 @@ impl NewNetwork {
             labels,
             unknown: BTreeMap::new(),
         };
-        let definition = definition.with_options(options)?;
+        let definition = with_default_mtu(definition.with_options(options)?, hosts);
         definition.config()?;
         if let Some(conflict) = known.conflict(&definition) {
             return Err(conflict.into());
@@ -133,14 +134,15 @@ impl Definitions {
         options: &NetworkOptions,
     ) -> Result<Created<NetworkDefinition>, CreateError> {
         self.attach().await?;
-        let occupied = self.occupied().await?;
-        let propose = |_| new.propose(options, &self.known_networks(), &occupied);
+        let hosts = self.settled_hosts().await?;
+        let occupied = self.occupied(&hosts).await?;
+        let propose = |_| new.propose(options, &self.known_networks(), (&hosts, &occupied));
         self.create(&self.networks, propose, |_, _| None).await
     }
 
     /// Returns a subnet that a new network can have, `None` if none is left.
     pub async fn free_subnet(&self, name: &Name) -> Result<Option<IpNet>, Closed> {
-        let occupied = self.occupied().await?;
+        let occupied = self.occupied(&self.settled_hosts().await?).await?;
         let subnet = self.known_networks().default_subnet(name, &occupied);
         Ok(subnet.map(IpNet::V4))
     }
@@ -152,6 +154,7 @@ impl Definitions {
         settings: &NetworkSettings,
     ) -> Result<NetworkDefinition, ChangeError> {
         self.attach().await?;
+        let hosts = self.settled_hosts().await?;
         loop {
             let (record, definition) = self.network_record(id_or_name)?;
             let NetworkSettings {
@@ -165,6 +168,7 @@ impl Definitions {
                 labels,
                 ..definition
             };
+            let changed = with_default_mtu(changed, &hosts);
             changed.config()?;
             match self.networks.update_if(&record, &changed.encode()).await {
                 Ok(_) => return Ok(changed),
@@ -208,46 +212,28 @@ impl Definitions {
         })
     }
 
-    /// Returns the addresses of all members and the routes of this host.
-    async fn occupied(&self) -> Result<Vec<IpNet>, Closed> {
+    /// Returns the addresses of all members and the routes of all hosts. Those of this host are current and complete.
+    async fn occupied(&self, hosts: &Hosts) -> Result<Vec<IpNet>, Closed> {
         let members = self.node.members().await?.into_iter();
         let addresses = members.filter_map(|member| Some(IpNet::from(member.addr?.ip())));
-        Ok(addresses.chain(routes()).collect())
+        Ok(addresses.chain(hosts.occupied()).chain(routes()).collect())
     }
 }
 
-/// Returns the IPv4 routes of this host.
+/// Gives a network without an MTU the largest one that all hosts allow.
+fn with_default_mtu(network: NetworkDefinition, hosts: &Hosts) -> NetworkDefinition {
+    let smallest = hosts.smallest_mtu().filter(|_| network.mtu.is_none());
+    let mtu = smallest.map(|(_, mtu)| mtu.max(network.mtu_min()));
+    network.with_default_mtu(mtu)
+}
+
+/// Returns the routes and addresses of this host.
 pub(crate) fn routes() -> Vec<IpNet> {
-    // Without the file there are none.
-    let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
-    routes.lines().filter_map(route).collect()
-}
-
-/// Reads a line of `/proc/net/route`, with addresses in hexadecimal as they are in memory.
-fn route(line: &str) -> Option<IpNet> {
-    let address = |field: usize| {
-        let field = line.split_whitespace().nth(field)?;
-        let bytes = u32::from_str_radix(field, 16).ok()?.to_ne_bytes();
-        Some(IpAddr::V4(Ipv4Addr::from(bytes)))
-    };
-    IpNet::with_netmask(address(1)?, address(7)?).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[cfg(target_endian = "little")]
-    fn routes_are_read() {
-        let text = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
-                    eth0\t00000000\t010200C0\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
-                    eth0\t0002000A\t00000000\t0001\t0\t0\t0\t00FEFFFF\t0\t0\t0\n";
-        let routes: Vec<String> = text
-            .lines()
-            .filter_map(route)
-            .map(|it| it.to_string())
-            .collect();
-        assert_eq!(routes, ["0.0.0.0/0", "10.0.2.0/23"]);
-    }
+    let routes = Routes::open().and_then(|mut routes| routes.list());
+    let routes = routes.inspect_err(|error| warn!(%error, "a new subnet may hide a route"));
+    routes
+        .into_iter()
+        .flatten()
+        .map(|route| route.net)
+        .collect()
 }

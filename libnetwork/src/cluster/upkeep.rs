@@ -44,8 +44,13 @@ impl Definitions {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut checked, mut stale) = (CheckedVips::default(), Vec::new());
         let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
+        let mut local = self.local.subscribe();
         for check in 1_u64.. {
-            tick.tick().await;
+            tokio::select! {
+                biased;
+                _ = tick.tick() => {}
+                _ = local.changed() => {}
+            }
             let status = match self.node.status().await {
                 Ok(status) if status.has_left => continue,
                 Ok(status) => status,

@@ -3,24 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::{Key, NetworkError, NetworkId, Table, WriteError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use super::{CreateError, DetachError, Host, delete};
-use crate::addresses::{Subnets, overlap};
+use super::{CreateError, DetachError, GATEWAY, Host, delete};
+use crate::addresses::Subnets;
 use crate::cluster::leases::{AssignError, disk};
-use crate::definitions::Name;
+use crate::definitions::{Name, Networks};
 use crate::drivers::{Driver, Network};
 use crate::layout::Layout;
 use crate::pool::FixedAddressError;
-
-/// Default subnets are in this range, and have this prefix length. Networks of the cluster are in 10.0.0.0/8.
-const RANGE: u32 = 172 << 24 | 16 << 16;
-const RANGE_PREFIX: u8 = 12;
-const SUBNET_PREFIX: u8 = 20;
+use crate::underlay::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
 
 /// A network to create on this host.
 #[derive(Clone, Debug)]
@@ -188,27 +184,15 @@ impl LocalNetworks {
         })
     }
 
-    /// Returns a subnet that no other network has, and no route of this host.
-    fn free_subnet(&self) -> Option<Subnets> {
-        let all = self.all();
-        let used: Vec<IpNet> = all
-            .iter()
-            .filter_map(|stored| stored.network.subnets)
-            .flat_map(Subnets::iter)
-            .collect();
-        let routes = crate::cluster::routes();
-        let mut candidates = (0..1 << (SUBNET_PREFIX - RANGE_PREFIX)).filter_map(|number: u32| {
-            let first = RANGE | number << (32 - SUBNET_PREFIX);
-            Ipv4Net::new(first.into(), SUBNET_PREFIX)
-                .ok()
-                .map(IpNet::V4)
-        });
-        let is_free = |subnet: &IpNet| {
-            let mut others = used.iter().chain(&routes);
-            !others.any(|other| other.prefix_len() > 0 && overlap(subnet, other))
-        };
-        let free = candidates.find(is_free);
-        free.and_then(|subnet| Subnets::new([subnet]).ok())
+    /// Returns a subnet that no other network has, of this host or of the cluster. It avoids the routes of this host.
+    fn free_subnet(&self, cluster: &Networks) -> Option<Subnets> {
+        let own = self.all().into_iter().filter_map(|it| it.network.subnets);
+        let used = own.chain(cluster.iter().map(|network| network.subnets));
+        let used: Vec<IpNet> = used.flat_map(Subnets::iter).collect();
+        let all = |range| (0..subnets_in(range)).map(move |number| subnet_of(range, number));
+        let candidates = HOST_RANGES.into_iter().flat_map(all);
+        let free = free_subnet(candidates, &used, &crate::cluster::routes())?;
+        Subnets::new([free.into()]).ok()
     }
 }
 
@@ -218,10 +202,19 @@ impl Host {
         let driver = self.driver(&new.driver);
         let driver = driver.ok_or(CreateError::NoDriver(new.driver))?;
         let _creation = self.networks.creation.lock().await;
-        if let Ok((other, _)) = self.network(new.name.as_str()).await {
+        // Release 86a5d80 let a network of the cluster have the name of the gateway.
+        let other = match new.name.as_str() {
+            GATEWAY => self.networks.find(GATEWAY),
+            name => self.network(name).await.ok().map(|(other, _)| other),
+        };
+        if let Some(other) = other {
             return Err(CreateError::Exists(other.name));
         }
-        let subnets = new.subnets.or_else(|| self.networks.free_subnet());
+        let free = || {
+            self.networks
+                .free_subnet(&crate::cluster::networks(&self.db))
+        };
+        let subnets = new.subnets.or_else(free);
         let id = self.new_id(new.name.as_str());
         let subnets = subnets.map(|subnets| self.add_gateway_subnet(&new.name, subnets));
         let network = Network {

@@ -15,6 +15,7 @@ mod error;
 mod gateway;
 mod local;
 mod locks;
+mod mtu;
 mod names;
 mod namespaces;
 mod port_range;
@@ -85,6 +86,8 @@ struct Host {
     names: Names,
     /// The object in a key is the id of an endpoint or of a network.
     faults: Faults,
+    /// `None` until [`Controller::follow_mtus`] runs.
+    mtus: tokio::sync::Mutex<Option<mtu::Mtus>>,
     /// A task that needs several locks takes them in this order.
     endpoint_locks: Locks,
     gateway_locks: Locks,
@@ -129,6 +132,7 @@ impl Controller {
         let host = Arc::new(Host {
             names: Names::restore(shim, is_used),
             faults: Faults::default(),
+            mtus: tokio::sync::Mutex::default(),
             held: db.typed_table(&disk::network_of(db.id()), &disk::table("held")),
             ids: AtomicU64::default(),
             namespaces,
@@ -182,7 +186,9 @@ impl Controller {
             true => Owner::Engine(None),
             false => Owner::Caller,
         };
-        run_to_end(async move { host.attach(&network, new, owner).await }).await
+        let endpoint = run_to_end(async move { host.attach(&network, new, owner).await }).await?;
+        self.0.fit_new(&endpoint).await;
+        Ok(endpoint)
     }
 
     /// Disconnects a container from a network, which is given by id or name.

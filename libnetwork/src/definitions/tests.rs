@@ -7,7 +7,7 @@ pub(crate) fn name(text: &str) -> Name {
     text.to_owned().try_into().unwrap()
 }
 
-fn network(text: &str, vni: u32, subnet: &str) -> NetworkDefinition {
+pub(crate) fn network(text: &str, vni: u32, subnet: &str) -> NetworkDefinition {
     NetworkDefinition {
         name: name(text),
         vni: Vni::new(vni).unwrap(),
@@ -162,15 +162,24 @@ fn defaults_are_free_and_avoid_members_and_routes() {
     let outside = known.default_subnet(&app, &lan).unwrap();
     assert!(!lan[1].contains(&IpNet::V4(outside)));
     let vpn = [net("0.0.0.0/0"), net("10.0.0.0/8")];
-    assert_eq!(known.default_subnet(&app, &vpn), Some(second));
+    let beside = known.default_subnet(&app, &vpn).unwrap();
+    assert!(net("100.64.0.0/11").contains(&IpNet::V4(beside)));
+    let halves = [net("0.0.0.0/1"), net("128.0.0.0/1")];
+    assert_eq!(known.default_subnet(&app, &halves), Some(second));
+    let both = [net("10.0.0.0/8"), net("100.64.0.0/10")];
+    assert_eq!(known.default_subnet(&app, &both), Some(second));
 }
 
 #[test]
 fn default_subnets_are_used_up_before_there_is_none() {
     let app = name("app");
-    let all: BTreeMap<u32, u32> = app.candidates(SUBNETS).map(|number| (number, 0)).collect();
+    let all: BTreeMap<u32, u32> = app.candidates(4_096).map(|number| (number, 0)).collect();
     assert_eq!(all.len(), 4_096);
-    let full: Networks = [network("all", 5_000, "10.0.0.0/8")].into_iter().collect();
+    let full = [("all", "10.0.0.0/8"), ("rest", "100.64.0.0/11")];
+    let full: Networks = full
+        .map(|(name, subnet)| network(name, 5_000, subnet))
+        .into_iter()
+        .collect();
     assert_eq!(full.default_subnet(&app, &[]), None);
     assert_eq!(app.candidates(0).next(), None);
 }

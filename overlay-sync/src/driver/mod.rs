@@ -131,6 +131,7 @@ pub(crate) enum Request {
         oneshot::Sender<Vec<(NetworkId, String)>>,
     ),
     SetDefinitions(BTreeMap<NetworkId, NetworkConfig>),
+    RetryLayouts,
     SetSourceLeases(SourceLeases),
     Register(
         Box<Registration>,
@@ -294,6 +295,13 @@ impl DataPath {
     ) -> Result<(), Ended> {
         let request = Request::SetDefinitions(configs);
         self.requests.send(request).await.map_err(|_| Ended)
+    }
+
+    /// Tries the refused configurations again, for example because the interfaces of containers have got a larger MTU.
+    #[doc(hidden)]
+    pub async fn retry_layouts(&self) -> Result<(), Ended> {
+        let sent = self.requests.send(Request::RetryLayouts).await;
+        sent.map_err(|_| Ended)
     }
 
     /// Returns the subnets in which the balancer needs an address, now and after each change.
@@ -526,6 +534,10 @@ impl<K: Kernel> Driver<K> {
             }
             Request::SetDefinitions(configs) => {
                 self.watcher.set_definitions(configs, &mut self.reconciler);
+            }
+            Request::RetryLayouts => {
+                self.reconciler.handle_notification(&Notification::Underlay);
+                self.watcher.load_started(&mut self.reconciler);
             }
             Request::SetSourceLeases(leases) => self.reconciler.set_source_leases(leases),
             Request::Register(registration, to) => {

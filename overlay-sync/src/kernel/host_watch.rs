@@ -182,7 +182,7 @@ impl HostWatch {
 }
 
 /// Returns the same socket for tokio, which treats all sockets for datagrams alike.
-fn asynchronous(socket: &netlink_sys::Socket) -> io::Result<UnixDatagram> {
+pub(super) fn asynchronous(socket: &netlink_sys::Socket) -> io::Result<UnixDatagram> {
     let socket = Datagrams::from(socket.as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
     UnixDatagram::from_std(socket)

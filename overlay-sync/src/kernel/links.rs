@@ -79,7 +79,7 @@ pub(super) struct Link {
     kind: Option<String>,
     vxlan: Option<Vxlan>,
     /// Index of the other end of a veth pair.
-    peer: u32,
+    pub(super) peer: u32,
     /// Namespace of the other end, as numbered in this one; `None` if it is the same.
     peer_namespace: Option<i32>,
 }

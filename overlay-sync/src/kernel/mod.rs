@@ -20,6 +20,7 @@ pub mod lock;
 pub mod memory;
 mod monitor;
 pub mod mounts;
+mod mtu;
 pub mod netlink;
 pub mod netns;
 mod op;
@@ -28,6 +29,8 @@ pub mod queries;
 mod redirect;
 mod relay;
 mod reserved;
+#[doc(hidden)]
+pub mod routes;
 mod rows;
 mod rules;
 mod settings;

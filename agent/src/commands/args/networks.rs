@@ -19,8 +19,12 @@ pub(crate) struct NetworkArgs {
 pub(crate) enum NetworkAction {
     /// Create a network, and print its id
     ///
-    /// Prints the id as well if the same network exists.
+    /// Prints the id as well if the network exists and has the given settings.
     Create(CreateNetworkArgs),
+    /// Change the MTU or the labels of a network of the cluster
+    ///
+    /// Running containers follow.
+    Update(UpdateNetworkArgs),
     /// List the networks
     Ls(ListNetworksArgs),
     /// Show networks
@@ -37,11 +41,11 @@ pub(crate) struct CreateNetworkArgs {
     /// overlay for all hosts, bridge for this one, or the name of a network plugin for Docker
     #[arg(short, long, value_name = "NAME", default_value = "overlay")]
     pub(crate) driver: String,
-    /// Subnet, at most one of IPv4 and one of IPv6 [default: a free /20 of 10.0.0.0/8, or of 172.16.0.0/12 on one host]
-    #[arg(long = "subnet", value_name = "CIDR")]
+    /// Subnet, at most one of IPv4 and one of IPv6 [default: a /20 that hides no route of a host]
+    #[arg(long = "subnet", value_name = "CIDR", value_parser = subnet)]
     pub(crate) subnets: Vec<IpNet>,
     /// Part of a subnet from which containers and services get automatic addresses [default: the whole subnet]
-    #[arg(long = "ip-range", value_name = "CIDR", requires = "subnets", value_parser = range)]
+    #[arg(long = "ip-range", value_name = "CIDR", requires = "subnets", value_parser = subnet)]
     pub(crate) ip_ranges: Vec<IpNet>,
     /// Gateway of a subnet [default: its first address]
     #[arg(long = "gateway", value_name = "IP", requires = "subnets")]
@@ -52,7 +56,7 @@ pub(crate) struct CreateNetworkArgs {
     /// VXLAN network identifier [default: a free one]
     #[arg(long, value_parser = vni)]
     pub(crate) vni: Option<Vni>,
-    /// MTU of the containers [default: that of the hosts minus the encapsulation overhead]
+    /// MTU of the containers [default: the largest one that all hosts allow]
     #[arg(long, value_name = "BYTES")]
     pub(crate) mtu: Option<u32>,
     /// Containers reach nothing outside of the network
@@ -64,6 +68,27 @@ pub(crate) struct CreateNetworkArgs {
     /// Label
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+pub(crate) struct UpdateNetworkArgs {
+    /// Name or id
+    pub(crate) network: String,
+    /// MTU of the containers; 0 for the largest one that all hosts allow
+    #[arg(long, value_name = "BYTES", group = "change")]
+    pub(crate) mtu: Option<u32>,
+    /// Label to add or to replace
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label, group = "change")]
+    pub(crate) labels: Vec<(String, String)>,
+    /// Label to remove
+    #[arg(long = "label-rm", value_name = "NAME", group = "change")]
+    pub(crate) removed_labels: Vec<String>,
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     pub(crate) output: OutputFormat,
@@ -110,9 +135,18 @@ fn vni(text: &str) -> Result<Vni, String> {
     vni.ok_or_else(|| format!("expected a number from {} to {}", Vni::MIN, Vni::MAX))
 }
 
-fn range(text: &str) -> Result<IpNet, &'static str> {
-    let expected = "expected an address with a prefix length, as in 10.0.1.0/24";
-    text.parse().map_err(|_| expected)
+/// Parses a subnet. The error shows the right form of a text with a netmask or without a length.
+fn subnet(text: &str) -> Result<IpNet, String> {
+    text.trim().parse().map_err(|_| {
+        let (address, mask) = text.split_once('/').unwrap_or((text, ""));
+        let meant = address.trim().parse().ok().and_then(|ip: IpAddr| {
+            let usual = IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 });
+            let masked = mask.parse().ok().map(|mask| IpNet::with_netmask(ip, mask));
+            masked.and_then(Result::ok).or(usual.ok())
+        });
+        let example = meant.map_or("10.0.1.0/24".to_owned(), |net| net.trunc().to_string());
+        format!("expected an address with a prefix length, as in {example}")
+    })
 }
 
 fn aux_address(text: &str) -> Result<(String, IpAddr), &'static str> {

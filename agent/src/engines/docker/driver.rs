@@ -94,22 +94,27 @@ impl Docker {
         })
     }
 
-    /// Creates Docker's gateway network if Docker is about to, and could choose a subnet that a network of the cluster has.
+    /// Creates Docker's gateway network if Docker is about to, and could choose a subnet that a network of the cluster has, or an
+    /// MTU that is too large for this host.
     async fn prepare_gateway(&self) -> Result<()> {
         let networks = self.reconciler.networks();
         let is_in_pools = |subnet: &IpNet| matches!(subnet.addr(), IpAddr::V4(ip) if ip.is_private() && ip.octets()[0] != 10);
         let mut exposed = networks
             .iter()
             .filter(|(it, _)| it.is_ours && !it.settings.internal);
+        let mtu = self.definitions.outside_mtu().filter(|mtu| *mtu < 1_500);
         if networks.iter().any(|(it, _)| it.is_gateway)
-            || !exposed.any(|(it, _)| it.settings.subnets.iter().any(is_in_pools))
+            || !exposed.any(|(it, _)| mtu.is_some() || it.settings.subnets.iter().any(is_in_pools))
         {
             return Ok(());
         }
         let _alone = self.gateway.lock().await;
         let snapshot = self.client.observe(false).await?.unwrap_or_default();
         if !snapshot.networks.iter().any(|it| it.is_gateway) {
-            let request = describe::gateway(self.free_subnet(false, None).await?);
+            let mut request = describe::gateway(self.free_subnet(false, None).await?);
+            if let Some(mtu) = mtu {
+                request["Options"]["com.docker.network.driver.mtu"] = mtu.to_string().into();
+            }
             self.client
                 .create(&request)
                 .await

@@ -1,0 +1,153 @@
+//! Findings about hosts that do not fit the networks or each other: routes, MTUs and VXLAN ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use agent::api::Kind;
+use libnetwork::hosts::{Host, Hosts};
+use libnetwork::underlay::HIDES_ROUTES;
+use libnetwork::{NetworkDefinition, Networks};
+
+use super::tracker::Cause;
+
+/// Default UDP port of VXLAN.
+const PORT: u16 = 4_789;
+
+/// Largest number of findings of each sort.
+const FINDINGS_MAX: usize = 20;
+
+/// Largest number of routes that a text names.
+const ROUTES_MAX: usize = 3;
+
+/// The results that findings about tunnels depend on.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UnderlayFacts {
+    /// The defined networks by id.
+    pub(super) networks: BTreeMap<String, Defined>,
+    /// VXLAN ports by tunnel address.
+    pub(super) ports: BTreeMap<IpAddr, u16>,
+    /// Ids of the networks that a host is too small for.
+    pub(super) too_large: BTreeSet<String>,
+}
+
+/// A defined network.
+#[derive(Clone, Debug)]
+pub(super) struct Defined {
+    /// The name, or the id if the name means another network.
+    argument: String,
+    mtu_min: u32,
+}
+
+impl Defined {
+    fn new(network: &NetworkDefinition, networks: &Networks) -> Self {
+        let has_name = networks.find(network.name.as_str()) == Some(network);
+        Self {
+            argument: match has_name {
+                true => network.name.to_string(),
+                false => network.id().to_string(),
+            },
+            mtu_min: network.mtu_min(),
+        }
+    }
+
+    /// Returns the remedy for a network whose packets must not be larger than `mtu`.
+    pub(super) fn lower_mtu(&self, mtu: u32) -> String {
+        match self.mtu_min.checked_sub(mtu).filter(|lacks| *lacks > 0) {
+            Some(lacks) => format!(
+                "raise the MTU between the hosts by {lacks} bytes, because the network needs {}",
+                self.mtu_min
+            ),
+            None => format!(
+                "run: networkdb network update {} --mtu {mtu}",
+                self.argument
+            ),
+        }
+    }
+}
+
+/// Compares the hosts with the networks and with each other.
+pub(super) fn find(networks: &Networks, hosts: &Hosts, causes: &mut Vec<Cause>) -> UnderlayFacts {
+    let (mut facts, mut mtus, mut routes) = (UnderlayFacts::default(), Vec::new(), Vec::new());
+    for network in networks.iter() {
+        let (id, defined) = (network.id().to_string(), Defined::new(network, networks));
+        if let Some((text, remedy)) = mtu_problem(network, networks, hosts) {
+            mtus.push(Cause::new(Kind::Mtu, &id, text, remedy));
+            facts.too_large.insert(id.clone());
+        }
+        if !network.labels.contains_key(HIDES_ROUTES)
+            && let Some(text) = hidden_routes(network.name.as_str(), network.subnets, hosts, false)
+        {
+            let remedy = format!(
+                "remove the route, or remove the containers of the network and run: networkdb network rm {} && networkdb network create {}",
+                defined.argument, network.name
+            );
+            let subject = format!("{id}/routes");
+            routes.push(Cause::new(Kind::Definition, subject, text, remedy));
+        }
+        facts.networks.insert(id, defined);
+    }
+    causes.extend(mtus.into_iter().take(FINDINGS_MAX));
+    causes.extend(routes.into_iter().take(FINDINGS_MAX));
+    if let Some((common, others)) = hosts.other_ports(PORT) {
+        let others = others.into_iter().take(FINDINGS_MAX);
+        causes.extend(others.map(|(host, port)| other_port(host, port, common)));
+    }
+    let underlays = hosts.iter().filter_map(|host| host.underlay.as_ref());
+    facts.ports = underlays.filter_map(|it| it.address.zip(it.port)).collect();
+    facts
+}
+
+/// Describes a host that is too small for a network, and returns that with the remedy.
+pub(crate) fn mtu_problem(
+    network: &NetworkDefinition,
+    networks: &Networks,
+    hosts: &Hosts,
+) -> Option<(String, String)> {
+    let is_below_min = |(_, mtu): &(&Host, u32)| *mtu < network.mtu_min();
+    let too_small = hosts.too_small_for(network);
+    let (host, mtu) = too_small.or(hosts.smallest_mtu().filter(is_below_min))?;
+    let name = &network.name;
+    let text = match network.mtu.or(network.default_mtu()) {
+        Some(own) => format!("network {name} has the MTU {own}, but host {host} allows only {mtu}"),
+        None => format!("network {name} has a larger MTU than the {mtu} that host {host} allows"),
+    };
+    Some((text, Defined::new(network, networks).lower_mtu(mtu)))
+}
+
+/// Describes the routes that the subnets of a network hide. Those that are wide count only `with_wide`.
+pub(crate) fn hidden_routes(
+    name: &str,
+    subnets: libnetwork::Subnets,
+    hosts: &Hosts,
+    with_wide: bool,
+) -> Option<String> {
+    let hidden = hosts.hidden_routes(subnets, with_wide);
+    let named = hidden.iter().take(ROUTES_MAX);
+    let named = named.map(|it| format!("to {} of host {}", it.route, it.host));
+    let named = named.collect::<Vec<_>>().join(", ");
+    let more = match hidden.len().saturating_sub(ROUTES_MAX) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    Some(format!(
+        "network {name} has the subnet {}, so its containers do not reach those addresses by the route {named}{more}",
+        hidden.first()?.subnet
+    ))
+}
+
+fn other_port(host: &Host, port: u16, common: u16) -> Cause {
+    let text = format!(
+        "host {host} has the VXLAN port {port} and the cluster {common}, so their containers do not reach each other"
+    );
+    let remedy = format!(
+        "set --data-path-port {common} on that host; after `networkdb up`, run there: sed -i -E 's/(\"data-path-port\": *){port}/\\1{common}/' /var/lib/networkdb/agent.json && networkdb down && networkdb up"
+    );
+    let remedy = match port {
+        // The file need not have the key.
+        PORT => format!(
+            "set --data-path-port {common} on that host; after `networkdb up`, run there: sed -i -E '/\"data-path-port\"/d; 0,/[{{]/s//{{\\n  \"data-path-port\": {common},/' /var/lib/networkdb/agent.json && networkdb down && networkdb up"
+        ),
+        _ => remedy,
+    };
+    Cause::new(Kind::Tunnel, format!("{}/port", host.id), text, remedy)
+}

@@ -1,0 +1,211 @@
+//! Follows the routes and interfaces of this host, for its record and for the layouts of its data path.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use networkdb::internal::engine::MemberState;
+use networkdb::{Closed, NetworkId};
+use overlay_sync::kernel::KernelError;
+use overlay_sync::kernel::routes::{RouteWatch, Routes};
+use overlay_sync::network::overlay_mtu;
+use overlay_sync::{DataPath, NetworkConfig};
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::warn;
+
+use super::Definitions;
+use super::hosts::known_records;
+use crate::definitions::{NetworkDefinition, Networks};
+use crate::drivers::{Network, blocking};
+use crate::fault::{Fault, Subject};
+use crate::underlay::{Underlay, hides};
+
+/// Interval between two checks for other members.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Interval between two readings if the kernel reports no changes.
+const BLIND_PERIOD: Duration = Duration::from_secs(10);
+
+/// Shortest pause after a reading. Changes in the meantime lead to one reading.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The pause is at least this multiple of the time of a reading, because a router can have a million routes.
+const PAUSE_FACTOR: u32 = 20;
+
+/// Limit on the members whose routes are looked up.
+const PEERS_MAX: usize = 256;
+
+/// The network of this host.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Local {
+    pub(crate) underlay: Underlay,
+    /// MTU that the data path gives to a network without one.
+    implied_mtu: Option<u32>,
+    /// MTU of the way to the outside.
+    pub(crate) outside_mtu: Option<u32>,
+}
+
+impl Local {
+    /// Reads the kernel. `peers` are the tunnel addresses of the other hosts, and `subnets` those of all networks.
+    fn read(
+        (address, port): (IpAddr, u16),
+        peers: &BTreeSet<IpAddr>,
+        subnets: &[IpNet],
+    ) -> Result<Self, KernelError> {
+        let mut routes = Routes::open()?;
+        let (own, outside) = (routes.mtu_of(address), routes.default_mtu());
+        let peers = peers.iter().take(PEERS_MAX);
+        let to_peers = peers.filter_map(|peer| routes.mtu_to(*peer, Some(address)));
+        // An address on the loopback device says nothing about the way to future members.
+        let first = outside.filter(|_| own.is_none_or(|own| own > u16::MAX.into()));
+        let smallest = to_peers.min().or(first).into_iter().chain(own).min();
+        let inside = |mtu| overlay_mtu(mtu, address.is_ipv6(), 0);
+        let mut underlay = Underlay {
+            address: Some(address),
+            port: Some(port),
+            mtu: smallest.map(inside),
+            ..Underlay::default()
+        };
+        underlay.set_routes(&routes.list()?, subnets);
+        Ok(Self {
+            underlay,
+            implied_mtu: own.map(inside),
+            outside_mtu: outside.or(smallest),
+        })
+    }
+
+    /// Returns the MTU of a network on this host, `None` if it is not known.
+    pub(crate) fn mtu_of(&self, network: &NetworkDefinition) -> Option<u32> {
+        Some(network.mtu_within(self.underlay.mtu?))
+    }
+
+    /// Returns the layout of a network. A host that is too small for it uses a smaller MTU, so that its containers run.
+    fn layout(&self, network: &NetworkDefinition) -> Option<(NetworkId, NetworkConfig)> {
+        let mut config = network.config().ok()?;
+        if let Some(mtu) = self.mtu_of(network).filter(|mtu| Some(*mtu) != network.mtu) {
+            config.mtu = Some(mtu).filter(|mtu| Some(*mtu) != self.implied_mtu);
+        }
+        Some((network.id(), config))
+    }
+}
+
+impl Definitions {
+    /// Passes the layouts of all networks to the data path of this host, now and after each change. Adds the
+    /// [underlay](crate::underlay) to the record of this host. `port` is that of VXLAN. Ends with the data path.
+    pub async fn serve_data_path(self, path: DataPath, port: u16) {
+        let Ok(mut changes) = self.watch_networks().await else {
+            return;
+        };
+        let watch = RouteWatch::open().inspect_err(|error| {
+            warn!(%error, "cannot watch the routes of this host; reading them every 10 s");
+        });
+        let (mut passed, tunnel) = (None, (path.local(), port));
+        loop {
+            let (networks, began) = (self.known_networks(), Instant::now());
+            let Ok(peers) = self.peers(path.local()).await else {
+                return;
+            };
+            let local = self.read_local(tunnel, peers.clone(), &networks).await;
+            let earliest = Instant::now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
+            let layouts = networks.iter().filter_map(|it| local.layout(it));
+            let layouts: BTreeMap<NetworkId, NetworkConfig> = layouts.collect();
+            if passed.as_ref() != Some(&layouts) {
+                if path.set_definitions(layouts.clone()).await.is_err() {
+                    return;
+                }
+                passed = Some(layouts);
+            }
+            self.local
+                .send_if_modified(|known| known.replace(local.clone()).as_ref() != Some(&local));
+            let kernel = async {
+                sleep_until(earliest).await;
+                match &watch {
+                    Ok(watch) => watch.changed().await,
+                    Err(_) => sleep(BLIND_PERIOD).await,
+                }
+            };
+            tokio::select! {
+                changed = changes.changed() => if changed.is_err() {
+                    return;
+                },
+                () = kernel => {}
+                () = self.other_peers(path.local(), &peers) => {}
+            }
+        }
+    }
+
+    /// Returns the faults of networks of this host whose subnets hide its routes.
+    #[must_use]
+    pub fn hidden_routes(&self, networks: &[Network]) -> Vec<Fault> {
+        let local = self.local.borrow();
+        let routes = || local.iter().flat_map(|local| &local.underlay.routes);
+        let fault = |network: &Network| {
+            let mut subnets = network.subnets?.iter();
+            let (subnet, route) = subnets.find_map(|subnet| {
+                Some((subnet, routes().find(|it| hides(subnet, **it, false))?))
+            })?;
+            let name = &network.name;
+            let text = format!(
+                "network {name} of this host has the subnet {subnet}, which overlaps the route to {route}"
+            );
+            let remedy = format!("remove its containers, then run: networkdb network rm {name}");
+            Some(Fault::new(Subject::Network(name.to_string()), text, remedy))
+        };
+        // The route of a plugin's network can be its own.
+        let bridges = networks.iter().filter(|it| it.driver == "bridge");
+        bridges.filter_map(fault).collect()
+    }
+
+    /// Returns the MTU of this host's way to the outside, `None` if it is not known.
+    #[must_use]
+    pub fn outside_mtu(&self) -> Option<u32> {
+        self.local.borrow().as_ref()?.outside_mtu
+    }
+
+    /// Returns the network of this host. After an error, that is the last known one.
+    async fn read_local(
+        &self,
+        tunnel: (IpAddr, u16),
+        peers: BTreeSet<IpAddr>,
+        networks: &Networks,
+    ) -> Local {
+        let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();
+        let read = blocking(move || Local::read(tunnel, &peers, &subnets)).await;
+        read.unwrap_or_else(|error| {
+            warn!(%error, "could not read the network of this host; trying again after its next change");
+            self.local.borrow().clone().unwrap_or_default()
+        })
+    }
+
+    /// Returns the tunnel addresses of the other hosts. Their gossip addresses stand for unknown ones, unless this host has a
+    /// separate address for tunnels.
+    async fn peers(&self, local: IpAddr) -> Result<BTreeSet<IpAddr>, Closed> {
+        let (members, records) = (self.node.members().await?, known_records(&self.node));
+        let is_shared = local == self.node.advertised_addr().ip();
+        let others = members.iter().filter(|it| it.state != MemberState::Left);
+        let addresses = others.filter_map(|member| {
+            let underlay = records.get(&member.id).and_then(|it| it.underlay.as_ref());
+            let gossip = member.addr.filter(|_| is_shared).map(|addr| addr.ip());
+            underlay.and_then(|it| it.address).or(gossip)
+        });
+        Ok(addresses.filter(|address| *address != local).collect())
+    }
+
+    /// Waits until the other hosts are not those that are `known`.
+    async fn other_peers(&self, local: IpAddr, known: &BTreeSet<IpAddr>) {
+        let mut checked = None;
+        loop {
+            sleep(PERIOD).await;
+            let state = Some((self.node.digest(&self.cluster), self.node.cluster_peers()));
+            if state != checked {
+                match self.peers(local).await {
+                    Ok(peers) if peers == *known => checked = state,
+                    Ok(_) => return,
+                    Err(Closed) => pending().await,
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! The networks of the hosts themselves, and what they demand of the networks of containers.
+//!
+//! Each host publishes an [`Underlay`] in its [record](crate::hosts). A subnet *hides* a route of a host if they have common
+//! addresses: containers then send packets for these addresses into their own network. Default subnets avoid that, and the
+//! default MTU is the one that fits all hosts.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+use overlay_sync::kernel::routes::Route;
+use serde::{Deserialize, Serialize};
+
+use crate::addresses::{Subnets, overlap};
+use crate::definitions::NetworkDefinition;
+use crate::hosts::{Host, Hosts};
+
+/// Limit on each list of routes in a record.
+const ROUTES_MAX: usize = 128;
+
+/// A route with at most this prefix length is *wide*. It leads to a VPN or a router, and few of its addresses are in use.
+const WIDE_PREFIX: u8 = 8;
+
+/// Default subnets have this prefix length: room for 40 hosts with 50 containers each.
+pub(crate) const SUBNET_PREFIX: u8 = 20;
+
+/// Ranges of the default subnets of the cluster's networks. The second one is for hosts that route all of the first one. It is
+/// part of the shared address space (RFC 6598).
+pub(crate) const CLUSTER_RANGES: [Ipv4Net; 2] = [range(10, 0, 8), range(100, 64, 11)];
+
+/// The same for networks of one host.
+pub(crate) const HOST_RANGES: [Ipv4Net; 2] = [range(172, 16, 12), range(100, 96, 14)];
+
+/// Label of a network whose operator wants it to hide routes. Its value does not matter.
+pub const HIDES_ROUTES: &str = "networkdb.hides-routes";
+
+/// The network of a host with a data path.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Underlay {
+    /// Address that the others send VXLAN packets to.
+    pub address: Option<IpAddr>,
+    /// UDP port of VXLAN. It must be equal on all hosts.
+    pub port: Option<u16>,
+    /// Largest MTU of a container that fits the interfaces to the other hosts, in bytes.
+    pub mtu: Option<u32>,
+    /// Up to 128 routes, without default routes and those to bridges of containers.
+    pub routes: Vec<IpNet>,
+    /// Further addresses that default subnets avoid: bridges of containers, and a summary of the routes beyond the limit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub avoided: Vec<IpNet>,
+}
+
+/// A route of a host that containers of a network cannot use.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct HiddenRoute<'a> {
+    /// The subnet of the network.
+    pub subnet: IpNet,
+    /// The host.
+    pub host: &'a Host,
+    /// Its route.
+    pub route: IpNet,
+}
+
+impl Underlay {
+    /// Sets the routes. Those that overlap one of the `subnets` are the last ones to be summarised.
+    pub(crate) fn set_routes(&mut self, all: &[Route], subnets: &[IpNet]) {
+        let (bridges, own): (Vec<&Route>, Vec<&Route>) = all
+            .iter()
+            .partition(|it| is_container_bridge(&it.interface));
+        let remote = own.iter().filter(|it| !it.is_local).map(|it| it.net);
+        let mut routes: Vec<IpNet> = remote.collect();
+        // An address without a route of its own, such as a floating one. Those of IPv6 change often.
+        let addresses = own
+            .iter()
+            .filter(|it| it.is_local && it.net.addr().is_ipv4());
+        let is_alone = |net: &IpNet| !routes.iter().any(|it| !is_wide(it) && it.contains(net));
+        let addresses: Vec<IpNet> = addresses.map(|it| it.net).filter(is_alone).collect();
+        routes.extend(addresses);
+        routes.sort_unstable();
+        routes.dedup();
+        let mut avoided: Vec<IpNet> = bridges.iter().map(|it| it.net).collect();
+        if routes.len() > ROUTES_MAX {
+            routes.sort_by_cached_key(|route| !subnets.iter().any(|it| overlap(it, route)));
+            avoided.extend(routes.split_off(ROUTES_MAX));
+        }
+        avoided.retain(|net| CLUSTER_RANGES.iter().any(|it| overlap(&(*it).into(), net)));
+        (self.routes, self.avoided) = (routes, summary(&avoided));
+    }
+}
+
+impl Hosts {
+    /// Returns the host that allows the smallest MTU, with that MTU. Returns `None` if no host has published one.
+    #[must_use]
+    pub fn smallest_mtu(&self) -> Option<(&Host, u32)> {
+        self.mtus().min_by_key(|(_, mtu)| *mtu)
+    }
+
+    /// Returns the host that allows the smallest MTU, with that MTU, if a network has a larger one or uses one on other hosts.
+    #[must_use]
+    pub fn too_small_for(&self, network: &NetworkDefinition) -> Option<(&Host, u32)> {
+        let used = self.mtus().map(|(_, mtu)| network.mtu_within(mtu));
+        let largest = network.mtu.or(used.max())?;
+        self.smallest_mtu().filter(|(_, mtu)| *mtu < largest)
+    }
+
+    /// Returns the routes that subnets hide. A subnet within a wide route is among them only `with_wide`.
+    #[must_use]
+    pub fn hidden_routes(&self, subnets: Subnets, with_wide: bool) -> Vec<HiddenRoute<'_>> {
+        let mut hidden = Vec::new();
+        for host in self.iter() {
+            let routes = host.underlay.iter().flat_map(|it| &it.routes);
+            for (route, subnet) in routes.flat_map(|it| subnets.iter().map(|subnet| (*it, subnet)))
+            {
+                if hides(subnet, route, with_wide) {
+                    hidden.push(HiddenRoute {
+                        subnet,
+                        host,
+                        route,
+                    });
+                }
+            }
+        }
+        hidden
+    }
+
+    /// Returns the VXLAN port of the cluster, and the hosts that have another one. It is the port of most hosts. Among equally
+    /// common ones, `usual` is first, and then the lowest one.
+    #[must_use]
+    pub fn other_ports(&self, usual: u16) -> Option<(u16, Vec<(&Host, u16)>)> {
+        let ports = self.iter();
+        let ports = ports.filter_map(|host| Some((host, host.underlay.as_ref()?.port?)));
+        let mut ports: Vec<(&Host, u16)> = ports.collect();
+        let others = |port| ports.iter().filter(|(_, other)| *other != port).count();
+        let all = ports.iter().map(|(_, port)| *port);
+        let common = all.min_by_key(|port| (others(*port), *port != usual, *port))?;
+        ports.retain(|(_, port)| *port != common);
+        (!ports.is_empty()).then_some((common, ports))
+    }
+
+    /// Returns the addresses that default subnets avoid.
+    pub(crate) fn occupied(&self) -> impl Iterator<Item = IpNet> {
+        let underlays = self.iter().filter_map(|host| host.underlay.as_ref());
+        underlays.flat_map(|it| it.routes.iter().chain(&it.avoided).copied())
+    }
+
+    fn mtus(&self) -> impl Iterator<Item = (&Host, u32)> {
+        let hosts = self.iter();
+        hosts.filter_map(|host| Some((host, host.underlay.as_ref()?.mtu?)))
+    }
+}
+
+/// Returns true if a subnet hides a route, or a part of it. A part of a wide route counts only `with_wide`.
+pub(crate) fn hides(subnet: IpNet, route: IpNet, with_wide: bool) -> bool {
+    let counts = !is_default_route(&route) && (with_wide || !is_wide(&route));
+    subnet.contains(&route) || (counts && route.contains(&subnet))
+}
+
+/// Returns the first of the `candidates` that overlaps neither a `used` subnet nor a route. If there is none, it returns one
+/// within the widest possible route. A result never contains a route.
+pub(crate) fn free_subnet(
+    candidates: impl Iterator<Item = Ipv4Net>,
+    used: &[IpNet],
+    routes: &[IpNet],
+) -> Option<Ipv4Net> {
+    let routes = routes.iter().filter(|route| !is_default_route(route));
+    let mut routes: Vec<&IpNet> = routes.collect();
+    routes.sort_unstable();
+    routes.dedup();
+    let mut best: Option<(u8, Ipv4Net)> = None;
+    for candidate in candidates {
+        let subnet = IpNet::V4(candidate);
+        if used.iter().any(|other| overlap(&subnet, other))
+            || routes.iter().any(|route| subnet.contains(*route))
+        {
+            continue;
+        }
+        let around = routes.iter().filter(|route| route.contains(&subnet));
+        let Some(narrowest) = around.map(|route| route.prefix_len()).max() else {
+            return Some(candidate);
+        };
+        if best.is_none_or(|(prefix, _)| narrowest < prefix) {
+            best = Some((narrowest, candidate));
+        }
+    }
+    best.map(|(_, subnet)| subnet)
+}
+
+/// Returns the number of default subnets in a range.
+pub(crate) fn subnets_in(range: Ipv4Net) -> u32 {
+    1 << (SUBNET_PREFIX - range.prefix_len())
+}
+
+/// Returns the default subnet of a range with a number.
+pub(crate) fn subnet_of(range: Ipv4Net, number: u32) -> Ipv4Net {
+    let first = range.addr().to_bits() | number << (32 - SUBNET_PREFIX);
+    Ipv4Net::new_assert(first.into(), SUBNET_PREFIX)
+}
+
+const fn range(first: u8, second: u8, prefix: u8) -> Ipv4Net {
+    Ipv4Net::new_assert(Ipv4Addr::new(first, second, 0, 0), prefix)
+}
+
+fn is_wide(route: &IpNet) -> bool {
+    route.prefix_len() <= WIDE_PREFIX
+}
+
+/// Returns true for a default route, and for the parts by which a VPN overrules one, such as 0.0.0.0/1 and 2000::/3.
+fn is_default_route(route: &IpNet) -> bool {
+    route.prefix_len() <= 4
+}
+
+/// Returns true for a bridge of Docker or of this program. Containers of other networks do not reach its addresses anyway.
+fn is_container_bridge(name: &str) -> bool {
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    ["docker0", "docker_gwbridge"].contains(&name) || name.strip_prefix("br-").is_some_and(is_id)
+}
+
+/// Returns at most [`ROUTES_MAX`] subnets that contain all routes. None is smaller than a default subnet, so most changes of
+/// single routes do not change them.
+fn summary(routes: &[IpNet]) -> Vec<IpNet> {
+    let mut summary = routes.to_vec();
+    for prefix in (0..=SUBNET_PREFIX).rev() {
+        let widen = |net: &IpNet| IpNet::new(net.addr(), net.prefix_len().min(prefix)).ok();
+        let wider = summary.iter().filter_map(widen).map(|net| net.trunc());
+        summary = IpNet::aggregate(&wider.collect());
+        if summary.len() <= ROUTES_MAX {
+            break;
+        }
+    }
+    summary
+}
+
+#[cfg(test)]
+mod tests;
