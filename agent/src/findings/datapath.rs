@@ -40,6 +40,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         tunnels(report, path, facts, causes);
         records(report, causes);
     }
+    causes.extend(path.wrong_checksums.map(super::checksums::cause));
     for report in &path.services {
         services(report, causes);
     }

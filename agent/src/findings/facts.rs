@@ -27,9 +27,9 @@ use super::address::AddressFacts;
 use super::firewall::{FirewallFacts, Inspector};
 use super::flapping::Returns;
 use super::history::History;
-use super::now;
 use super::tables::{self, TableFacts};
 use super::tcp::{TcpAnswer, TcpProbes};
+use super::{checksums, now};
 use crate::address::AddressState;
 use crate::names::shown;
 use crate::shim::Health;
@@ -97,6 +97,8 @@ pub(super) struct DataPathFacts {
     /// Networks whose kernel state another program keeps changing.
     pub(super) meddled: BTreeSet<String>,
     pub(super) differences: Vec<Difference>,
+    /// The tunnel address, if this host has tunnels and keeps receiving UDP packets with wrong checksums.
+    pub(super) wrong_checksums: Option<IpAddr>,
     pub(super) shim: Health,
     /// Log file of the shim, `None` if it logs to the journal.
     pub(super) shim_log: Option<PathBuf>,
@@ -142,6 +144,8 @@ pub(super) struct Reader {
     tcp: Option<TcpProbes>,
     firewall: Inspector,
     history: History,
+    /// Networks whose first sync is done.
+    synced: BTreeSet<NetworkId>,
     tables: TableFacts,
     /// The tables and members at the last walk.
     walked: (Vec<Digest>, Vec<(NodeId, MemberState, Epoch)>),
@@ -194,6 +198,7 @@ impl Reader {
             tcp: Some(TcpProbes::default()),
             firewall: Inspector::default(),
             history: History::default(),
+            synced: BTreeSet::new(),
             tables: TableFacts::default(),
             walked: Default::default(),
             walk_due: None,
@@ -234,15 +239,7 @@ impl Reader {
         self.resolve_seeds(others.is_empty()).await;
         let data_path = self.read_data_path(is_full).await;
         self.walk_tables(&members, is_full).await?;
-        let mut syncs = Vec::new();
-        for network in self.db.networks() {
-            let progress = self.db.join_progress(&network).await;
-            syncs.extend(
-                progress
-                    .filter(|sync| !sync.is_done)
-                    .map(|it| (network, it)),
-            );
-        }
+        let syncs = self.read_syncs(is_full).await;
         let state = self.address.borrow().clone();
         self.was_reached |= members.iter().any(|it| it.round_trip.is_some());
         let mut facts = Facts {
@@ -272,6 +269,23 @@ impl Reader {
             facts.firewall = self.firewall.read(of, &facts, is_full).await;
         }
         Ok(facts)
+    }
+
+    /// Returns the first syncs that are not done. Asks only about networks that are new or were not done, unless `is_full`.
+    async fn read_syncs(&mut self, is_full: bool) -> Vec<(NetworkId, JoinProgress)> {
+        let (networks, mut syncs) = (self.db.networks(), Vec::new());
+        let before = std::mem::take(&mut self.synced);
+        for network in networks {
+            let progress = match before.contains(&network) && !is_full {
+                true => None,
+                false => self.db.join_progress(&network).await,
+            };
+            match progress.filter(|sync| !sync.is_done) {
+                Some(sync) => syncs.push((network, sync)),
+                None => drop(self.synced.insert(network)),
+            }
+        }
+        syncs
     }
 
     /// Looks up the members to join while there is no other member.
@@ -368,6 +382,13 @@ impl Reader {
                 facts.meddled.insert(report.network.clone());
             }
         }
+        let mut tunnels = facts
+            .networks
+            .iter()
+            .flat_map(|it| it.tunnels.iter().flatten());
+        let wrong = tunnels.next().and_then(|_| checksums::count(path.local()));
+        let seconds = wrong.map(|count| self.history.growths("checksums", count, start));
+        facts.wrong_checksums = (seconds >= Some(checksums::SECONDS_MIN)).then(|| path.local());
         facts.forget_repaired(start);
         if is_full {
             facts.differences = compare(path, facts).await;

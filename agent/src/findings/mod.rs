@@ -5,6 +5,7 @@
 //! `/ui` and the commands show its findings, and none of them judges again.
 
 mod address;
+mod checksums;
 mod cluster;
 mod containers;
 mod datapath;

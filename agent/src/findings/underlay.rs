@@ -139,15 +139,6 @@ fn other_port(host: &Host, port: u16, common: u16) -> Cause {
     let text = format!(
         "host {host} has the VXLAN port {port} and the cluster {common}, so their containers do not reach each other"
     );
-    let remedy = format!(
-        "set --data-path-port {common} on that host; after `networkdb up`, run there: sed -i -E 's/(\"data-path-port\": *){port}/\\1{common}/' /var/lib/networkdb/agent.json && networkdb down && networkdb up"
-    );
-    let remedy = match port {
-        // The file need not have the key.
-        PORT => format!(
-            "set --data-path-port {common} on that host; after `networkdb up`, run there: sed -i -E '/\"data-path-port\"/d; 0,/[{{]/s//{{\\n  \"data-path-port\": {common},/' /var/lib/networkdb/agent.json && networkdb down && networkdb up"
-        ),
-        _ => remedy,
-    };
+    let remedy = format!("on that host, run: networkdb up --data-path-port {common}");
     Cause::new(Kind::Tunnel, format!("{}/port", host.id), text, remedy)
 }

@@ -406,7 +406,14 @@ impl Kernel for NetlinkKernel {
 
     fn underlay_mtu(&mut self, local: IpAddr) -> Result<u32, KernelError> {
         let operation = format!("read the MTU of the interface with {local}");
-        addresses::mtu_of(&mut self.host, local).map_err(|error| kernel_error(operation, error))
+        let found = addresses::mtu_of(&mut self.host, local).or_else(|error| {
+            // Behind NAT and without a default route, no interface stands for the address.
+            let links = links::list_all(&mut self.host)?.into_iter();
+            let links = links.filter(|link| link.is_up && link.index != links::LOOPBACK);
+            let largest = links.map(|link| link.mtu).max();
+            largest.filter(|_| self.translated.is_some()).ok_or(error)
+        });
+        found.map_err(|error| kernel_error(operation, error))
     }
 }
 

@@ -1,5 +1,7 @@
 //! Commands that add hosts to a cluster.
 
+use std::num::NonZeroU16;
+
 use clap::ValueEnum as _;
 
 use super::agent::DiagnosticChanges;
@@ -18,6 +20,9 @@ pub(crate) struct UpArgs {
     /// Who may change the cluster without a token. Hosts that join later inherit it [default: root]
     #[arg(long, value_name = "WHO")]
     pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
+    /// UDP port of VXLAN, the same on all hosts. Hosts that join later inherit it [default: 4789]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) data_path_port: Option<NonZeroU16>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
@@ -43,6 +48,8 @@ impl UpArgs {
         let flags = [
             address.map(|it| format!("--advertise-addr={it}")),
             changes.map(|it| format!("--diagnostic-changes={}", it.get_name())),
+            self.data_path_port
+                .map(|it| format!("--data-path-port={it}")),
             self.foreground.then(|| "--foreground".to_owned()),
         ];
         flags.into_iter().flatten()

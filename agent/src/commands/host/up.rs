@@ -127,6 +127,9 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     if let Some(wanted) = &args.advertise_addr {
         config.insert("advertise-addr".to_owned(), json!(wanted));
     }
+    if let Some(port) = args.data_path_port {
+        config.insert("data-path-port".to_owned(), json!(port));
+    }
     if let Some(changes) = args.diagnostic_changes {
         config.insert("diagnostic-changes".to_owned(), json!(changes));
     }
