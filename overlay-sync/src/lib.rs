@@ -11,6 +11,7 @@ pub mod driver;
 pub mod kernel;
 pub mod mac;
 pub mod network;
+mod pace;
 pub mod plan;
 pub mod probe;
 pub mod program;

@@ -181,7 +181,8 @@ fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>
 /// Finds tunnels to live hosts that do not work. For the others, the host is the finding.
 fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: &mut Vec<Cause>) {
     let name = shown(&report.network);
-    for tunnel in report.tunnels.iter().flatten() {
+    let tunnels = report.tunnels.iter().flatten();
+    for tunnel in tunnels.filter(|tunnel| tunnel.state != TunnelState::Passing) {
         let Ok(ip) = tunnel.host.parse::<IpAddr>() else {
             continue;
         };

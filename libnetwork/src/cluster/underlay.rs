@@ -103,12 +103,12 @@ impl Definitions {
         });
         let (mut passed, tunnel) = (None, (path.local(), port));
         loop {
-            let (networks, began) = (self.known_networks(), Instant::now());
+            let (networks, began) = (self.known_networks(), now());
             let Ok(peers) = self.peers(path.local()).await else {
                 return;
             };
             let local = self.read_local(tunnel, peers.clone(), &networks).await;
-            let earliest = Instant::now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
+            let earliest = now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
             let layouts = networks.iter().filter_map(|it| local.layout(it));
             let layouts: BTreeMap<NetworkId, NetworkConfig> = layouts.collect();
             if passed.as_ref() != Some(&layouts) {
@@ -208,4 +208,9 @@ impl Definitions {
             }
         }
     }
+}
+
+#[expect(clippy::disallowed_methods, reason = "measures the time of a reading")]
+fn now() -> Instant {
+    Instant::now()
 }

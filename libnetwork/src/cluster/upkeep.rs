@@ -22,7 +22,7 @@ use crate::services::{ServiceDefinition, with_shared_vip};
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Number of checks between two searches for stale records of hosts.
+/// Number of checks between two searches for stale records of hosts, and for copies of definitions that have changed.
 const STALE_CHECKS: u64 = 10;
 
 /// Time after its start in which a host leaves the networks that only its stored state says it uses.
@@ -44,7 +44,7 @@ impl Definitions {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut checked, mut stale) = (CheckedVips::default(), Vec::new());
         let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
-        let mut local = self.local.subscribe();
+        let (mut local, mut kept) = (self.local.subscribe(), None);
         for check in 1_u64.. {
             tokio::select! {
                 biased;
@@ -76,8 +76,17 @@ impl Definitions {
                     }
                 }
             }
-            if let Err(error) = self.keep_used_networks(&resumed).await {
-                debug!(%error, "could not keep a definition; trying again");
+            let state = (
+                self.node.digest(&self.cluster),
+                self.node.networks(),
+                resumed.len(),
+            );
+            if kept.as_ref() != Some(&state) || check.is_multiple_of(STALE_CHECKS) {
+                let done = self.keep_used_networks(&resumed).await;
+                let done = done.inspect_err(
+                    |error| debug!(%error, "could not keep a definition; trying again"),
+                );
+                kept = done.ok().map(|()| state);
             }
             if let Err(error) = self.separate_vips(&mut checked).await {
                 debug!(%error, "could not move a VIP; trying again");

@@ -9,6 +9,7 @@
 
 mod adopt;
 mod attach;
+mod ended;
 mod endpoints;
 mod engines;
 mod error;
@@ -83,6 +84,8 @@ struct Host {
     /// Number of ids that were made.
     ids: AtomicU64,
     endpoints: Endpoints,
+    /// Changes each second while a container has ended and still has an endpoint.
+    ended: tokio::sync::watch::Sender<()>,
     names: Names,
     /// The object in a key is the id of an endpoint or of a network.
     faults: Faults,
@@ -132,6 +135,7 @@ impl Controller {
         let host = Arc::new(Host {
             names: Names::restore(shim, is_used),
             faults: Faults::default(),
+            ended: tokio::sync::watch::Sender::new(()),
             mtus: tokio::sync::Mutex::default(),
             held: db.typed_table(&disk::network_of(db.id()), &disk::table("held")),
             ids: AtomicU64::default(),
@@ -145,6 +149,7 @@ impl Controller {
             network_locks: Locks::default(),
             name_locks: Locks::default(),
         });
+        tokio::spawn(ended::watch(Arc::clone(&host)));
         let controller = Self(host);
         for driver in drivers {
             controller.add_driver(driver);
@@ -234,6 +239,9 @@ impl Controller {
                 text.to_owned(),
                 remedy,
             )];
+        }
+        if self.0.faults.is_empty() {
+            return Vec::new();
         }
         let mut objects = BTreeSet::new();
         self.0.endpoints.each(|key, stored| {

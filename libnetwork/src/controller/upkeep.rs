@@ -19,9 +19,8 @@ use crate::fault::{Fault, Subject};
 /// Interval between two checks if nothing happens.
 const PERIOD: Duration = Duration::from_secs(30);
 
-/// Interval between two checks whether a container has ended. The sockets of its name server keep its namespace, so the kernel
-/// reports nothing.
-const ENDED_PERIOD: Duration = Duration::from_secs(1);
+/// Number of endpoints for which that interval holds. It grows with more of them.
+const ENDPOINTS_PER_PERIOD: usize = 32;
 
 /// Interval between two checks while there is a fault.
 const RETRY_PERIOD: Duration = Duration::from_secs(3);
@@ -60,16 +59,18 @@ pub(super) async fn run(host: Arc<Host>, driver: Arc<dyn Driver>) {
         }
         host.check_networks(&*driver).await;
         host.check_endpoints(&driver).await;
+        period.reset_after(host.idle_period());
         sleep(PAUSE).await;
     }
 }
 
 impl Host {
-    /// Waits until a container has ended.
-    async fn container_ended(&self) {
-        while !self.endpoints.any(|endpoint| !is_running(endpoint)) {
-            sleep(ENDED_PERIOD).await;
-        }
+    /// Returns the interval between two checks if nothing happens.
+    fn idle_period(&self) -> Duration {
+        let mut count = 0_usize;
+        self.endpoints.each(|_, _| count += 1);
+        let factor = count.div_ceil(ENDPOINTS_PER_PERIOD).max(1);
+        PERIOD * u32::try_from(factor).unwrap_or(u32::MAX)
     }
 
     /// Repairs the networks of this host, and removes incomplete ones.

@@ -79,6 +79,11 @@ impl HostProber {
         answered.is_some_and(|at| now.saturating_duration_since(*at) < ANSWER_AGE_MAX)
     }
 
+    /// Returns true if a host has ever answered.
+    pub(super) fn has_probed(&self) -> bool {
+        !self.answers.is_empty()
+    }
+
     /// Decides about the rows of an earlier run that lead to a host. `is_up` is true if a node runs there.
     fn next_step(&mut self, host: IpAddr, is_up: bool, now: Instant) -> Step {
         let earlier = self.earlier.entry(host).or_insert_with(|| EarlierHost {
@@ -169,9 +174,15 @@ impl Prober {
     pub(super) fn probe_hosts(&mut self, now: Instant) -> Result<(), Closed> {
         let due = self.runtime.block_on(self.db.hosts_to_probe())?;
         let (members, earlier_run) = (self.db.cluster_peers(), earlier_run());
+        let mut by_network: BTreeMap<&NetworkId, BTreeSet<&NodeId>> = BTreeMap::new();
+        for (network, node) in &due {
+            by_network.entry(network).or_default().insert(node);
+        }
         for (network, tunnel) in &mut self.tunnels {
-            let due = due.iter().filter(|(of, _)| of == network);
-            let due: BTreeSet<&NodeId> = due.map(|(_, node)| node).collect();
+            let due = by_network.remove(network).unwrap_or_default();
+            if due.is_empty() && !tunnel.has_earlier_rows {
+                continue;
+            }
             let mut hosts = Owners::new();
             for (host, owners) in &tunnel.owners {
                 // Its records are the ones to believe.
@@ -200,18 +211,24 @@ impl Prober {
                 let place = (self.dir.as_path(), network);
                 let (vni, local) = (tunnel.vni, self.local);
                 tunnel.hosts.send(place, vni, local, hosts, now);
+                tunnel.register(&self.epoll);
             }
         }
         Ok(())
     }
 
-    /// Passes answers to the database.
-    pub(super) fn receive_answers(&mut self, now: Instant) -> Result<(), Closed> {
-        for (network, tunnel) in &mut self.tunnels {
-            for node in tunnel.hosts.receive(tunnel.vni, now) {
-                self.runtime
-                    .block_on(self.db.host_answered(network, &node))?;
-            }
+    /// Passes the answers in a network to the database.
+    pub(super) fn receive_answers(
+        &mut self,
+        network: &NetworkId,
+        now: Instant,
+    ) -> Result<(), Closed> {
+        let Some(tunnel) = self.tunnels.get_mut(network) else {
+            return Ok(());
+        };
+        for node in tunnel.hosts.receive(tunnel.vni, now) {
+            self.runtime
+                .block_on(self.db.host_answered(network, &node))?;
         }
         Ok(())
     }

@@ -25,9 +25,9 @@ use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, warn};
 
-use self::probes::{SharedTargets, TunnelReports};
+use self::probes::{ProbeTargets, SharedTargets, TunnelReports};
 use self::registration::Registration;
-use self::watcher::{Event, TableWatcher};
+use self::watcher::TableWatcher;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Kernel, KernelError, Notification, Op};
 use crate::network::NetworkConfig;
@@ -208,6 +208,7 @@ impl DataPath {
                 db,
                 reconciler,
                 targets,
+                passed_targets: BTreeMap::new(),
                 changed,
                 needs,
             };
@@ -229,9 +230,9 @@ impl DataPath {
     pub async fn reports(&self) -> Result<Vec<NetworkReport>, Ended> {
         let mut reports = self.request(Request::Reports).await?;
         for report in &mut reports {
-            let tunnels = self.tunnels.as_ref();
-            report.tunnels = tunnels.map(|tunnels| tunnels.of(&report.network));
-            report.tcp_limit = tunnels.and_then(|tunnels| tunnels.tcp_limit(&report.network));
+            let found = self.tunnels.as_ref().map(|all| all.of(&report.network));
+            report.tcp_limit = found.as_ref().and_then(|(_, limit)| *limit);
+            report.tunnels = found.map(|(tunnels, _)| tunnels);
         }
         Ok(reports)
     }
@@ -405,6 +406,8 @@ struct Driver<K> {
     watcher: TableWatcher,
     reconciler: Reconciler<K>,
     targets: SharedTargets,
+    /// The targets that were passed to the probes last.
+    passed_targets: BTreeMap<NetworkId, ProbeTargets>,
     /// Counts the changes of containers' interfaces.
     changed: watch::Sender<u64>,
     needs: watch::Sender<SourceNeeds>,
@@ -423,14 +426,13 @@ impl<K: Kernel> Driver<K> {
         loop {
             let next = self.reconciler.poll();
             self.publish_pending().await;
+            if self.watcher.take_tick() && self.reconciler.take_changed() {
+                self.pass_targets();
+            }
             tokio::select! {
                 event = self.watcher.next(next) => match event {
                     Ok(event) => {
-                        let is_tick = matches!(event, Event::Tick);
                         self.watcher.handle_event(event, &mut self.reconciler).await;
-                        if is_tick {
-                            *self.targets.lock() = self.reconciler.probe_targets();
-                        }
                     }
                     Err(error) => {
                         warn!(%error, "node stopped, kernel state left as it is");
@@ -460,6 +462,15 @@ impl<K: Kernel> Driver<K> {
                     }
                 },
             }
+        }
+    }
+
+    /// Passes the targets to the probes if they have changed.
+    fn pass_targets(&mut self) {
+        let targets = self.reconciler.probe_targets();
+        if targets != self.passed_targets {
+            *self.targets.lock() = Some(targets.clone());
+            self.passed_targets = targets;
         }
     }
 

@@ -3,9 +3,10 @@
 //! It never waits for the thread that syncs the kernel, so neither delays the other. Without the right to open packet
 //! sockets it logs one warning and sends no probes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
@@ -17,7 +18,9 @@ use networkdb::internal::node::Closed;
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt as _, SeedableRng as _};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::buffer::spare_capacity;
+use rustix::event::{Timespec, epoll};
+use rustix::io::Errno;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tracing::{debug, warn};
@@ -25,21 +28,23 @@ use tracing::{debug, warn};
 use super::hosts::{self, HostProber, Owners};
 use super::tcp_limit::TcpLimit;
 use super::{Request, clock};
+use crate::desired::earlier_run;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::mac::Mac;
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::TunnelReport;
-use crate::probe::table::ProbeTable;
+use crate::probe::table::DueProbe;
+use crate::probe::turns::Probes;
 use crate::reconcile::Clock;
 use crate::vni::Vni;
 
 /// Interval at which the targets are read.
 const TARGETS_PERIOD: Duration = Duration::from_secs(1);
 
-/// Shortest wait, so that probes to many hosts are sent in bursts.
+/// Pause after a burst, so that probes to many hosts are sent in bursts.
 const SLEEP_MIN: Duration = Duration::from_millis(50);
 
-/// Probes of all networks in one burst. With the wait this limits the rate to 640 a second, whatever the number of
+/// Probes of all networks in one burst. With the pause this limits the rate to 640 a second, whatever the number of
 /// hosts.
 const BURST: usize = 32;
 
@@ -57,8 +62,8 @@ pub(crate) struct ProbeTargets {
     pub owners: Owners,
 }
 
-/// The targets of all networks, which the data path updates.
-pub(crate) type SharedTargets = Arc<Mutex<BTreeMap<NetworkId, ProbeTargets>>>;
+/// The targets of all networks, if they have changed since the thread took them.
+pub(crate) type SharedTargets = Arc<Mutex<Option<BTreeMap<NetworkId, ProbeTargets>>>>;
 
 /// Results of the probes by network, and the limits of TCP connections. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -67,20 +72,9 @@ pub(crate) struct TunnelReports(Arc<Mutex<BTreeMap<NetworkId, NetworkTunnels>>>)
 type NetworkTunnels = (Vec<TunnelReport>, Option<u32>);
 
 impl TunnelReports {
-    /// Returns the results of a network.
-    pub(crate) fn of(&self, network: &str) -> Vec<TunnelReport> {
-        self.find(network).0
-    }
-
-    /// Returns the largest packet of the network's TCP connections, if it is limited.
-    pub(crate) fn tcp_limit(&self, network: &str) -> Option<u32> {
-        self.find(network).1
-    }
-
-    fn find(&self, network: &str) -> NetworkTunnels {
-        let all = self.0.lock();
-        let found = all.iter().find(|(id, _)| id.as_str() == network);
-        found.map(|(_, found)| found.clone()).unwrap_or_default()
+    /// Returns the results of a network, and the largest packet of its TCP connections if that is limited.
+    pub(crate) fn of(&self, network: &str) -> NetworkTunnels {
+        self.0.lock().get(network).cloned().unwrap_or_default()
     }
 }
 
@@ -89,11 +83,14 @@ impl TunnelReports {
 pub(super) struct Tunnel {
     pub(super) vni: Vni,
     mtu: u32,
-    table: ProbeTable,
     packets: Option<PacketSocket>,
+    /// Number of lost probes when the socket was opened because no host replied.
+    reopened_at: Option<u64>,
     pub(super) hosts: HostProber,
     /// All hosts that rows lead to, with the owners of the records.
     pub(super) owners: Owners,
+    /// Some of these rows are of an earlier run.
+    pub(super) has_earlier_rows: bool,
     tcp_limit: TcpLimit,
 }
 
@@ -107,6 +104,9 @@ pub(super) struct Prober {
     pub(super) runtime: Runtime,
     targets: SharedTargets,
     pub(super) tunnels: BTreeMap<NetworkId, Tunnel>,
+    probes: Probes,
+    /// Reports the sockets with packets, by the VNIs of their tunnels.
+    pub(super) epoll: OwnedFd,
     reports: TunnelReports,
     clock: Clock,
     rng: StdRng,
@@ -129,6 +129,8 @@ pub(super) fn start(
         runtime: Builder::new_current_thread().build()?,
         targets,
         tunnels: BTreeMap::new(),
+        probes: Probes::default(),
+        epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
         reports: reports.clone(),
         clock: clock(),
         rng: StdRng::try_from_rng(&mut SysRng).map_err(io::Error::other)?,
@@ -147,185 +149,223 @@ impl Prober {
     /// Runs until the data path or the node stops.
     fn run(mut self) -> Result<(), Closed> {
         let mut targets_at = self.clock.now();
-        let mut hosts_at = targets_at;
+        let (mut hosts_at, mut send_at) = (targets_at, targets_at);
         while !self.requests.is_closed() {
-            let now = self.clock.now();
+            let (now, mut changed) = (self.clock.now(), BTreeSet::new());
             if now >= targets_at {
-                let targets = self.targets.lock().clone();
-                self.update_tunnels(targets, now);
+                self.take_targets(now);
+                changed = self.update_tunnels(now);
                 targets_at = now + TARGETS_PERIOD;
             }
             if now >= hosts_at {
                 self.probe_hosts(now)?;
                 hosts_at = now + hosts::PERIOD;
             }
-            self.send(now);
-            self.publish_reports(now);
-            let open = self.tunnels.values().filter(|it| it.packets.is_some());
-            let deadlines = open.filter_map(|tunnel| tunnel.table.deadline());
-            let next = deadlines.fold(targets_at.min(hosts_at), Instant::min);
-            self.wait(
-                next.saturating_duration_since(self.clock.now())
-                    .max(SLEEP_MIN),
-            );
-            self.receive();
-            self.receive_answers(self.clock.now())?;
+            if now >= send_at && self.send(now) {
+                send_at = now + SLEEP_MIN;
+            }
+            changed.append(&mut self.probes.take_changed());
+            self.publish_reports(changed, now);
+            let probe_at = self.probes.deadline().map(|at| at.max(send_at));
+            let next = probe_at
+                .into_iter()
+                .fold(targets_at.min(hosts_at), Instant::min);
+            for network in self.wait(next.saturating_duration_since(self.clock.now())) {
+                self.receive(&network);
+                self.receive_answers(&network, self.clock.now())?;
+            }
         }
         Ok(())
     }
 
-    /// Updates the tunnels, and opens missing sockets.
-    fn update_tunnels(&mut self, targets: BTreeMap<NetworkId, ProbeTargets>, now: Instant) {
-        self.tunnels
-            .retain(|network, _| targets.contains_key(network));
-        for (network, targets) in targets {
+    /// Applies the targets of the data path if they have changed.
+    fn take_targets(&mut self, now: Instant) {
+        let Some(targets) = self.targets.lock().take() else {
+            return;
+        };
+        let (mut before, mut probed) = (std::mem::take(&mut self.tunnels), Vec::new());
+        let earlier_run = earlier_run();
+        for (network, mut targets) in targets {
             let Some((vni, mtu)) = targets.segment else {
-                self.tunnels.remove(&network);
                 continue;
             };
-            let tunnel = self
-                .tunnels
-                .entry(network.clone())
-                .or_insert_with(|| Tunnel {
-                    vni,
-                    mtu,
-                    table: ProbeTable::new(mtu),
-                    packets: None,
-                    hosts: HostProber::default(),
-                    owners: Owners::new(),
-                    tcp_limit: TcpLimit::default(),
-                });
+            let mut tunnel = before.remove(&network).unwrap_or_else(|| Tunnel {
+                vni,
+                mtu,
+                packets: None,
+                reopened_at: None,
+                hosts: HostProber::default(),
+                owners: Owners::new(),
+                has_earlier_rows: false,
+                tcp_limit: TcpLimit::default(),
+            });
+            if tunnel.vni != vni {
+                (tunnel.packets, tunnel.hosts.packets) = (None, None);
+            }
+            (tunnel.vni, tunnel.mtu, tunnel.owners) = (vni, mtu, targets.owners);
+            tunnel.has_earlier_rows = tunnel.owners.values().any(|it| it.contains(&earlier_run));
+            targets.hosts.retain(|host| *host != self.local);
+            probed.push((network.clone(), mtu, targets.hosts));
+            self.tunnels.insert(network, tunnel);
+        }
+        self.probes.set(probed.into_iter(), now);
+        let is_kept = |network: &NetworkId, _: &mut _| self.tunnels.contains_key(network);
+        self.reports.0.lock().retain(is_kept);
+    }
+
+    /// Opens missing sockets, and follows the MTUs of the paths. Returns the networks whose reports may change without a probe.
+    fn update_tunnels(&mut self, now: Instant) -> BTreeSet<NetworkId> {
+        let (mut changed, count) = (BTreeSet::new(), self.tunnels.len());
+        for (network, tunnel) in &mut self.tunnels {
+            let Some(table) = self.probes.table(network) else {
+                continue;
+            };
             // A socket receives nothing after its device was recreated.
-            if tunnel.vni != vni || tunnel.table.is_unanswered() {
+            if let Some(lost) = table.unanswered()
+                && tunnel.reopened_at.replace(lost) != Some(lost)
+            {
                 tunnel.packets = None;
             }
-            (tunnel.vni, tunnel.mtu) = (vni, mtu);
-            tunnel.owners = targets.owners;
-            let others = targets.hosts.into_iter().filter(|host| *host != self.local);
-            tunnel.table.set_hosts(mtu, others, now);
-            if let Some(path) = tunnel.table.path_mtu() {
-                let limit = &mut tunnel.tcp_limit;
-                limit.follow(&self.dir, &network, path, now);
+            let limit = tunnel.tcp_limit.get();
+            if let Some(path) = table.path_mtu() {
+                let place = (self.dir.as_path(), network);
+                tunnel.tcp_limit.follow(place, path, count, now);
             }
-            if tunnel.packets.is_some() {
-                continue;
+            if limit != tunnel.tcp_limit.get() || tunnel.hosts.has_probed() {
+                changed.insert(network.clone());
             }
-            match PacketSocket::open(&self.dir, &network, vni, ETHER_TYPE) {
-                Ok(packets) => tunnel.packets = packets,
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                    if !std::mem::replace(&mut self.has_warned, true) {
-                        warn!(%error, "tunnel probes disabled: CAP_NET_RAW is missing");
+            if tunnel.packets.is_none() {
+                match PacketSocket::open(&self.dir, network, tunnel.vni, ETHER_TYPE) {
+                    Ok(packets) => {
+                        tunnel.packets = packets;
+                        tunnel.register(&self.epoll);
                     }
-                }
-                Err(error) => debug!(%network, %error, "could not open probe sockets"),
-            }
-        }
-    }
-
-    /// Sends the probes that are due. Each burst starts with a random network, so that all get their turn under
-    /// overload.
-    fn send(&mut self, now: Instant) {
-        let mut left = BURST;
-        let first = self.rng.random_range(0..self.tunnels.len().max(1));
-        let (before, after): (Vec<_>, Vec<_>) = {
-            let numbered = self.tunnels.values_mut().enumerate();
-            numbered.partition(|(number, _)| *number < first)
-        };
-        for (_, tunnel) in after.into_iter().chain(before) {
-            let Some(packets) = &tunnel.packets else {
-                continue;
-            };
-            let from = Mac::of_bridge(tunnel.vni, self.local);
-            let due = tunnel.table.start_due(now, left, || self.rng.random());
-            left -= due.len();
-            for due in due {
-                let packet = ProbePacket {
-                    kind: PacketKind::Request,
-                    number: due.number,
-                    mtu: tunnel.mtu,
-                    host: self.local,
-                };
-                let to = Mac::of_bridge(tunnel.vni, due.host);
-                let frame = packet.encode(
-                    [to, from],
-                    usize::try_from(due.bytes).unwrap_or(PAYLOAD_MIN),
-                );
-                // An unsent probe counts as lost.
-                if let Err(error) = packets.send(&frame) {
-                    debug!(host = %due.host, %error, "could not send probe");
-                }
-            }
-        }
-    }
-
-    /// Waits until a packet arrives or `time` has passed.
-    fn wait(&self, time: Duration) {
-        let tunnels = self.tunnels.values();
-        let sockets = tunnels.flat_map(|tunnel| [&tunnel.packets, &tunnel.hosts.packets]);
-        let sockets = sockets.filter_map(Option::as_ref);
-        let mut sockets: Vec<PollFd<'_>> = sockets
-            .map(|packets| PollFd::new(packets, PollFlags::IN))
-            .collect();
-        let time = Timespec::try_from(time).ok();
-        if let Err(error) = poll(&mut sockets, time.as_ref()) {
-            debug!(%error, "could not wait for probes");
-        }
-    }
-
-    /// Handles received answers, and answers the probes of other hosts.
-    fn receive(&mut self) {
-        for (network, tunnel) in &mut self.tunnels {
-            let Some(packets) = &tunnel.packets else {
-                continue;
-            };
-            let mut buffer = [0; HEADER_BYTES + PAYLOAD_MIN];
-            for _ in 0..ANSWERS_MAX {
-                let received = match packets.receive(&mut buffer) {
-                    Ok(Some(bytes)) => ProbePacket::decode(&buffer[..bytes]),
-                    Ok(None) => break,
-                    Err(error) => {
-                        debug!(%network, %error, "probe socket failed, reopening");
-                        tunnel.packets = None;
-                        break;
-                    }
-                };
-                let Some(packet) = received else {
-                    continue;
-                };
-                let now = self.clock.now();
-                match packet.kind {
-                    PacketKind::Reply => {
-                        tunnel
-                            .table
-                            .record_reply(packet.host, packet.number, packet.mtu, now);
-                    }
-                    // Only hosts with endpoints have a row that the answer can take.
-                    PacketKind::Request if tunnel.table.contains(packet.host) => {
-                        let macs =
-                            [packet.host, self.local].map(|host| Mac::of_bridge(tunnel.vni, host));
-                        let answer = ProbePacket {
-                            kind: PacketKind::Reply,
-                            mtu: tunnel.mtu,
-                            host: self.local,
-                            ..packet
-                        };
-                        if let Err(error) = packets.send(&answer.encode(macs, PAYLOAD_MIN)) {
-                            debug!(host = %packet.host, %error, "could not answer probe");
+                    Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                        if !std::mem::replace(&mut self.has_warned, true) {
+                            warn!(%error, "tunnel probes disabled: CAP_NET_RAW is missing");
                         }
                     }
-                    PacketKind::Request => {}
+                    Err(error) => debug!(%network, %error, "could not open probe sockets"),
                 }
+            }
+            self.probes.set_paused(network, tunnel.packets.is_none());
+        }
+        changed
+    }
+
+    /// Sends the probes that are due. Returns true if there were any.
+    fn send(&mut self, now: Instant) -> bool {
+        let due = self.probes.start_due(now, BURST, || self.rng.random());
+        for (network, probe) in &due {
+            let DueProbe {
+                host,
+                number,
+                bytes,
+            } = *probe;
+            if let Some(tunnel) = self.tunnels.get_mut(network) {
+                let bytes = usize::try_from(bytes).unwrap_or(PAYLOAD_MIN);
+                tunnel.send((PacketKind::Request, number), [self.local, host], bytes);
+            }
+        }
+        !due.is_empty()
+    }
+
+    /// Waits until packets arrive or `time` has passed. Returns the networks of the packets.
+    fn wait(&self, time: Duration) -> BTreeSet<NetworkId> {
+        let (mut events, time) = (Vec::with_capacity(BURST), Timespec::try_from(time).ok());
+        if let Err(error) = epoll::wait(&self.epoll, spare_capacity(&mut events), time.as_ref()) {
+            debug!(%error, "could not wait for probes");
+        }
+        let networks = events.iter().flat_map(|event| {
+            let (vni, tunnels) = (event.data.u64(), self.tunnels.iter());
+            tunnels.filter(move |(_, tunnel)| u64::from(tunnel.vni.number()) == vni)
+        });
+        networks.map(|(network, _)| network.clone()).collect()
+    }
+
+    /// Handles the answers that a network has received, and answers the probes of other hosts.
+    fn receive(&mut self, network: &NetworkId) {
+        let Some(tunnel) = self.tunnels.get_mut(network) else {
+            return;
+        };
+        let mut buffer = [0; HEADER_BYTES + PAYLOAD_MIN];
+        for _ in 0..ANSWERS_MAX {
+            let received = match tunnel.packets.as_ref().map(|it| it.receive(&mut buffer)) {
+                Some(Ok(Some(bytes))) => ProbePacket::decode(&buffer[..bytes]),
+                Some(Ok(None)) | None => break,
+                Some(Err(error)) => {
+                    debug!(%network, %error, "probe socket failed, reopening");
+                    tunnel.packets = None;
+                    break;
+                }
+            };
+            let Some(ProbePacket {
+                kind,
+                number,
+                mtu,
+                host,
+            }) = received
+            else {
+                continue;
+            };
+            // Only hosts with endpoints have a row that the answer can take.
+            let has_row = self
+                .probes
+                .table(network)
+                .is_some_and(|it| it.contains(host));
+            match kind {
+                PacketKind::Reply => {
+                    let now = self.clock.now();
+                    self.probes.record_reply((network, host), number, mtu, now);
+                }
+                PacketKind::Request if has_row => {
+                    tunnel.send((PacketKind::Reply, number), [self.local, host], PAYLOAD_MIN);
+                }
+                PacketKind::Request => {}
             }
         }
     }
 
-    /// Publishes the results.
-    fn publish_reports(&self, now: Instant) {
-        let report = |(network, tunnel): (&NetworkId, &Tunnel)| {
-            let is_silent = |host| tunnel.hosts.is_answering(host, now);
-            let results = (tunnel.table.report(is_silent), tunnel.tcp_limit.get());
-            (network.clone(), results)
+    /// Publishes the results of networks.
+    fn publish_reports(&self, networks: BTreeSet<NetworkId>, now: Instant) {
+        for network in networks {
+            let found = self.tunnels.get(&network).zip(self.probes.table(&network));
+            if let Some((tunnel, table)) = found {
+                let is_silent = |host| tunnel.hosts.is_answering(host, now);
+                let results = (table.report(is_silent), tunnel.tcp_limit.get());
+                self.reports.0.lock().insert(network, results);
+            }
+        }
+    }
+}
+
+impl Tunnel {
+    /// Adds its sockets to those that the thread waits for. The kernel removes a closed one.
+    pub(super) fn register(&self, to: &OwnedFd) {
+        let vni = epoll::EventData::new_u64(self.vni.number().into());
+        for packets in self.packets.iter().chain(&self.hosts.packets) {
+            match epoll::add(to, packets, vni, epoll::EventFlags::IN) {
+                Ok(()) | Err(Errno::EXIST) => {}
+                Err(error) => warn!(%error, "cannot receive the probes of a network"),
+            }
+        }
+    }
+
+    /// Sends a probe or a reply. One that is not sent counts as lost.
+    fn send(&mut self, (kind, number): (PacketKind, u64), [from, to]: [IpAddr; 2], bytes: usize) {
+        let packet = ProbePacket {
+            kind,
+            number,
+            mtu: self.mtu,
+            host: from,
         };
-        *self.reports.0.lock() = self.tunnels.iter().map(report).collect();
+        let frame = packet.encode([to, from].map(|host| Mac::of_bridge(self.vni, host)), bytes);
+        if let Some(Err(error)) = self.packets.as_ref().map(|packets| packets.send(&frame)) {
+            debug!(host = %to, %error, "could not send probe");
+            // The device was removed.
+            if Errno::from_io_error(&error) == Some(Errno::NXIO) {
+                self.packets = None;
+            }
+        }
     }
 }

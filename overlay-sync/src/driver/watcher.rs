@@ -55,6 +55,8 @@ pub(super) struct TableWatcher {
     detection: Duration,
     /// Time at which hidden records are read next.
     hidden_due: Instant,
+    /// There was a tick since [`TableWatcher::take_tick`].
+    has_ticked: bool,
 }
 
 #[derive(Debug)]
@@ -74,6 +76,7 @@ impl TableWatcher {
         let clock = clock();
         Self {
             hidden_due: clock.now(),
+            has_ticked: false,
             db,
             clock,
             watches: None,
@@ -147,8 +150,16 @@ impl TableWatcher {
                 WatchEvent::Lost(_) | WatchEvent::MemberUp { .. } | WatchEvent::MemberDown { .. },
             )
             | Event::Due => {}
-            Event::Tick => self.update_attachments(reconciler).await,
+            Event::Tick => {
+                self.has_ticked = true;
+                self.update_attachments(reconciler).await;
+            }
         }
+    }
+
+    /// Returns true if there was a tick since the last call.
+    pub(super) fn take_tick(&mut self) -> bool {
+        std::mem::take(&mut self.has_ticked)
     }
 
     /// Replaces the local configurations and passes them to the reconciler.
@@ -202,16 +213,35 @@ impl TableWatcher {
 
     /// Follows attached and detached networks, and reads hidden records when they are due.
     async fn update_attachments<K: Kernel>(&mut self, reconciler: &mut Reconciler<K>) {
-        let networks = self.db.networks().into_iter();
-        let networks = networks.filter(|network| !is_internal(network));
-        let attached: BTreeSet<NetworkId> = networks.collect();
+        let (mut networks, now) = (self.db.networks(), self.clock.now());
+        networks.retain(|network| !is_internal(network));
+        if !self.attached.iter().eq(&networks) {
+            let attached = networks.iter().cloned().collect();
+            self.set_attached(attached, reconciler, now).await;
+        }
+        self.publish_missing_configs(now).await;
+        if now >= self.hidden_due {
+            self.hidden_due = now + HIDDEN_PERIOD;
+            for network in &networks {
+                self.refresh_hidden(network, reconciler);
+            }
+        }
+        self.release_complete_networks(reconciler).await;
+    }
+
+    /// Starts and stops the data paths of networks.
+    async fn set_attached<K: Kernel>(
+        &mut self,
+        attached: BTreeSet<NetworkId>,
+        reconciler: &mut Reconciler<K>,
+        now: Instant,
+    ) {
         let known = std::mem::replace(&mut self.attached, attached.clone());
         for network in known.difference(&attached) {
             self.unpublished.remove(network);
             self.incomplete.remove(network);
             reconciler.detach(network);
         }
-        let now = self.clock.now();
         for network in attached.difference(&known) {
             let leftovers = reconciler.leftovers();
             match leftovers.is_ok_and(|leftovers| leftovers.contains(network)) {
@@ -220,14 +250,6 @@ impl TableWatcher {
             }
             self.configure(network, reconciler);
         }
-        self.publish_missing_configs(now).await;
-        if now >= self.hidden_due {
-            self.hidden_due = now + HIDDEN_PERIOD;
-            for network in &attached {
-                self.refresh_hidden(network, reconciler);
-            }
-        }
-        self.release_complete_networks(reconciler).await;
     }
 
     /// Passes the configuration of a network to the reconciler: the one that is defined for the cluster, else the local one,
@@ -393,9 +415,8 @@ impl TableWatcher {
         let mut complete = Vec::new();
         let mut incomplete = std::mem::take(&mut self.incomplete);
         for (network, done) in &mut incomplete {
-            let has_peers = self.has_peers(network);
-            let progress = self.db.join_progress(network).await;
-            if !has_peers || !progress.is_some_and(|progress| progress.is_done) {
+            let progress = self.db.join_progress(network);
+            if !self.has_peers(network) || !progress.await.is_some_and(|it| it.is_done) {
                 *done = None;
                 continue;
             }

@@ -4,7 +4,8 @@
 //! Changes made by this program are reported as well. If a socket buffer or the notification queue overflows, the lost
 //! notifications are replaced by one that requires a dump, so no change is missed.
 //!
-//! The kernel does not report other changes, see [`Unreported`]. The thread looks for them once a second.
+//! The kernel does not report other changes, see [`Unreported`]. The thread looks for them once a second, in the host and in some
+//! networks in turn.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -33,6 +34,7 @@ use super::rows::{RTM_DELNEIGH, RTM_NEWNEIGH, Row};
 use super::settings::Settings;
 use super::socket::{Attributes, Frames, Socket, enlarge};
 use super::{Notification, netns, rules};
+use crate::pace::NETWORKS_PER_PERIOD;
 
 // Multicast groups (`enum rtnetlink_groups` in linux/rtnetlink.h) for links, IPv4 and IPv6 addresses and settings.
 const HOST_GROUPS: [u32; 5] = [1, 5, 9, 24, 25];
@@ -114,10 +116,10 @@ pub(super) struct Unreported {
 }
 
 impl Unreported {
-    /// Returns true if the namespace is mounted on its file and all settings are right.
-    fn is_intact(&self, network: &NetworkId) -> bool {
+    /// Returns true if the namespace is mounted on its file.
+    fn is_mounted(&self, network: &NetworkId) -> bool {
         let mounted = self.namespaces.id(network);
-        mounted.is_ok_and(|id| id == Some(self.id)) && self.settings.wrong().is_empty()
+        mounted.is_ok_and(|id| id == Some(self.id))
     }
 }
 
@@ -138,6 +140,7 @@ impl Monitor {
             commands,
             wake: Arc::clone(&wake),
             watches: vec![host],
+            checked: 0,
             notifications,
             timer: start_timer()?,
             mounts: File::open(MOUNTS)?,
@@ -237,7 +240,10 @@ fn start_timer() -> io::Result<OwnedFd> {
 struct Watcher {
     commands: std_mpsc::Receiver<Command>,
     wake: Arc<OwnedFd>,
+    /// The first one is that of the host.
     watches: Vec<Watch>,
+    /// Number of networks that have had their turn to be checked, in this round.
+    checked: usize,
     notifications: Sender<Notification>,
     timer: OwnedFd,
     mounts: File,
@@ -247,13 +253,18 @@ struct Watcher {
 impl Watcher {
     fn run(&mut self) -> Result<(), Closed> {
         loop {
-            let is_check_due = self.wait();
+            let mut ready = self.wait();
             let mut counter = [0; 8];
             // An error means that there is nothing to read.
             rustix::io::read(&*self.wake, &mut counter).ok();
             rustix::io::read(&self.timer, &mut counter).ok();
             loop {
-                match self.commands.try_recv() {
+                let command = self.commands.try_recv();
+                if command.is_ok() {
+                    // The positions change.
+                    ready.watches.clear();
+                }
+                match command {
                     Ok(Command::Add(watch)) => self.watches.push(*watch),
                     Ok(Command::Remove(network)) => {
                         let is_other = |watch: &Watch| watch.network.as_ref() != Some(&network);
@@ -263,18 +274,31 @@ impl Watcher {
                     Err(std_mpsc::TryRecvError::Disconnected) => return Ok(()),
                 }
             }
-            for watch in &mut self.watches {
-                watch.drain(&mut self.buffer, &self.notifications)?;
-                if is_check_due && !watch.is_intact() {
-                    watch.notify(watch.changed(), &self.notifications)?;
-                }
-            }
+            self.read_changes(&ready)?;
         }
     }
 
-    /// Waits for readable sockets or, after a loss, for the next attempt to notify. Returns true if it is time to
-    /// look for unreported changes.
-    fn wait(&self) -> bool {
+    /// Reads the sockets that are ready, and looks for unreported changes if that is due.
+    fn read_changes(&mut self, ready: &Ready) -> Result<(), Closed> {
+        let turn = self.checked + 1..=self.checked + NETWORKS_PER_PERIOD;
+        for (index, watch) in self.watches.iter_mut().enumerate() {
+            if ready.watches.get(index) != Some(&false) || watch.needs_resync {
+                watch.drain(&mut self.buffer, &self.notifications)?;
+            }
+            let is_due = ready.timer && (index == 0 || turn.contains(&index));
+            if (is_due && !watch.is_intact()) || (ready.mounts && !watch.is_mounted()) {
+                watch.notify(watch.changed(), &self.notifications)?;
+            }
+        }
+        if ready.timer {
+            let is_last = turn.end() + 1 >= self.watches.len();
+            self.checked = if is_last { 0 } else { *turn.end() };
+        }
+        Ok(())
+    }
+
+    /// Waits for readable sockets or, after a loss, for the next attempt to notify.
+    fn wait(&self) -> Ready {
         let sockets = self.watches.iter().flat_map(|watch| watch.sockets.all());
         let mut fds = vec![
             PollFd::new(&self.timer, PollFlags::IN),
@@ -283,10 +307,29 @@ impl Watcher {
         ];
         fds.extend(sockets.map(|socket| PollFd::new(socket, PollFlags::IN)));
         let needs_resync = self.watches.iter().any(|watch| watch.needs_resync);
-        // After an error, all sockets are read as after any other wait.
-        poll(&mut fds, needs_resync.then_some(&RETRY_INTERVAL)).ok();
-        fds[..2].iter().any(|fd| !fd.revents().is_empty())
+        // After an error, all sockets are read.
+        let has_failed = poll(&mut fds, needs_resync.then_some(&RETRY_INTERVAL)).is_err();
+        let mut ready = fds.iter().map(|fd| has_failed || !fd.revents().is_empty());
+        let [timer, mounts, _] = [(); 3].map(|()| ready.next() == Some(true));
+        let watches = self.watches.iter().map(|watch| {
+            let own = ready.by_ref().take(watch.sockets.all().count());
+            own.filter(|is_ready| *is_ready).count() > 0
+        });
+        Ready {
+            timer,
+            mounts,
+            watches: watches.collect(),
+        }
     }
+}
+
+/// The reasons for which a wait has ended.
+#[derive(Debug)]
+struct Ready {
+    timer: bool,
+    mounts: bool,
+    /// For each watch, true if it has messages. Empty if that is not known.
+    watches: Vec<bool>,
 }
 
 impl Watch {
@@ -314,10 +357,15 @@ impl Watch {
 
     /// Returns true if nothing has changed that the kernel does not report.
     fn is_intact(&self) -> bool {
-        match self.network.as_ref().zip(self.unreported.as_ref()) {
-            Some((network, unreported)) => unreported.is_intact(network),
+        match &self.unreported {
+            Some(unreported) => self.is_mounted() && unreported.settings.wrong().is_empty(),
             None => are_host_settings_right(),
         }
+    }
+
+    fn is_mounted(&self) -> bool {
+        let of_network = self.network.as_ref().zip(self.unreported.as_ref());
+        of_network.is_none_or(|(network, unreported)| unreported.is_mounted(network))
     }
 
     /// Returns the notification of an unreported change.

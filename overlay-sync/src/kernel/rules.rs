@@ -12,7 +12,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use parking_lot::Mutex;
 
 use super::netns::{self, NamespaceId};
-use super::socket::{Attributes, Socket, enlarge};
+use super::socket::{Attributes, Socket, enlarge, parse_text};
 
 /// Multicast group for rules (`NFNLGRP_NFTABLES` in linux/netfilter/nfnetlink.h).
 const GROUP: u32 = 7;
@@ -20,7 +20,8 @@ const GROUP: u32 = 7;
 /// Prefix of the names of our tables.
 const TABLE_PREFIX: &[u8] = b"networkdb-";
 
-// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_NEWGEN` and `NFT_MSG_GETGEN` (linux/netfilter/nf_tables.h).
+// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_GETTABLE`, `NFT_MSG_NEWGEN` and `NFT_MSG_GETGEN` (linux/netfilter/nf_tables.h).
+const GET_TABLE: u16 = 0xa01;
 const NEW_GENERATION: u16 = 0xa0f;
 const GET_GENERATION: u16 = 0xa10;
 
@@ -90,9 +91,18 @@ pub(super) fn is_own(namespace: NamespaceId, generation: u32) -> bool {
     OWN.lock().contains(&(namespace, generation))
 }
 
+/// Returns true if the calling thread's namespace certainly has no table with a name.
+pub(super) fn lacks_table(name: &str) -> io::Result<bool> {
+    let names = Socket::open_netfilter()?.dump(Get(GET_TABLE), |_, payload| {
+        let mut attributes = Attributes(payload.get(HEADER..)?);
+        parse_text(attributes.find(|(kind, _)| *kind == FIRST)?.1)
+    });
+    Ok(names.is_ok_and(|names| names.iter().all(|other| other != name)))
+}
+
 /// Returns the present generation.
 pub(super) fn generation(socket: &mut Socket) -> Option<u32> {
-    let found = socket.get(GetGeneration, Message::parse);
+    let found = socket.get(Get(GET_GENERATION), Message::parse);
     match found {
         Ok(Some(Message::Generation(number))) => Some(number),
         // The kernel then reports a change of unknown origin.
@@ -100,13 +110,13 @@ pub(super) fn generation(socket: &mut Socket) -> Option<u32> {
     }
 }
 
-/// Request for the current generation.
+/// Request of a type that needs no attributes.
 #[derive(Debug)]
-struct GetGeneration;
+struct Get(u16);
 
-impl NetlinkSerializable for GetGeneration {
+impl NetlinkSerializable for Get {
     fn message_type(&self) -> u16 {
-        GET_GENERATION
+        self.0
     }
 
     fn buffer_len(&self) -> usize {

@@ -4,6 +4,7 @@
 //! net/netlink/genetlink.c), so the answer is available when the call returns. Only the last request of a batch asks
 //! for an acknowledgement. Other requests are answered only if they fail; the sequence number identifies them.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::io;
 use std::time::Duration;
@@ -44,6 +45,11 @@ const ERROR_HEADER: usize = 4 + HEADER;
 
 /// Attribute of an answer with the error text (`NLMSGERR_ATTR_MSG`).
 const ERROR_TEXT: u16 = 1;
+
+thread_local! {
+    /// Room for the largest message. Each network has sockets, which keep only as much as they have received.
+    static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BYTES]);
+}
 
 /// Netlink request.
 #[derive(Debug)]
@@ -145,8 +151,8 @@ impl Socket {
         Ok(Self {
             inner,
             sequence: 0,
-            send_buffer: Vec::with_capacity(2 * BATCH_BYTES),
-            receive_buffer: vec![0; RECEIVE_BYTES],
+            send_buffer: Vec::new(),
+            receive_buffer: Vec::new(),
         })
     }
 
@@ -296,7 +302,12 @@ impl Socket {
     }
 
     fn receive(&mut self) -> Result<usize, RequestError> {
-        receive_into(&self.inner, &mut self.receive_buffer)
+        SCRATCH.with_borrow_mut(|scratch| {
+            let received = receive_into(&self.inner, scratch)?;
+            self.receive_buffer.clear();
+            self.receive_buffer.extend_from_slice(&scratch[..received]);
+            Ok(received)
+        })
     }
 
     /// Reads answers up to the one for the last request. Sets the entries of answered requests to `None`.

@@ -6,7 +6,7 @@
 //! therefore takes the same path as packets of containers: forwarding table, encapsulation and underlay. Containers do
 //! not see it. The reply uses the same path.
 //!
-//! Each host gets small probes and probes of the network's MTU in turn. If only small ones are answered, the largest
+//! Each host gets small probes and probes of a network's MTU in turn, and its networks share them. If only small ones are answered, the largest
 //! size that passes is determined by a binary search. A reply counts only if it has the random number of the
 //! outstanding probe. A host replies only to hosts with endpoints in the network, and a reply is never larger than the
 //! request.
@@ -18,3 +18,4 @@ pub(crate) mod packet;
 pub mod report;
 pub(crate) mod solicitation;
 pub(crate) mod table;
+pub(crate) mod turns;

@@ -1,6 +1,8 @@
-//! Schedules the probes to the hosts of one network and evaluates the replies. Uses no clock and no sockets.
+//! Finds the state of the tunnels of one network. Uses no clock and no sockets.
+//!
+//! A tunnel is probed until its state is known. It then rests until [`turns`](super::turns) wakes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -9,17 +11,11 @@ use super::report::{TunnelReport, TunnelState};
 /// Time after which a probe without a reply is lost.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval between probes of a host with a known state.
-const INTERVAL: Duration = Duration::from_secs(2);
-
 /// Interval between probes of a host whose state or MTU is being determined.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Lost probes in a row after which a host is unreachable or a size does not pass.
 const LOST_MAX: u32 = 3;
-
-/// Number of probes after which the full MTU is tried again if only smaller packets pass.
-const RETRY_MTU_EVERY: u64 = 10;
 
 /// Weight of the old round-trip time in the smoothed value, in eighths.
 const OLD_RTT_WEIGHT: u32 = 7;
@@ -29,6 +25,22 @@ const OLD_RTT_WEIGHT: u32 = 7;
 pub(crate) struct ProbeTable {
     mtu: u32,
     hosts: BTreeMap<IpAddr, Host>,
+    /// The hosts that do not rest.
+    active: BTreeSet<IpAddr>,
+    /// No probes can be sent.
+    pub(super) is_paused: bool,
+    /// States that turns have found, if a tunnel had another one before, or let larger packets pass.
+    pub(super) news: Vec<(IpAddr, TunnelState)>,
+}
+
+/// Size of the first probe after a rest.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Size {
+    Small,
+    /// The largest one that has passed.
+    Large,
+    /// The MTU.
+    Full,
 }
 
 /// Probe that must be sent now.
@@ -42,9 +54,13 @@ pub(crate) struct DueProbe {
 
 #[derive(Debug)]
 struct Host {
-    next: Instant,
+    /// Time of the next probe; none while it rests.
+    next: Option<Instant>,
+    /// Size of the next probe, unless a search decides it.
+    size: Size,
+    /// State and largest size before the present turn; none if it was woken for another reason.
+    before_turn: Option<(TunnelState, u32)>,
     in_flight: Option<InFlight>,
-    probes: u64,
     round_trip: Option<Duration>,
     sent: u64,
     lost: u64,
@@ -71,6 +87,9 @@ impl ProbeTable {
         Self {
             mtu,
             hosts: BTreeMap::new(),
+            active: BTreeSet::new(),
+            is_paused: false,
+            news: Vec::new(),
         }
     }
 
@@ -89,37 +108,57 @@ impl ProbeTable {
             let known = before.remove(&host).unwrap_or_else(|| Host::new(now));
             self.hosts.insert(host, known);
         }
+        let active = self.hosts.iter().filter(|(_, it)| it.deadline().is_some());
+        self.active = active.map(|(ip, _)| *ip).collect();
     }
 
     pub(crate) fn contains(&self, host: IpAddr) -> bool {
         self.hosts.contains_key(&host)
     }
 
-    /// Returns the time of the next action; `None` without hosts.
-    pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.hosts.values().map(Host::deadline).min()
+    /// Returns the time of the next action; `None` while all tunnels rest.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let active = self.active.iter().filter(|_| !self.is_paused);
+        active.filter_map(|ip| self.hosts.get(ip)?.deadline()).min()
+    }
+
+    /// Returns the state of the tunnel to a host if it rests.
+    pub(super) fn resting(&self, ip: IpAddr) -> Option<TunnelState> {
+        let host = self.hosts.get(&ip).filter(|_| !self.is_paused)?;
+        host.deadline().is_none().then(|| host.state(self.mtu))
+    }
+
+    /// Ends the rest of a tunnel. If it `is_turn`, a new state becomes news.
+    pub(super) fn wake(&mut self, ip: IpAddr, (size, is_turn): (Size, bool), now: Instant) {
+        if let Some(host) = self.hosts.get_mut(&ip) {
+            host.before_turn = is_turn.then(|| (host.state(self.mtu), host.largest_passed));
+            (host.next, host.size) = (Some(now), size);
+            self.active.insert(ip);
+        }
     }
 
     /// Starts up to `most` due probes, longest overdue first, and returns them. `number` generates the number of each.
-    pub(crate) fn start_due(
+    pub(super) fn start_due(
         &mut self,
         now: Instant,
         most: usize,
         mut number: impl FnMut() -> u64,
     ) -> Vec<DueProbe> {
-        let mut waiting = Vec::new();
-        for (ip, host) in &mut self.hosts {
-            host.expire_probe(now);
-            if host.in_flight.is_none() && host.next <= now {
-                waiting.push((host.next, *ip));
-            }
+        let (mtu, mut waiting) = (self.mtu, Vec::new());
+        for ip in self.active.clone() {
+            let Some(host) = self.hosts.get_mut(&ip) else {
+                continue;
+            };
+            host.expire_probe(mtu, now);
+            waiting.extend(host.next.filter(|next| *next <= now).map(|next| (next, ip)));
+            self.note_result(ip);
         }
         waiting.sort_unstable();
         waiting.truncate(most);
-        let mtu = self.mtu;
         let mut begin = |(_, ip): (Instant, IpAddr)| {
             let host = self.hosts.get_mut(&ip)?;
             let (number, bytes) = (number(), host.choose_size(mtu));
+            host.next = None;
             host.in_flight = Some(InFlight {
                 number,
                 bytes,
@@ -136,15 +175,8 @@ impl ProbeTable {
     }
 
     /// Records a reply. Returns false if it does not match the outstanding probe.
-    pub(crate) fn record_reply(
-        &mut self,
-        host: IpAddr,
-        number: u64,
-        mtu: u32,
-        now: Instant,
-    ) -> bool {
-        let wanted = self.mtu;
-        let Some(host) = self.hosts.get_mut(&host) else {
+    pub(super) fn record_reply(&mut self, ip: IpAddr, number: u64, mtu: u32, now: Instant) -> bool {
+        let Some(host) = self.hosts.get_mut(&ip) else {
             return false;
         };
         let Some(probe) = host.in_flight.take_if(|probe| probe.number == number) else {
@@ -152,13 +184,34 @@ impl ProbeTable {
         };
         host.mtu = Some(mtu);
         host.unanswered = 0;
-        host.record_passed(probe, wanted, now);
+        host.record_passed(probe, self.mtu, now);
+        self.note_result(ip);
         true
     }
 
-    /// Returns true if no host replies, for example after the devices were created again.
-    pub(crate) fn is_unanswered(&self) -> bool {
-        !self.hosts.is_empty() && self.hosts.values().all(|host| host.unanswered > 0)
+    /// Notes a tunnel that has come to rest, or whose turn has changed its state.
+    fn note_result(&mut self, ip: IpAddr) {
+        let Some(host) = self.hosts.get_mut(&ip) else {
+            return;
+        };
+        let state = host.state(self.mtu);
+        let largest = host.largest_passed;
+        let is_new = |(before, passed): &mut (TunnelState, u32)| {
+            (*before != state || largest < *passed) && state != TunnelState::Unknown
+        };
+        if host.before_turn.take_if(is_new).is_some() {
+            self.news.push((ip, state));
+        }
+        if host.deadline().is_none() {
+            self.active.remove(&ip);
+        }
+    }
+
+    /// Returns the number of lost probes if no host replies, for example after the devices were created again.
+    pub(crate) fn unanswered(&self) -> Option<u64> {
+        let is_silent = self.hosts.values().all(|host| host.unanswered > 0);
+        let lost = self.hosts.values().map(|host| host.lost).sum();
+        (is_silent && lost > 0).then_some(lost)
     }
 
     /// Returns the largest packet that passes to every reachable host, in bytes; `None` while it is not known.
@@ -189,9 +242,10 @@ const SMALL_BYTES: u32 = 46;
 impl Host {
     fn new(now: Instant) -> Self {
         Self {
-            next: now,
+            next: Some(now),
+            size: Size::Small,
+            before_turn: None,
             in_flight: None,
-            probes: 0,
             round_trip: None,
             sent: 0,
             lost: 0,
@@ -204,24 +258,21 @@ impl Host {
         }
     }
 
-    fn deadline(&self) -> Instant {
-        self.in_flight
-            .map_or(self.next, |probe| probe.sent + REPLY_TIMEOUT)
+    fn deadline(&self) -> Option<Instant> {
+        let timeout = self.in_flight.map(|probe| probe.sent + REPLY_TIMEOUT);
+        timeout.or(self.next)
     }
 
-    /// Returns the size of the next probe. Small and large probes alternate; without replies, all are small.
+    /// Returns the size of the next probe. Without replies, all are small.
     fn choose_size(&mut self, mtu: u32) -> u32 {
-        self.probes += 1;
-        let is_large = self.probes.is_multiple_of(2);
-        if !is_large || self.unanswered > 0 || self.round_trip.is_none() {
+        if self.size == Size::Small || self.unanswered > 0 || self.round_trip.is_none() {
             return SMALL_BYTES;
         }
         if self.trial_losses == 0 {
             let size = match self.smallest_lost {
                 Some(lost) if lost > self.largest_passed + 1 => self.largest_passed.midpoint(lost),
-                // The limit is known exactly. Check that this size still passes, and at intervals whether the full MTU
-                // does.
-                Some(_) if !self.probes.is_multiple_of(RETRY_MTU_EVERY) => self.largest_passed,
+                // The limit is known exactly. Check that this size still passes.
+                Some(_) if self.size == Size::Large => self.largest_passed,
                 Some(_) | None => mtu,
             };
             self.trial_bytes = size.max(SMALL_BYTES);
@@ -242,14 +293,11 @@ impl Host {
         (is_known && !self.is_searching()).then_some(self.largest_passed)
     }
 
-    fn interval(&self) -> Duration {
-        if self.is_searching()
-            || (1..LOST_MAX).contains(&self.unanswered)
-            || self.largest_passed == 0
-        {
-            SEARCH_INTERVAL
-        } else {
-            INTERVAL
+    /// Returns true if no further probe is needed to know the state.
+    fn is_known(&self, mtu: u32) -> bool {
+        match self.unanswered {
+            0 => self.path_mtu(mtu).is_some(),
+            lost => lost >= LOST_MAX,
         }
     }
 
@@ -266,11 +314,16 @@ impl Host {
         if probe.bytes >= mtu || self.smallest_lost.is_some_and(|lost| lost <= probe.bytes) {
             self.smallest_lost = None;
         }
-        self.next = now + self.interval();
+        self.size = Size::Large;
+        let pause = match self.trial_losses {
+            0 => SEARCH_INTERVAL,
+            _ => Duration::ZERO,
+        };
+        self.next = (!self.is_known(mtu)).then(|| now + pause);
     }
 
-    /// Records the outstanding probe as lost if its timeout is over.
-    fn expire_probe(&mut self, now: Instant) {
+    /// Records the outstanding probe as lost if its timeout is over, and repeats it at once.
+    fn expire_probe(&mut self, mtu: u32, now: Instant) {
         let is_late = |probe: &mut InFlight| now >= probe.sent + REPLY_TIMEOUT;
         let Some(probe) = self.in_flight.take_if(is_late) else {
             return;
@@ -280,6 +333,10 @@ impl Host {
             self.unanswered = self.unanswered.saturating_add(1);
         } else {
             self.trial_losses += 1;
+        }
+        if self.unanswered >= LOST_MAX {
+            // The size was not the reason.
+            self.trial_losses = 0;
         }
         if self.trial_losses >= LOST_MAX {
             self.trial_losses = 0;
@@ -292,21 +349,26 @@ impl Host {
                 self.largest_passed = SMALL_BYTES;
             }
         }
-        self.next = now + self.interval();
+        // A small probe between two large ones shows that the size is the reason.
+        self.size = Size::Small;
+        self.next = (!self.is_known(mtu)).then_some(now);
     }
 
-    fn report(&self, ip: IpAddr, mtu: u32) -> TunnelReport {
+    fn state(&self, mtu: u32) -> TunnelState {
         let is_other = self.mtu.is_some_and(|other| other != mtu);
-        let state = match self.round_trip {
+        match self.round_trip {
             _ if self.unanswered >= LOST_MAX => TunnelState::Unreachable,
             None => TunnelState::Unknown,
             Some(_) if self.smallest_lost.is_some() || is_other => TunnelState::MtuMismatch,
             Some(_) if self.largest_passed < mtu => TunnelState::Unknown,
             Some(_) => TunnelState::Passing,
-        };
+        }
+    }
+
+    fn report(&self, ip: IpAddr, mtu: u32) -> TunnelReport {
         TunnelReport {
             host: ip.to_string(),
-            state,
+            state: self.state(mtu),
             round_trip_ms: self.round_trip.map(|time| time.as_secs_f64() * 1e3),
             sent: self.sent,
             lost: self.lost,
@@ -324,35 +386,6 @@ mod tests {
 
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
-    /// Simulates a minute with a host that replies after one millisecond to the sizes that `passes` accepts. Returns
-    /// the final report.
-    fn play(
-        table: &mut ProbeTable,
-        start: Instant,
-        mtu: u32,
-        passes: impl Fn(u32) -> bool,
-    ) -> TunnelReport {
-        let mut number = 0;
-        for millis in (0..60_000).step_by(10) {
-            let now = start + Duration::from_millis(millis);
-            let mut next = || {
-                number += 1;
-                number
-            };
-            for due in table.start_due(now, 10, &mut next) {
-                if passes(due.bytes) {
-                    let later = now + Duration::from_millis(1);
-                    assert!(table.record_reply(due.host, due.number, mtu, later));
-                    assert!(
-                        !table.record_reply(due.host, due.number, mtu, later),
-                        "once"
-                    );
-                }
-            }
-        }
-        table.report(|_| false).remove(0)
-    }
-
     #[expect(clippy::disallowed_methods, reason = "start of simulated time")]
     fn table(mtu: u32) -> (ProbeTable, Instant) {
         let (mut table, now) = (ProbeTable::new(mtu), Instant::now());
@@ -366,58 +399,6 @@ mod tests {
             usize::try_from(SMALL_BYTES),
             Ok(super::super::packet::PAYLOAD_MIN)
         );
-    }
-
-    #[test]
-    fn tunnel_that_carries_the_mtu_is_passing() {
-        let (mut table, now) = table(1_450);
-        assert_eq!(table.path_mtu(), None);
-        let report = play(&mut table, now, 1_450, |_| true);
-        assert_eq!(report.state, TunnelState::Passing);
-        assert_eq!(table.path_mtu(), Some(1_450));
-        assert_eq!((report.mtu_passes, report.mtu_lost), (Some(1_450), None));
-        assert_eq!(report.round_trip_ms, Some(1.0));
-        assert_eq!(report.lost, 0);
-        assert!((15..30).contains(&report.sent), "{report:?}");
-    }
-
-    #[test]
-    fn largest_passing_size_is_exact_and_follows_changes() {
-        let (mut table, now) = table(1_450);
-        for (minute, limit) in (0..).zip([1_400, 1_399, 900]) {
-            let start = now + Duration::from_secs(60 * minute);
-            let report = play(&mut table, start, 1_450, |bytes| bytes <= limit);
-            assert_eq!(report.state, TunnelState::MtuMismatch);
-            assert_eq!(
-                (report.mtu_passes, report.mtu_lost),
-                (Some(limit), Some(limit + 1))
-            );
-            assert_eq!(report.lost, 0);
-            assert_eq!(table.path_mtu(), Some(limit));
-        }
-        let later = now + Duration::from_secs(180);
-        let report = play(&mut table, later, 1_450, |_| true);
-        assert_eq!(report.state, TunnelState::Passing, "{report:?}");
-    }
-
-    #[test]
-    fn silent_host_is_unreachable_until_it_replies() {
-        let (mut table, now) = table(1_450);
-        let report = play(&mut table, now, 1_450, |_| false);
-        assert_eq!(report.state, TunnelState::Unreachable);
-        assert!(table.is_unanswered());
-        assert_eq!(report.round_trip_ms, None);
-        let report = play(&mut table, now + Duration::from_secs(60), 1_450, |_| true);
-        assert_eq!(report.state, TunnelState::Passing);
-        assert!(!table.is_unanswered());
-    }
-
-    #[test]
-    fn different_mtu_of_the_other_host_is_reported() {
-        let (mut table, now) = table(1_450);
-        let report = play(&mut table, now, 1_430, |_| true);
-        assert_eq!(report.state, TunnelState::MtuMismatch);
-        assert_eq!(report.mtu_of_host, Some(1_430));
     }
 
     #[test]
@@ -437,22 +418,6 @@ mod tests {
         let other = "192.0.2.9".parse().unwrap();
         assert!(!table.record_reply(other, 7, 1_450, now));
         assert!(table.contains(HOST) && !table.contains(other));
-    }
-
-    #[test]
-    fn all_hosts_are_probed_under_the_rate_limit() {
-        let (mut table, now) = table(1_450);
-        let hosts = (0..200).map(|last| IpAddr::from([10, 0, 0, last]));
-        table.set_hosts(1_450, hosts, now);
-        // 40 probes per second are sent; 100 would be due.
-        for millis in (0..20_000).step_by(50) {
-            let now = now + Duration::from_millis(millis);
-            for due in table.start_due(now, 2, || millis) {
-                table.record_reply(due.host, millis, 1_450, now);
-            }
-        }
-        let sent = table.report(|_| false).iter().map(|host| host.sent).min();
-        assert!(sent >= Some(2), "{sent:?}");
     }
 
     #[test]

@@ -37,6 +37,7 @@ use crate::driver::probes::ProbeTargets;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Flavour, Kernel, KernelError, Notification, Op};
 use crate::network::NetworkConfig;
+use crate::pace::pause_factor;
 use crate::record::PeerRecord;
 use crate::service::plan::ServiceOp;
 use crate::service::source::SourceLeases;
@@ -67,7 +68,7 @@ pub struct Timing {
     /// Time for which changes are collected after one was applied. Longer: fewer system calls, later rows. Default 5
     /// ms.
     pub batch_window: Duration,
-    /// Interval between full syncs. Default 30 s.
+    /// Interval between full syncs, on a host with up to eight networks. It grows with their number. Default 30 s.
     pub full_sync_interval: Duration,
     /// Shortest interval between full syncs that external changes trigger, or four times the duration of a full sync if
     /// that is longer. Default 50 ms.
@@ -142,6 +143,8 @@ pub struct Reconciler<K> {
     started: BTreeSet<NetworkId>,
     /// Addresses of the balancer; none if the host has no address management.
     source_leases: Option<SourceLeases>,
+    /// A network may have changed since [`Reconciler::take_changed`].
+    is_changed: bool,
 }
 
 /// Why a query about a network failed.
@@ -185,6 +188,7 @@ impl<K: Kernel> Reconciler<K> {
             networks: BTreeMap::new(),
             started: BTreeSet::new(),
             source_leases: None,
+            is_changed: false,
         }
     }
 
@@ -215,6 +219,7 @@ impl<K: Kernel> Reconciler<K> {
     /// Stops the data path of a detached network and removes its namespace.
     pub fn detach(&mut self, network: &NetworkId) {
         self.started.remove(network);
+        self.is_changed = true;
         if let Some(AttachedNetwork::Running(_)) = self.networks.remove(network) {
             self.clear_services(network);
             let failures = self.kernel.apply(network, &[Op::RemoveNamespace]);
@@ -325,15 +330,20 @@ impl<K: Kernel> Reconciler<K> {
     /// Does all work that is due. Returns the next deadline, or `None` if no network is running.
     pub fn poll(&mut self) -> Option<Instant> {
         self.retry_refused_configs();
-        let mut next: Option<Instant> = None;
+        let (mut next, factor): (Option<Instant>, _) = (None, pause_factor(self.networks.len()));
+        let mut now = self.clock.now();
         for entry in self.networks.values_mut() {
             let AttachedNetwork::Running(network) = entry else {
                 continue;
             };
-            let now = self.clock.now();
-            let balancer = self.balancer.as_deref_mut();
-            network.sync(&mut self.kernel, balancer, &self.clock, now);
-            let at = network.deadline();
+            network.set_pause_factor(factor);
+            let mut at = network.deadline();
+            if at <= now {
+                let balancer = self.balancer.as_deref_mut();
+                network.sync(&mut self.kernel, balancer, &self.clock, now);
+                (now, self.is_changed) = (self.clock.now(), true);
+                at = network.deadline();
+            }
             next = Some(next.map_or(at, |next| next.min(at)));
         }
         next
@@ -435,6 +445,11 @@ impl<K: Kernel> Reconciler<K> {
         Ok(found)
     }
 
+    /// Returns true if the hosts to probe may have changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.is_changed)
+    }
+
     /// Returns the hosts to probe through the tunnels of each network.
     pub(crate) fn probe_targets(&self) -> BTreeMap<NetworkId, ProbeTargets> {
         let running = self.running_networks();
@@ -445,10 +460,12 @@ impl<K: Kernel> Reconciler<K> {
 
     /// Returns the keys and versions of the records of a network whose owners have failed.
     pub(crate) fn hidden_peers(&self, network: &NetworkId) -> BTreeMap<Key, Version> {
-        let mut running = self.running_networks();
-        let found = running.find(|(id, _)| *id == network);
-        let hidden = found.into_iter().flat_map(|(_, it)| it.overlay.hidden());
-        hidden
+        let Some(AttachedNetwork::Running(network)) = self.networks.get(network) else {
+            return BTreeMap::new();
+        };
+        network
+            .overlay
+            .hidden()
             .map(|(key, version)| (key.clone(), version.clone()))
             .collect()
     }
@@ -483,6 +500,7 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     fn running_network(&mut self, network: &NetworkId) -> Option<&mut Network> {
+        self.is_changed = true;
         match self.networks.get_mut(network) {
             Some(AttachedNetwork::Running(network)) => Some(network),
             Some(AttachedNetwork::Unconfigured | AttachedNetwork::Refused { .. }) | None => None,

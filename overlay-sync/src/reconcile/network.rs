@@ -70,6 +70,8 @@ pub(crate) struct Network {
     batch_until: Instant,
     /// Time of the next full sync.
     full_due: Instant,
+    /// Factor of the interval between full syncs.
+    pause_factor: u32,
     /// Nothing is removed until then, because some records are not known yet.
     removals_deferred_until: Option<Instant>,
     failure_log: FailureLog,
@@ -130,6 +132,7 @@ impl Network {
             due: None,
             batch_until: now,
             full_due: now,
+            pause_factor: 1,
             removals_deferred_until: Some(now + timing.hold),
             failure_log: FailureLog::default(),
             counts: Counts::default(),
@@ -164,6 +167,14 @@ impl Network {
         self.full_due = now;
         self.schedule_address_selection(now);
         Ok(())
+    }
+
+    /// Sets the factor of the pauses between periodic checks, from the next one on.
+    pub(super) fn set_pause_factor(&mut self, factor: u32) {
+        self.pause_factor = factor;
+        if let Some(service_sync) = &mut self.service_sync {
+            service_sync.pause_factor = factor;
+        }
     }
 
     /// Allows removals, because all records are known.
@@ -365,7 +376,7 @@ impl Network {
         let ended = clock.now();
         self.batch_until = ended + self.timing.batch_window;
         self.syncs.record_full(ended, ended - began, ops.len());
-        self.full_due = ended + self.timing.full_sync_interval;
+        self.full_due = ended + self.timing.full_sync_interval * self.pause_factor;
         self.retry_after(&failures, ended);
         let ports = self.sync_ports(kernel, clock);
         match failures.into_iter().next() {

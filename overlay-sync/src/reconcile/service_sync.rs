@@ -43,6 +43,8 @@ pub(super) struct ServiceSync {
     due: Option<Instant>,
     batch_until: Instant,
     full_due: Instant,
+    /// Factor of the intervals between full syncs and between searches.
+    pub(super) pause_factor: u32,
     drain_due: Option<Instant>,
     /// Time of the next search for unreported changes; none if the kernel reports all.
     check_due: Option<Instant>,
@@ -70,6 +72,7 @@ impl ServiceSync {
             due: None,
             batch_until: now,
             full_due: now,
+            pause_factor: 1,
             drain_due: None,
             check_due: Some(now),
             failure_log: FailureLog::default(),
@@ -179,7 +182,8 @@ impl ServiceSync {
     ) {
         let found = balancer.has_unreported_change(&self.network);
         let ended = clock.now();
-        self.check_due = found.map(|_| ended + CHECK_PERIOD.max(100 * (ended - now)));
+        let pause = CHECK_PERIOD.max(100 * (ended - now)) * self.pause_factor;
+        self.check_due = found.map(|_| ended + pause);
         if found == Some(true) {
             self.schedule_full_sync(now);
         }
@@ -237,7 +241,7 @@ impl ServiceSync {
         let ended = clock.now();
         self.batch_until = ended + self.timing.batch_window;
         self.syncs.record_full(ended, ended - began, ops.len());
-        self.full_due = ended + self.timing.full_sync_interval;
+        self.full_due = ended + self.timing.full_sync_interval * self.pause_factor;
         self.retry_after(&failures, ended);
         match failures.into_iter().next() {
             None => Ok(ops),

@@ -14,6 +14,7 @@
 //! | `detect` | crashed nodes and partitions |
 //! | `fdb`, `services`, `datapath` | the data path in the kernel |
 //! | `attach`, `docker`, `names` | containers and their names |
+//! | `crowd` | idle agents with many networks or containers |
 //! | `scale` | large clusters, simulated |
 //! | `peers` | chitchat in the same rows (feature `peers`) |
 //!
@@ -44,6 +45,7 @@ mod addresses;
 mod attach;
 mod bulk;
 mod cluster;
+mod crowd;
 mod datapath;
 mod detect;
 mod docker;

@@ -6,8 +6,8 @@ use anyhow::Result;
 
 use crate::figure::Report;
 use crate::{
-    addresses, attach, bulk, datapath, detect, docker, fdb, floor, idle, join, memory, names, ops,
-    propagate, rate, repair, scale, services,
+    addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, idle, join, memory,
+    names, ops, propagate, rate, repair, scale, services,
 };
 
 /// Amount of work of a row.
@@ -44,7 +44,7 @@ impl Mode {
         match self.nodes {
             Some(_) => Duration::from_secs(24 * 3_600),
             // A smoke test may have to build the agent first.
-            None => Duration::from_secs(self.pick(600, 60, 300)),
+            None => Duration::from_secs(self.pick(600, 180, 600)),
         }
     }
 }
@@ -91,9 +91,27 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("attach", "containers on a network (root)", attach::run),
     Row::new("docker", "docker run on three drivers (root)", docker::run),
     Row::new("names", "names of containers (root)", names::run),
+    Row::new(
+        "networks",
+        "an idle agent with 100 networks (root)",
+        crowd::networks,
+    ),
+    Row::new(
+        "containers",
+        "an idle agent with 300 containers (root)",
+        crowd::containers,
+    ),
     Row::new("scale", "an event in large clusters", scale::scale),
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 6] =
-    ["fdb", "services", "datapath", "attach", "docker", "names"];
+pub(crate) const ROOT_ROWS: [&str; 8] = [
+    "fdb",
+    "services",
+    "datapath",
+    "attach",
+    "docker",
+    "names",
+    "networks",
+    "containers",
+];

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use networkdb::internal::engine::Digest;
+use networkdb::internal::node::Peer;
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 use tokio::sync::mpsc;
@@ -19,6 +21,9 @@ use crate::leases::Lease;
 use crate::overlaps::{Changes, REQUEST_TIME_MAX};
 use crate::pool::Grant;
 
+/// While nothing changes, a host skips one round for every so many networks beyond the first ones.
+const NETWORKS_PER_SKIP: usize = 4;
+
 /// Task that looks after the leases of this host.
 #[derive(Debug)]
 pub(super) struct Upkeep {
@@ -26,6 +31,10 @@ pub(super) struct Upkeep {
     changed: mpsc::Receiver<NetworkId>,
     /// Changes because of conflicts that the last round has found.
     proposed: BTreeMap<NetworkId, Changes>,
+    /// Digests of all networks and the live members before the last complete round.
+    checked: Option<(Vec<Digest>, Vec<Peer>)>,
+    /// Number of rounds that were skipped since then.
+    skipped: usize,
 }
 
 impl Upkeep {
@@ -34,6 +43,8 @@ impl Upkeep {
             host,
             changed,
             proposed: BTreeMap::new(),
+            checked: None,
+            skipped: 0,
         }
     }
 
@@ -72,6 +83,17 @@ impl Upkeep {
             debug!(%error, "no leases yet");
             return Ok(());
         }
+        let (db, networks) = (&self.host.db, self.host.db.networks());
+        let digests = networks.iter().filter_map(|network| db.digest(network));
+        let state = Some((digests.collect(), db.peers(&cluster())));
+        let is_calm = state == self.checked && self.proposed.is_empty() && self.host.is_current();
+        if is_calm
+            && self.skipped < networks.len().saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP
+        {
+            self.skipped += 1;
+            return Ok(());
+        }
+        (self.checked, self.skipped) = (None, 0);
         self.host.resume().await?;
         // Those of this host before it lost its disk.
         let ended = end_leases(&self.host.db, self.host.db.id().name()).await?;
@@ -83,6 +105,7 @@ impl Upkeep {
             self.resolve_overlaps(Place { network, subnets }).await?;
             self.look_after(network).await?;
         }
+        self.checked = state;
         Ok(())
     }
 

@@ -36,6 +36,12 @@ pub(in crate::kernel) fn list(
     namespace: Option<&File>,
     table: &str,
 ) -> Result<Option<Vec<Value>>, RequestError> {
+    // Most networks have no services, and the program takes milliseconds.
+    if let Some(namespace) = namespace
+        && netns::inside(namespace, || rules::lacks_table(table))?
+    {
+        return Ok(None);
+    }
     let output = run(namespace, &["-j", "list", "table", "inet", table], "");
     let output = match output {
         Err(error) if error.to_string().contains("No such file or directory") => {
