@@ -4,6 +4,7 @@
 //! * `engine` is the protocol without I/O: plain inputs and outputs, with the time as an argument.
 //! * `wire` converts between bytes and checked types, and encrypts datagrams and streams.
 //! * `id` has names and versions, `identity` the keys of nodes, `config` the settings, `stats` and `histogram` the metrics.
+//! * `input` reads the files of users, and shows their texts safely.
 
 pub use crate::config::{CheckedConfig, Config, ConfigError};
 pub use crate::histogram::Histogram;
@@ -27,6 +28,9 @@ pub mod id {
 }
 pub mod identity {
     pub use crate::identity::*;
+}
+pub mod input {
+    pub use crate::input::*;
 }
 pub mod keyring {
     pub use crate::keyring::*;

@@ -137,6 +137,7 @@ impl Keyring {
     /// skipped.
     pub fn parse(text: &str) -> Result<Self, KeyFileError> {
         let mut keys: Vec<GossipKey> = Vec::new();
+        let text = crate::input::decode_lossy(text.as_bytes());
         for (index, line) in text.lines().enumerate() {
             let (line, number) = (line.split('#').next().unwrap_or("").trim(), index + 1);
             if line.is_empty() {

@@ -66,6 +66,7 @@ mod histogram;
 #[cfg(doc)]
 mod id;
 mod identity;
+mod input;
 #[doc(hidden)]
 pub mod internal;
 #[cfg(doc)]

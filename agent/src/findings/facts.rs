@@ -12,7 +12,7 @@ use libnetwork::cluster::hosts;
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{
-    Closed, JoinProgress, MemberState, MemberStatus, NetworkDb, NodeStatus, resolve,
+    Closed, JoinProgress, MemberState, MemberStatus, NetworkDb, NodeStatus,
 };
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::DataPath;
@@ -296,7 +296,7 @@ impl Reader {
         } else if self.seeds.is_empty() {
             self.unresolved.clear();
             for member in &self.join {
-                let found = timeout(DATA_PATH_TIMEOUT, resolve(member)).await;
+                let found = timeout(DATA_PATH_TIMEOUT, self.db.resolve_member(member)).await;
                 let found = found.ok().and_then(Result::ok).unwrap_or_default();
                 self.unresolved
                     .extend(found.is_empty().then(|| member.clone()));

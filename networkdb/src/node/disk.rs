@@ -4,10 +4,13 @@
 //! one database, see `state_file.rs`. Without the feature `disk` there is no database: `node.json` has the rest of the state
 //! as well, and no records are kept.
 //!
+//! A key belongs to one name. If `node.json` is lost, the database provides the name. If it cannot, the key is dropped.
+//!
 //! Changes are collected for about 100 ms and written together. A write to a stored table does not wait for that: its caller
 //! wakes the thread up, and returns when everything up to the write is on disk. Callers that arrive during a transaction
 //! share the next one. After an error all waiting callers get it, and the thread tries again every second.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -25,7 +28,7 @@ use super::{host::unix_time, state_file::StateFile};
 #[cfg(feature = "disk")]
 use crate::engine::Engine;
 use crate::engine::{Identity, Persistent, Store, Unsaved, WriteError};
-use crate::id::NodeId;
+use crate::id::{NodeId, NodeName};
 use crate::sync::Mutex;
 
 /// Time for which changes are collected. A crash of the machine loses the writes of this time if no other node has them.
@@ -74,35 +77,66 @@ pub(crate) struct Files {
     dir: StateDir,
     /// Contents of `node.json`, as far as this process has written them.
     node: Option<State>,
+    /// The directory has the key and the name with which the node starts.
+    resumes: bool,
+    /// Addresses of the members at the last run, whichever key that had.
+    pub(super) members: Vec<SocketAddr>,
     #[cfg(feature = "disk")]
     file: StateFile,
 }
 
 impl Files {
-    /// Opens the files in a directory. Returns the key of the node, and the state of its last run.
-    pub(crate) fn open(dir: &Path) -> Result<(Self, LastRun), StateDirError> {
+    /// Opens the files in a directory. Returns the key of the node, and the state of its last run. `name` is the configured one.
+    pub(crate) fn open(
+        dir: &Path,
+        name: Option<&NodeName>,
+    ) -> Result<(Self, LastRun), StateDirError> {
         let (dir, state) = StateDir::open(dir)?;
         let key = dir.key()?;
         #[cfg(feature = "disk")]
         let (file, saved) = StateFile::open(&dir)?;
+        #[cfg(not(feature = "disk"))]
+        let saved: Option<Persistent> = None;
+        let last = saved.as_ref();
+        let last = last.or_else(|| state.as_ref()?.last_run.as_ref());
+        let members = last.map(|last| last.members.clone()).unwrap_or_default();
         #[cfg(feature = "disk")]
-        let state = state.map(|state| state.completed_by(saved));
+        let (state, found) = match (state, &key, saved) {
+            (None, Some(key), Some(saved)) => {
+                let found = file.name_of(key.tag())?;
+                (None, found.map(|name| State::new(name, saved)))
+            }
+            (state, _, saved) => (state.map(|state| state.completed_by(saved)), None),
+        };
+        #[cfg(not(feature = "disk"))]
+        let found: Option<State> = None;
+        let state = state.or(found.filter(|it| name.is_none_or(|name| *name == it.node_id)));
+        if key.is_some() && state.is_none() {
+            tracing::warn!("the state directory has no id for its key, starting as a new node");
+        }
+        // Other nodes would refuse the key under another name.
+        let key = key.filter(|_| state.is_some());
         let files = Self {
             dir,
             node: None,
+            resumes: key.is_some() && state.as_ref().is_some_and(|state| !state.is_keyless()),
+            members,
             #[cfg(feature = "disk")]
             file,
         };
         Ok((files, (key, state)))
     }
 
-    /// Restores the records of a node that starts, and stores its identity and its state. Returns that state.
+    /// Restores the records of a node that starts, and stores its identity and its state. Returns that state, or the error of a full
+    /// disk on which the node can run.
     fn begin(
         &mut self,
         identity: &Identity,
         engine: &SharedEngine,
-    ) -> Result<Persistent, StateDirError> {
-        self.dir.store_key(&identity.key)?;
+    ) -> Result<Result<Persistent, StateDirError>, StateDirError> {
+        if !self.resumes {
+            self.dir.store_key(&identity.key)?;
+        }
         #[cfg(feature = "disk")]
         self.restore_records(&mut engine.lock())?;
         let engine = engine.lock();
@@ -111,8 +145,12 @@ impl Files {
             state: Some(state.clone()),
             ..Changes::default()
         };
-        self.save(&changes, (engine.store(), engine.id()))?;
-        Ok(state)
+        match self.save(&changes, (engine.store(), engine.id())) {
+            Ok(()) => Ok(Ok(state)),
+            // Its next start is then like one from a backup, which the protocol allows.
+            Err(error) if self.resumes && error.is_full() => Ok(Err(error)),
+            Err(error) => Err(error),
+        }
     }
 
     #[cfg(feature = "disk")]
@@ -167,21 +205,25 @@ impl Disk {
         identity: &Identity,
         engine: &Arc<SharedEngine>,
     ) -> Result<Self, StateDirError> {
-        let stored = files.begin(identity, engine)?;
+        let begun = files.begin(identity, engine)?;
         let (sender, requests) = channel();
         let mut disk = Self {
             requests: Some(Arc::new(sender)),
             ..Self::default()
         };
-        let writer = Writer {
+        let mut writer = Writer {
             files,
-            stored,
+            stored: Persistent::default(),
             engine: Arc::clone(engine),
             requests,
             callers: Vec::new(),
             urgency: Arc::clone(&disk.urgency),
             failure: Arc::clone(&disk.failure),
         };
+        match begun {
+            Ok(stored) => writer.stored = stored,
+            Err(error) => writer.report(Err(error.to_string())),
+        }
         // Until the thread ends, no other process may use the directory.
         disk.writer = Some(spawn_blocking(move || writer.run()));
         Ok(disk)
@@ -365,17 +407,38 @@ mod tests {
     use super::super::shared::tests::network;
     use super::*;
     use crate::config::Config;
-    use crate::id::{Epoch, LamportTime, NodeName, Stamp};
+    use crate::id::{Epoch, LamportTime, Stamp};
 
     /// Begins a run of a node, and returns the state that it stores.
     fn begin(dir: &Path) -> Persistent {
-        let (mut files, (_, state)) = Files::open(dir).unwrap();
+        let (mut files, (_, state)) = Files::open(dir, None).unwrap();
         let identity = Identity {
             last_run: state.and_then(|state| state.last_run),
             ..Identity::of_test("n1", ([127, 0, 0, 1], 1).into())
         };
         let engine = Engine::new(Config::lan().check().unwrap(), &identity, 1, now());
-        files.begin(&identity, &SharedEngine::new(engine)).unwrap()
+        let begun = files.begin(&identity, &SharedEngine::new(engine));
+        begun.unwrap().unwrap()
+    }
+
+    #[test]
+    fn without_node_json_the_key_keeps_its_name_or_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let stored = begin(dir.path());
+        fs::remove_file(dir.path().join("node.json")).unwrap();
+        let open = |name: Option<&str>| {
+            let name = name.map(|name| NodeName::new(name).unwrap());
+            Files::open(dir.path(), name.as_ref()).unwrap().1
+        };
+        for name in [None, Some("n1")] {
+            let (key, state) = open(name);
+            assert!(key.is_some());
+            let expected = State::new(NodeName::new("n1").unwrap(), stored.clone());
+            assert_eq!(state, Some(expected));
+        }
+        assert_eq!(open(Some("other")), (None, None));
+        fs::remove_file(dir.path().join("state.redb")).unwrap();
+        assert_eq!(open(None), (None, None));
     }
 
     #[test]

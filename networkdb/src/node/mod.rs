@@ -70,6 +70,7 @@ use disk::DiskSync;
 use driver::Command;
 use host::Host;
 use refusals::Refusals;
+use seeds::Seed;
 use shared::SharedEngine;
 
 /// Configuration of a node.
@@ -204,6 +205,8 @@ pub struct NetworkDb {
     commands: mpsc::Sender<Command>,
     disk: DiskSync,
     seeds: watch_channel::Sender<Vec<String>>,
+    /// The configured port, which may be 0.
+    own_port: u16,
     stopped: watch_channel::Receiver<Option<StopReason>>,
     host: Host,
     protocol: CheckedConfig,
@@ -269,7 +272,7 @@ impl NetworkDb {
     }
 
     /// Joins a cluster through the given members, each as `HOST[:PORT]`. Succeeds if at least one of them answers, other than
-    /// this node itself. Returns when all attempts have ended.
+    /// this node itself. Returns when all attempts have ended. The default port is that of this node, and then [`GOSSIP_PORT`].
     ///
     /// If a member resolves, they replace those of [`NodeConfig::join`]. On an error, nothing else has changed.
     pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
@@ -277,9 +280,9 @@ impl NetworkDb {
         let mut addrs = Vec::new();
         let mut failures = Vec::new();
         for (index, member) in members.iter().enumerate() {
-            match resolve(member).await {
+            match Seed::resolve(member, self.own_port).await {
                 Ok(resolved) => {
-                    addrs.extend(resolved.iter().copied());
+                    addrs.extend(&resolved.first);
                     let (db, member) = (self.clone(), member.clone());
                     attempts.spawn(async move { (index, db.join_one(member, resolved).await) });
                 }
@@ -314,7 +317,30 @@ impl NetworkDb {
         })
     }
 
-    async fn join_one(&self, member: String, addrs: Vec<SocketAddr>) -> Result<(), JoinFailure> {
+    /// Returns the addresses that [`Self::join`] tries first for a member.
+    pub async fn resolve_member(&self, member: &str) -> io::Result<Vec<SocketAddr>> {
+        Ok(Seed::resolve(member, self.own_port).await?.first)
+    }
+
+    async fn join_one(&self, member: String, seed: Seed) -> Result<(), JoinFailure> {
+        let Err(mut failure) = self.join_at(member.clone(), seed.first).await else {
+            return Ok(());
+        };
+        match self.join_at(member, seed.second).await {
+            Ok(()) => return Ok(()),
+            Err(JoinFailure {
+                addr: Some(addr),
+                reason,
+                ..
+            }) if !failure.is_own_address() => {
+                failure.reason = format!("{}; {addr}: {reason}", failure.reason);
+            }
+            Err(_) => {}
+        }
+        Err(failure)
+    }
+
+    async fn join_at(&self, member: String, addrs: Vec<SocketAddr>) -> Result<(), JoinFailure> {
         let mut failure = JoinFailure {
             member,
             addr: None,

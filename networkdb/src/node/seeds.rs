@@ -2,22 +2,88 @@
 //!
 //! The engine retries addresses. The names are looked up here again and again, because their addresses can change, and
 //! because the nodes of a new cluster often start before their names exist.
+//!
+//! A seed without a port is tried at the port of this node, and then at the default port. On a host of a swarm, Docker listens
+//! there. So the default port is left alone once a member is found at the other one.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::address::{resolve, split_host};
+use super::address::{GOSSIP_PORT, resolve, split_host};
 use super::driver::Command;
 use super::start::StartError;
 use crate::engine::Roster;
+use crate::id::NodeId;
+use crate::sync::Mutex;
 
 /// Factor by which the interval between lookups is longer while other members are up.
 const CONNECTED_FACTOR: u32 = 10;
+
+/// The addresses of a seed.
+#[derive(Clone, Debug)]
+pub(super) struct Seed {
+    /// With the given port, or else with that of this node.
+    pub(super) first: Vec<SocketAddr>,
+    /// With the default port, if none is given and this node has another one.
+    pub(super) second: Vec<SocketAddr>,
+}
+
+/// Decides at which of their two ports seeds are tried.
+#[derive(Debug, Default)]
+struct Ports {
+    /// The seeds that were looked up, with the port at which a member was found last.
+    found: BTreeMap<String, Option<u16>>,
+}
+
+impl Seed {
+    /// Resolves `HOST[:PORT]` for a node whose configured port is `own_port`.
+    pub(super) async fn resolve(member: &str, own_port: u16) -> io::Result<Self> {
+        let addrs = resolve(member).await?;
+        let has_port =
+            member.parse::<IpAddr>().is_err() && member.contains(':') && !member.ends_with(']');
+        if has_port || [0, GOSSIP_PORT].contains(&own_port) {
+            return Ok(Self {
+                first: addrs,
+                second: Vec::new(),
+            });
+        }
+        let mut first = addrs.clone();
+        first.iter_mut().for_each(|addr| addr.set_port(own_port));
+        Ok(Self {
+            first,
+            second: addrs,
+        })
+    }
+}
+
+impl Ports {
+    /// Limit on the remembered seeds. Further ones replace them all.
+    const SEEDS_MAX: usize = 4_096;
+
+    /// Returns the addresses to try. `others` are those of the other live members.
+    fn select(&mut self, member: String, seed: Seed, others: &[SocketAddr]) -> Vec<SocketAddr> {
+        if self.found.len() > Self::SEEDS_MAX {
+            self.found.clear();
+        }
+        let is_new = !self.found.contains_key(&member);
+        let found = self.found.entry(member).or_default();
+        let mut addrs = [&seed.first[..], &seed.second].concat();
+        let live = addrs.iter().find(|addr| others.contains(addr));
+        *found = live.map(SocketAddr::port).or(*found);
+        match *found {
+            Some(port) => addrs.retain(|addr| addr.port() == port),
+            None if is_new => return seed.first,
+            None => {}
+        }
+        addrs
+    }
+}
 
 /// Returns an error if a seed can never be resolved.
 pub(super) fn check(seeds: &[String]) -> Result<(), StartError> {
@@ -37,9 +103,16 @@ pub(super) async fn keep_resolved(
     seeds: watch::Receiver<Vec<String>>,
     commands: mpsc::WeakSender<Command>,
     roster: Arc<Roster>,
-    period: Duration,
+    (period, own_port, me): (Duration, u16, NodeId),
 ) {
-    let lookup = async |member: String| resolve(&member).await;
+    let ports = Mutex::new(Ports::default());
+    let (ports, roster, me) = (&ports, &roster, &me);
+    let lookup = |member: String| async move {
+        let seed = Seed::resolve(&member, own_port).await?;
+        let others = roster.members().into_iter().filter(|(id, _)| id != me);
+        let others: Vec<SocketAddr> = others.map(|(_, addr)| addr).collect();
+        Ok(ports.lock().select(member, seed, &others))
+    };
     let is_alone = || roster.members().len() < 2;
     keep_resolved_by(lookup, seeds, commands, || match is_alone() {
         true => period,
@@ -48,8 +121,8 @@ pub(super) async fn keep_resolved(
     .await;
 }
 
-async fn keep_resolved_by(
-    lookup: impl AsyncFn(String) -> io::Result<Vec<SocketAddr>>,
+async fn keep_resolved_by<F: Future<Output = io::Result<Vec<SocketAddr>>>>(
+    lookup: impl Fn(String) -> F,
     mut seeds: watch::Receiver<Vec<String>>,
     commands: mpsc::WeakSender<Command>,
     pause: impl Fn() -> Duration,
@@ -107,7 +180,8 @@ mod tests {
     async fn name_is_looked_up_until_it_resolves_and_again_when_its_address_changes() {
         let answers = [None, None, Some(1), Some(1), Some(2)];
         let answers = Mutex::new(answers.into_iter());
-        let lookup = async |_| {
+        let answers = &answers;
+        let lookup = |_| async move {
             let port = answers.lock().unwrap().next().unwrap_or(Some(2));
             let addrs = port.map(|port| vec![addr(port)]);
             addrs.ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -126,6 +200,38 @@ mod tests {
             drop(seeds);
         };
         tokio::join!(resolving, receiving);
+    }
+
+    #[tokio::test]
+    async fn only_a_seed_without_a_port_gets_that_of_this_node() {
+        for (member, own, expected) in [
+            ("127.0.0.1", 7_947, &[7_947, 7_946][..]),
+            ("::1", 7_947, &[7_947, 7_946]),
+            ("[::1]", 7_947, &[7_947, 7_946]),
+            ("[::1]:7946", 7_947, &[7_946]),
+            ("127.0.0.1:5", 7_947, &[5]),
+            ("127.0.0.1", 7_946, &[7_946]),
+            ("127.0.0.1", 0, &[7_946]),
+        ] {
+            let seed = Seed::resolve(member, own).await.unwrap();
+            let ports = seed.first.iter().chain(&seed.second).map(SocketAddr::port);
+            assert_eq!(ports.collect::<Vec<_>>(), expected, "{member}");
+        }
+    }
+
+    #[test]
+    fn both_ports_are_tried_until_a_member_is_found_at_one() {
+        for live in [addr(1), addr(2)] {
+            let mut ports = Ports::default();
+            let mut select = |others: &[SocketAddr]| {
+                let (first, second) = (vec![addr(1)], vec![addr(2)]);
+                ports.select("seed".to_owned(), Seed { first, second }, others)
+            };
+            assert_eq!(select(&[]), [addr(1)]);
+            assert_eq!(select(&[addr(3)]), [addr(1), addr(2)]);
+            assert_eq!(select(&[live]), [live]);
+            assert_eq!(select(&[]), [live]);
+        }
     }
 
     #[test]

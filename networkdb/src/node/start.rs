@@ -18,7 +18,7 @@ use super::shared::SharedEngine;
 use super::state_dir::{LastRun, StateDirError};
 use super::table_limits::TableLimits;
 use super::{BindError, Closed, NetworkDb, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
-use crate::engine::{Engine, Identity};
+use crate::engine::{Engine, Identity, Persistent};
 use crate::id::{NameError, NodeName};
 use crate::identity::NodeKey;
 use crate::sync::{Mutex, RwLock};
@@ -71,7 +71,14 @@ impl StartError {
     }
 
     pub(crate) fn state_dir(error: StateDirError) -> Self {
-        Self::setting("state_dir", format_args!("state directory: {error}"))
+        let advice = match error.is_full() {
+            true => "; make room on its disk",
+            false => "",
+        };
+        Self::setting(
+            "state_dir",
+            format_args!("state directory: {error}{advice}"),
+        )
     }
 }
 
@@ -79,6 +86,7 @@ impl StartError {
 fn choose_identity(
     config: &NodeConfig,
     (key, state): LastRun,
+    files: Option<&Files>,
     advertise: SocketAddr,
     host: &Host,
 ) -> Result<Identity, StartError> {
@@ -94,9 +102,14 @@ fn choose_identity(
     };
     // State of another key belongs to another node.
     let state = state.filter(|state| key.is_some() || state.is_keyless());
+    // A new node finds the cluster of its predecessor.
+    let inherited = files.map(|files| Persistent {
+        members: files.members.clone(),
+        ..Persistent::default()
+    });
     Ok(Identity {
         name,
-        last_run: state.and_then(|state| state.last_run),
+        last_run: state.and_then(|state| state.last_run).or(inherited),
         key: key.unwrap_or_else(|| NodeKey::from_secret(host.random_bytes())),
         advertise,
         unix: host.unix_time(),
@@ -157,14 +170,15 @@ impl NetworkDb {
             .map_err(|error| StartError::setting("advertise", error))?;
         let (files, last_run) = match &config.state_dir {
             Some(dir) => {
-                let (files, last_run) = Files::open(dir).map_err(StartError::state_dir)?;
+                let opened = Files::open(dir, config.node_id.as_ref());
+                let (files, last_run) = opened.map_err(StartError::state_dir)?;
                 (Some(files), last_run)
             }
             None => (None, host.last_run()),
         };
         let (socket, listener, bound) = host.bind(config.bind).await.map_err(StartError::bind)?;
         let advertised = SocketAddr::new(advertised, bound.port());
-        let identity = choose_identity(&config, last_run, advertised, &host)?;
+        let identity = choose_identity(&config, last_run, files.as_ref(), advertised, &host)?;
         let seed = u64::from_le_bytes(host.random_bytes());
         let mut engine = Engine::new(protocol.clone(), &identity, seed, driver::now());
         if config.join.is_empty() {
@@ -185,14 +199,19 @@ impl NetworkDb {
         let (stopped, stopped_receiver) = watch::channel(None);
         let (commands, commands_waiting) = mpsc::channel(driver::COMMAND_CAPACITY);
         let (seeds, seeds_receiver) = watch::channel(config.join.clone());
+        let id = engine.lock().id().clone();
         tokio::spawn(seeds::keep_resolved(
             seeds_receiver,
             commands.downgrade(),
             Arc::clone(&roster),
-            config.protocol.rejoin_period,
+            (
+                config.protocol.rejoin_period,
+                config.bind.port(),
+                id.clone(),
+            ),
         ));
         let db = Self {
-            id: engine.lock().id().clone(),
+            id,
             bound,
             advertised,
             store,
@@ -201,6 +220,7 @@ impl NetworkDb {
             commands,
             disk: DiskSync::new(&disk),
             seeds,
+            own_port: config.bind.port(),
             stopped: stopped_receiver,
             host: host.clone(),
             protocol,

@@ -20,6 +20,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::engine::Persistent;
 use crate::id::{NetworkId, NodeName, Stamp};
 use crate::identity::NodeKey;
+use crate::input::{FILE_BYTES_MAX, SmallFile, decode_lossy, shorten};
 
 /// The state directory cannot be used. Nothing has changed.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +35,7 @@ pub enum StateDirError {
         source: io::Error,
     },
     /// The state file is not valid.
-    #[error("{path}: {source}; move the file away to start as a new node")]
+    #[error("{path}: {}; {STATE_ADVICE}", shorten(&source.to_string(), 400))]
     Damaged {
         /// Path of the state file.
         path: PathBuf,
@@ -65,6 +66,23 @@ pub enum StateDirError {
         path: PathBuf,
     },
 }
+
+impl StateDirError {
+    /// Returns true if the file system has no room.
+    pub(super) fn is_full(&self) -> bool {
+        let kinds = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
+        matches!(self, Self::Io { source, .. } if kinds.contains(&source.kind()))
+    }
+}
+
+const STATE_ADVICE: &str =
+    "move the file away; the node then resumes from its other files, or starts as a new node";
+
+/// Limit on [`STATE_FILE`]. Without a database it has all attachments and members.
+const STATE_BYTES_MAX: usize = match cfg!(feature = "disk") {
+    true => FILE_BYTES_MAX,
+    false => 16 * FILE_BYTES_MAX,
+};
 
 const STATE_FILE: &str = "node.json";
 /// Copy of a [`STATE_FILE`] of format 1.
@@ -175,6 +193,20 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> StateDirError + '_ {
     }
 }
 
+/// Reads a file, if it exists.
+fn read(
+    path: &Path,
+    bytes_max: usize,
+    too_large: impl FnOnce(io::Error) -> StateDirError,
+) -> Result<Option<Vec<u8>>, StateDirError> {
+    match SmallFile::open(path).and_then(|file| file.limit(bytes_max).bytes()) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Err(too_large(error)),
+        Err(error) => Err(at(path)(error)),
+    }
+}
+
 /// Creates an empty file that only its owner can read, or empties an existing one.
 pub(super) fn create_private(path: &Path) -> io::Result<File> {
     let mut options = File::options();
@@ -216,10 +248,15 @@ impl StateDir {
             dir: dir.into(),
             _lock: lock,
         };
-        let (path, bytes) = state_dir.read(STATE_FILE)?;
-        let state = bytes.as_deref().map(serde_json::from_slice::<State>);
-        let state = state.transpose();
-        let state = state.map_err(|source| StateDirError::Damaged { path, source })?;
+        let path = state_dir.path(STATE_FILE);
+        let damaged = |source| StateDirError::Damaged {
+            path: path.clone(),
+            source,
+        };
+        let too_large = |error| damaged(serde_json::Error::custom(error));
+        let bytes = read(&path, STATE_BYTES_MAX, too_large)?;
+        let parse = |bytes| serde_json::from_str::<State>(&decode_lossy(bytes));
+        let state = bytes.as_deref().map(parse).transpose().map_err(damaged)?;
         if let Some(bytes) = bytes.filter(|_| state.as_ref().is_some_and(State::is_keyless)) {
             state_dir.replace(FORMAT_1_COPY, &bytes)?;
         }
@@ -246,20 +283,11 @@ impl StateDir {
         Ok(())
     }
 
-    /// Reads a file, if it exists.
-    fn read(&self, name: &str) -> Result<(PathBuf, Option<Vec<u8>>), StateDirError> {
-        let path = self.path(name);
-        match fs::read(&path) {
-            Ok(bytes) => Ok((path, Some(bytes))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok((path, None)),
-            Err(error) => Err(at(&path)(error)),
-        }
-    }
-
     /// Returns the node's key, `None` if the directory has none.
     pub(crate) fn key(&self) -> Result<Option<NodeKey>, StateDirError> {
-        let (path, secret) = self.read(KEY_FILE)?;
-        let Some(secret) = secret else {
+        let path = self.path(KEY_FILE);
+        let too_large = |_| StateDirError::Key { path: path.clone() };
+        let Some(secret) = read(&path, FILE_BYTES_MAX, too_large)? else {
             return Ok(None);
         };
         // After a power failure a file may consist of zeros.
@@ -325,7 +353,7 @@ mod tests {
         let key = NodeKey::from_secret([3; 32]);
         state_dir.store_key(&key).unwrap();
         assert_eq!(state_dir.key().unwrap(), Some(key));
-        for damaged in [&b"short"[..], &[0; 32]] {
+        for damaged in [&b"short"[..], &[0; 32], &vec![1; 2 << 20]] {
             fs::write(dir.path().join(KEY_FILE), damaged).unwrap();
             assert!(matches!(state_dir.key(), Err(StateDirError::Key { .. })));
         }

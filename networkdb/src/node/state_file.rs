@@ -21,7 +21,7 @@ use redb::{
 use super::disk::{Changes, IDLE_PERIOD};
 use super::state_dir::{DATABASE_FILE, StateDir, StateDirError, create_private, sync_dir};
 use crate::engine::{Body, Persistent, Store, TableRecord, Unsaved};
-use crate::id::NodeId;
+use crate::id::{NodeId, NodeName, NodeTag};
 use crate::wire::{self, Message};
 
 /// Memory for pages of the file.
@@ -38,6 +38,8 @@ const RECORDS: TableDefinition<'_, Name<'_>, Value<'_>> = TableDefinition::new("
 const STATE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("state");
 /// Key in [`STATE`]: a [`Persistent`] as JSON.
 const NODE: &str = "node";
+/// Key in [`STATE`]: the tag of the node in 8 bytes, then its name. Version 86a5d80 does not write it.
+const ID: &str = "id";
 /// Key in [`STATE`]: time for which the node has run, in milliseconds.
 const RUNNING: &str = "running";
 
@@ -149,6 +151,30 @@ impl StateFile {
         node.transpose().map_err(damaged)
     }
 
+    /// Returns the name of the node with a tag, if this is the file of that node.
+    pub(super) fn name_of(&self, tag: NodeTag) -> Result<Option<NodeName>, StateDirError> {
+        let mut name = self.read_name(tag).map_err(|error| self.failed(error))?;
+        if name.is_none() {
+            self.each_record(Duration::ZERO, |record| {
+                if let Some(record) = record.filter(|it| it.version.owner.tag() == tag) {
+                    name = Some(record.version.owner.name().clone());
+                }
+            })?;
+        }
+        Ok(name)
+    }
+
+    fn read_name(&self, tag: NodeTag) -> Result<Option<NodeName>, redb::Error> {
+        let Some(db) = &self.db else {
+            return Ok(None);
+        };
+        let state = db.begin_read()?.open_table(STATE)?;
+        Ok(state.get(ID)?.and_then(|id| {
+            let name = id.value().strip_prefix(&tag.0.to_le_bytes())?;
+            NodeName::new(str::from_utf8(name).ok()?).ok()
+        }))
+    }
+
     /// Calls `each` with every record, or with `None` for one that is of no use.
     pub(super) fn each_record(
         &self,
@@ -218,6 +244,8 @@ impl StateFile {
         if let Some(node) = &changes.state {
             let node = serde_json::to_vec(node).expect("plain data has a JSON form");
             state.insert(NODE, &node[..])?;
+            let (tag, name) = (of.1.tag().0.to_le_bytes(), of.1.name().as_str());
+            state.insert(ID, &[&tag, name.as_bytes()].concat()[..])?;
         }
         drop(state);
         transaction.commit()?;
@@ -465,6 +493,22 @@ mod tests {
         let keys = load(dir.path(), later).into_iter().flatten();
         let keys: Vec<String> = keys.map(|record| record.key.to_string()).collect();
         assert_eq!(keys, ["k", "kept"]);
+    }
+
+    #[test]
+    fn name_is_found_by_its_tag_in_the_state_or_in_a_record() {
+        let mut engine = with_records();
+        let only_state = Changes {
+            state: Some(Persistent::default()),
+            ..Changes::default()
+        };
+        for changes in [only_state, changes(&mut engine)] {
+            let dir = tempfile::tempdir().unwrap();
+            let (mut file, me) = (open_in(dir.path()).0, engine.id());
+            file.save(&changes, (engine.store(), me), UNIX).unwrap();
+            assert_eq!(file.name_of(me.tag()).unwrap().as_ref(), Some(me.name()));
+            assert_eq!(file.name_of(NodeTag(!me.tag().0)).unwrap(), None);
+        }
     }
 
     #[test]

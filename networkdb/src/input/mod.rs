@@ -1,0 +1,11 @@
+//! Text of users: how all crates read it from files, and how they show it in errors, logs and commands.
+
+mod decode;
+#[cfg(feature = "node")]
+mod file;
+mod show;
+
+pub use decode::{decode, decode_lossy};
+#[cfg(feature = "node")]
+pub use file::{FILE_BYTES_MAX, SmallFile};
+pub use show::{is_plain, one_line, shell_word, shorten};
