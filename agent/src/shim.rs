@@ -50,6 +50,8 @@ pub(crate) struct Health {
     pub(crate) stuck: Option<String>,
     /// The reason why Docker does not reach it.
     pub(crate) unreachable: Option<String>,
+    /// It runs as the user of the agent.
+    pub(crate) shares_user: bool,
     /// Keys of the entries that it refuses, each with the reason.
     pub(crate) refused: BTreeMap<String, String>,
     /// Duration of the last probe, `None` if that has failed.
@@ -217,6 +219,7 @@ async fn probe(shim: &Shim, health: &mut Health) -> Result<(), Trouble> {
         }
     })?;
     health.refused = blocking(shim, Shim::retry_refused).await;
+    health.shares_user = shim.shares_user();
     health.unreachable = None;
     let Some(path) = blocking(shim, docker_socket).await else {
         return Ok(());

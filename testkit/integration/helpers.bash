@@ -174,3 +174,19 @@ remove_containers() {
         ip netns del "$(basename "$file")"
     done
 }
+
+# Succeeds if a process can neither read the keys of `networkdb up`, nor change its settings, nor use its socket. The optional command
+# enters the host of the process: is_locked_out PID [COMMAND...]
+is_locked_out() {
+    local status groups like dir=/var/lib/networkdb
+    status=$("${@:2}" cat "/proc/$1/status") || return
+    grep -x 'CapPrm:.0*' <<<"$status" || return
+    groups=$(awk '/^Groups:/ { $1 = ""; print }' <<<"$status" | xargs | tr ' ' ,)
+    like=("${@:2}" nsenter --mount --target "$1" setpriv "--reuid=$(awk '/^Uid:/ { print $2 }' <<<"$status")"
+        "--regid=$(awk '/^Gid:/ { print $2 }' <<<"$status")" "--groups=${groups:-65534}")
+    fails_with 'Permission denied' "${like[@]}" cat $dir/gossip.key || return
+    fails_with 'Permission denied' "${like[@]}" cat $dir/key || return
+    fails_with 'Permission denied' "${like[@]}" touch $dir/agent.json || return
+    fails_with 'Permission denied' "${like[@]}" /usr/bin/python3 -c \
+        'import socket; socket.socket(socket.AF_UNIX).connect("/run/networkdb/networkdb.sock")'
+}

@@ -114,6 +114,16 @@ fn shim(path: &DataPathFacts, causes: &mut Vec<Cause>) {
         let remedy = "run: networkdb down; networkdb up";
         causes.push(Cause::new(Kind::Kernel, "shim/docker", text, remedy).after(CHANGE_SECONDS));
     }
+    if health.shares_user {
+        let text = "the shim runs as the user of the agent and can read the keys: its unit is that of an earlier version, or was changed";
+        let remedy = "run: networkdb down; networkdb up";
+        causes.push(Cause::new(
+            Kind::Kernel,
+            "shim/user",
+            text.to_owned(),
+            remedy,
+        ));
+    }
     if let Some((key, reason)) = health.refused.first_key_value() {
         let text = format!(
             "the shim refuses {} entries, such as {}, so some containers resolve no names: {}",

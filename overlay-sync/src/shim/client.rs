@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use std::mem;
 use std::path::{Path, PathBuf};
 use std::process::Child;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
@@ -41,6 +42,7 @@ struct Shared {
     process: Mutex<Option<Child>>,
     /// Entries that the shim has refused, with the reason.
     refused: Mutex<BTreeMap<String, String>>,
+    shares_user: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -89,6 +91,7 @@ impl Shim {
             }),
             process: Mutex::default(),
             refused: Mutex::default(),
+            shares_user: AtomicBool::default(),
         }))
     }
 
@@ -156,9 +159,18 @@ impl Shim {
         if let Err(reason) = &self.0.held.lock().connection {
             return Err(io::Error::new(ErrorKind::NotConnected, reason.clone()));
         }
-        let counters = call(&process::open(&self.0.dir)?, "probe", &[])?.into_iter();
+        let connection = process::open(&self.0.dir)?;
+        let counters = call(&connection, "probe", &[])?.into_iter();
+        let shares_user = process::shares_user(&connection);
+        self.0.shares_user.store(shares_user, Ordering::Relaxed);
         let parse = |entry: Entry| Some((entry.key, entry.text.parse().ok()?));
         Ok(counters.filter_map(parse).collect())
+    }
+
+    /// Returns true if, at the last probe, systemd ran the shim as the user of this process. The shim can then read the keys.
+    #[must_use]
+    pub fn shares_user(&self) -> bool {
+        self.0.shares_user.load(Ordering::Relaxed)
     }
 
     /// Sends the entries again that the shim has refused. Returns their keys, each with the reason.
@@ -234,8 +246,30 @@ impl Shared {
                 }
             },
         };
+        let connection = match self.restart_exposed(&found, wait) {
+            Ok(new) => new.unwrap_or(connection),
+            Err(error) => {
+                // If the shim has ended, the thread notices that.
+                warn!(%error, "cannot restart the shim with a user of its own");
+                connection
+            }
+        };
         self.give_log();
         Ok((connection, found))
+    }
+
+    /// Has systemd restart a shim that runs as the user of this process, because `exec` cannot change that. Returns the connection to
+    /// the new one, which gets the entries and the open work.
+    fn restart_exposed(&self, entries: &[Entry], wait: Duration) -> io::Result<Option<Connection>> {
+        let old = process::open(&self.dir)?;
+        if !process::shares_user(&old) {
+            return Ok(None);
+        }
+        set_socket_timeout(&old, Timeout::Recv, Some(START_TIME))?;
+        let left = call(&old, "retire", &[])?;
+        let connection = self.refill(entries, wait)?;
+        send_all(&connection, "put", &left)?;
+        Ok(Some(connection))
     }
 
     /// Connects again, and puts entries.

@@ -9,6 +9,7 @@
 //! | `remove` | removes the entries with these keys |
 //! | `next` | returns the entries that follow a key |
 //! | `exec` | replaces the shim by a new version, which takes over the table |
+//! | `retire` | ends the shim, so that systemd starts it with new settings. Returns the open work, for the next one |
 //! | `probe` | checks that the service works, and returns counters |
 //! | `log` | makes a file its standard error. Without a file, fails if that leads nowhere |
 //!

@@ -15,7 +15,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, connect, listen, socket_with,
 };
-use rustix::process::Pid;
+use rustix::process::{Pid, geteuid};
 use tracing::{info, warn};
 
 use super::message::Connection;
@@ -25,6 +25,9 @@ const SOCKET: &str = "shim.sock";
 
 /// File name of the log of a shim that systemd has not started.
 const LOG: &str = "shim.log";
+
+/// Unit of a shim that systemd has started.
+const UNIT: &str = "/networkdb-shim.service";
 
 /// Name of the process.
 pub(super) const NAME: &std::ffi::CStr = c"networkdb-shim";
@@ -97,6 +100,14 @@ pub(super) fn peer(connection: &Connection) -> Option<Pid> {
     let pid = getsockopt(connection, sockopt::PeerCredentials).ok()?.pid();
     let name = fs::read(format!("/proc/{pid}/comm")).ok()?;
     Pid::from_raw(pid).filter(|_| name.trim_ascii_end() == NAME.to_bytes())
+}
+
+/// Returns true if systemd runs the shim as the user of this process, as the unit of 86a5d80 does.
+pub(super) fn shares_user(connection: &Connection) -> bool {
+    let user = getsockopt(connection, sockopt::PeerCredentials).map(|peer| peer.uid());
+    let groups = |pid: Pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
+    let in_unit = |groups: String| groups.lines().any(|group| group.ends_with(UNIT));
+    user == Ok(geteuid().as_raw()) && peer(connection).and_then(groups).is_some_and(in_unit)
 }
 
 /// Listens at a path in place of a shim that has ended. Only the user of this process can connect.

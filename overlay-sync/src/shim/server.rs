@@ -1,10 +1,12 @@
 //! The process that holds the table.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::thread;
 use std::time::Duration;
@@ -14,7 +16,10 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::io::{Errno, ioctl_fionbio, retry_on_intr};
 use rustix::net::sockopt::{set_socket_send_buffer_size, socket_acceptconn, socket_peercred};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, accept_with, listen, socketpair};
+use rustix::net::{
+    AddressFamily, SocketAddrUnix, SocketFlags, SocketType, accept_with, getsockname, listen,
+    socketpair,
+};
 use rustix::process::{
     DumpableBehavior, Resource, Rlimit, chdir, geteuid, getrlimit, set_dumpable_behavior,
     setrlimit, setsid,
@@ -59,12 +64,12 @@ const ONCE: &str = "once/";
 pub fn run(service: impl Service, given: impl IntoIterator<Item = Entry>) -> io::Result<()> {
     let given: Vec<Entry> = given.into_iter().collect();
     close_inherited(&given);
-    let owner = geteuid().as_raw();
     let input = io::stdin().as_fd().try_clone_to_owned()?;
     dup2_stdin(File::open("/dev/null")?)?;
     let is_listening = socket_acceptconn(&input).map_err(|_| {
         io::Error::other("standard input is not a socket; the agent or systemd starts this command")
     })?;
+    let owner = owner_of(&input).unwrap_or_else(|| geteuid().as_raw());
     confine();
     let mut server = match is_listening {
         true => Server::new(input, owner, service)?,
@@ -80,9 +85,14 @@ pub fn run(service: impl Service, given: impl IntoIterator<Item = Entry>) -> io:
         "shim started"
     );
     server.put(given, &mut Vec::new())?;
-    server.serve()?;
-    info!("shim ends, because it holds nothing");
-    Ok(())
+    server.serve()
+}
+
+/// Returns the owner of a socket's file: the user of the agent.
+fn owner_of(socket: &OwnedFd) -> Option<u32> {
+    let address = SocketAddrUnix::try_from(getsockname(socket).ok()?).ok()?;
+    let file = fs::metadata(OsStr::from_bytes(address.path_bytes()?));
+    Some(file.ok()?.uid())
 }
 
 /// Closes the descriptors that the parent process has left open, such as the lock of a shell script.
@@ -138,6 +148,7 @@ pub(super) struct Server<S> {
     table: Table,
     service: S,
     clients: Vec<Connection>,
+    is_retired: bool,
 }
 
 impl<S: Service> Server<S> {
@@ -150,6 +161,7 @@ impl<S: Service> Server<S> {
             table: Table::default(),
             service,
             clients: Vec::new(),
+            is_retired: false,
         })
     }
 
@@ -192,11 +204,12 @@ impl<S: Service> Server<S> {
         Ok(Connection::from(new))
     }
 
-    /// Serves clients until the table is empty and none is connected.
+    /// Serves clients until the table is empty and none is connected, or until one retires this shim.
     pub(super) fn serve(mut self) -> io::Result<()> {
-        loop {
+        while !self.is_retired {
             self.accept();
             if self.clients.is_empty() && self.table.entries.is_empty() {
+                info!("shim ends, because it holds nothing");
                 return Ok(());
             }
             if let Some(client) = self.wait()?
@@ -205,6 +218,8 @@ impl<S: Service> Server<S> {
                 self.clients.remove(client);
             }
         }
+        info!("shim ends, because the agent replaces it");
+        Ok(())
     }
 
     /// Accepts all waiting connections.
@@ -291,6 +306,14 @@ impl<S: Service> Server<S> {
                 }));
                 Ok(())
             }
+            "retire" => {
+                self.is_retired = true;
+                *results = self.stop_service();
+                // The answer is one message.
+                let fitting = groups(&*results).first().map_or(0, Vec::len);
+                results.truncate(fitting);
+                Ok(())
+            }
             "log" => set_log(entries.first().and_then(|entry| entry.descriptors.first())),
             "remove" => {
                 for entry in entries {
@@ -312,6 +335,10 @@ impl<S: Service> Server<S> {
     fn put(&mut self, entries: Vec<Entry>, refused: &mut Vec<Entry>) -> io::Result<()> {
         let mut done = Ok(());
         for entry in entries {
+            if entry.key.starts_with(ONCE) {
+                self.service.put(&entry);
+                continue;
+            }
             let key = Entry::of_key(&entry.key);
             match self.table.put(entry) {
                 Ok(entry) => self.service.put(entry),
@@ -324,6 +351,15 @@ impl<S: Service> Server<S> {
         done
     }
 
+    /// Stops the service, and returns its open work.
+    fn stop_service(&mut self) -> Vec<Entry> {
+        let mut left = self.service.stop();
+        for (number, entry) in left.iter_mut().enumerate() {
+            entry.key = format!("{ONCE}{number}");
+        }
+        left
+    }
+
     /// Replaces this process by another program, which takes over the table. Returns if the program is the same or
     /// cannot run. Clients are disconnected.
     fn exec(&mut self, program: &OwnedFd) -> io::Result<()> {
@@ -333,10 +369,7 @@ impl<S: Service> Server<S> {
             return Ok(());
         }
         info!("shim continues as another version");
-        let mut left = self.service.stop();
-        for (number, entry) in left.iter_mut().enumerate() {
-            entry.key = format!("{ONCE}{number}");
-        }
+        let left = self.stop_service();
         let failed = self.hand_over(&left).and_then(|table| {
             dup2_stdin(table)?;
             // `Command::exec` would run a shell if the file is not a program.

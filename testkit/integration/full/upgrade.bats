@@ -149,8 +149,9 @@ upgrade() {
     as_root "$1" networkdb up
     took=$(((${EPOCHREALTIME/[.,]/} - start) / 1000))
     runs "$1" "$NEW"
-    # The shim replaces its program, and does not end.
-    [ "$(process_of "$1" shim)" = "$shim" ]
+    # The shim replaces its program. It ends only where its unit has got another user.
+    [ "$1" != 3 ] || [ "$(process_of "$1" shim)" = "$shim" ]
+    is_locked_out "$(process_of "$1" shim)"
     for ((host = $1 + 1; host <= 3; host++)); do
         runs "$host" "$OLD"
     done
