@@ -31,7 +31,7 @@ use crate::engines::docker::Docker;
 use crate::findings::Monitor;
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
-use crate::process::systemd;
+use crate::process::{duplicate, systemd};
 use crate::routes::info::AgentInfo;
 use crate::routes::server::DiagnosticServer;
 use crate::settings::Settings;
@@ -81,6 +81,7 @@ pub(crate) fn start_again() -> anyhow::Error {
 
 /// Runs a node until SIGTERM or Ctrl-C.
 pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
+    let loading = systemd::Loading::begin();
     let mut settings = Settings::read(flags)?;
     let log = Log::start(settings.log_level, settings.log_format);
     let info = AgentInfo::new(settings.shown, log.recent());
@@ -105,9 +106,10 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
     let path = settings.data_path.as_ref();
     let tunnel = path.map(|path| path.tunnel_addr(&db));
-    address.move_records(&db, tunnel).await?;
+    duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
-    let known = Definitions::open(&db).await?;
+    let known = duplicate::or_stopped(&db, Definitions::open(&db).await)?;
+    let loaded = loading.end();
     let known = known.with_version(env!("NETWORKDB_VERSION"));
     if let Some(path) = &data_path {
         path.follow(&known);
@@ -151,7 +153,7 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
         info,
         keyring,
     };
-    systemd::report(host.ready());
+    loaded.report(host.ready());
     agent.serve(flags, &mut signals, address).await
 }
 

@@ -81,9 +81,8 @@ impl DataPathSettings {
             Preset::Wan => Duration::from_secs(20),
         };
         let timing = Timing::default();
-        let seconds = |seconds: u32| Duration::from_secs(seconds.into());
-        let hold = args.data_path_hold.map(seconds);
-        let drain = args.drain_time.map(seconds);
+        let hold = args.data_path_hold.map(|time| time.0);
+        let drain = args.drain_time.map(|time| time.0);
         Ok(Some(Self {
             addr: args.data_path_addr,
             port: args.data_path_port.map_or(PORT, Into::into),

@@ -43,6 +43,7 @@ use rand::rngs::{StdRng, SysRng};
 
 use crate::commands::args::{Args, Command};
 use crate::commands::{attach, demo, engine, host, leave, network, status, support};
+use crate::process::duplicate;
 
 fn main() -> ExitCode {
     // A start through /proc/self/exe names the process "exe". An error only concerns the output of `ps`.
@@ -64,10 +65,12 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         None => demo::run(&args.demo)?,
         Some(Command::Demo(args)) => demo::run(&args)?,
         Some(Command::Hello(args)) => demo::hello(&args)?,
-        Some(Command::Agent(flags)) => match block_on(daemon::run(&flags))? {
-            daemon::End::Stopped => {}
-            daemon::End::Moved => return Err(daemon::start_again()),
-        },
+        Some(Command::Agent(flags)) => {
+            match block_on(daemon::run(&flags)).map_err(|it| duplicate::explain(it, &flags))? {
+                daemon::End::Stopped => {}
+                daemon::End::Moved => return Err(daemon::start_again()),
+            }
+        }
         Some(Command::Up(args)) => return block_on(host::up(&args)),
         Some(Command::Down) => return host::down(),
         Some(Command::Token) => return block_on(host::token()),

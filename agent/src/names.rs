@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use networkdb::internal::input::is_plain;
+pub(crate) use networkdb::internal::input::{one_line as line, shell_word as argument};
 use sha2::{Digest, Sha256};
 
 /// Longest file name; the end of a longer one is replaced by a hash.
@@ -48,34 +50,6 @@ pub(crate) fn shown(name: &str) -> String {
     }
     text.push('"');
     text
-}
-
-/// Returns a name as an argument of a shell command.
-pub(crate) fn argument(name: &str) -> String {
-    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte);
-    match !name.is_empty() && name.bytes().all(is_safe) {
-        true => name.to_owned(),
-        false => format!("'{}'", line(name).replace('\'', r"'\''")),
-    }
-}
-
-/// Returns a text on one line; control characters are escaped.
-pub(crate) fn line(text: &str) -> String {
-    let mut line = String::new();
-    for c in text.chars() {
-        if is_plain(c) {
-            line.push(c);
-        } else {
-            push(&mut line, format_args!("{}", c.escape_unicode()));
-        }
-    }
-    line
-}
-
-/// Returns true unless a character controls the terminal or the direction of text.
-fn is_plain(c: char) -> bool {
-    let turns = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}');
-    !c.is_control() && !turns
 }
 
 fn encode(name: &str) -> String {

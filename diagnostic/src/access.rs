@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
+use networkdb::internal::input::{decode_lossy, shell_word, shorten};
 use sha2::{Digest as _, Sha256};
 
 use crate::socket_owner::socket_owner;
@@ -31,6 +32,9 @@ pub(crate) const REQUESTED_WITH: HeaderName = HeaderName::from_static("x-request
 
 /// Shortest token: 16 random bytes are 22 characters in base64.
 const TOKEN_CHARS_MIN: usize = 16;
+
+/// Limit on a reason, which can contain a header.
+const REASON_BYTES_MAX: usize = 1_024;
 
 /// Access rules of one server.
 #[derive(Clone, Debug, Default)]
@@ -291,7 +295,10 @@ impl Guard {
         let Some(path) = &self.socket else {
             return denied;
         };
-        let command = format!("{curl} --unix-socket {}", path.display());
+        let command = format!(
+            "{curl} --unix-socket {}",
+            shell_word(&path.to_string_lossy())
+        );
         denied.advise(&command, "http://localhost", head)
     }
 }
@@ -324,7 +331,7 @@ fn check_site(head: &Parts) -> Result<(), AccessDenied> {
 impl Tokens {
     /// Parses tokens, one per line. Empty lines and lines that start with `#` are skipped.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        let mut tokens = Vec::new();
+        let (text, mut tokens) = (decode_lossy(text.as_bytes()), Vec::new());
         for (line, token) in (1..).zip(text.lines().map(str::trim)) {
             if token.is_empty() || token.starts_with('#') {
                 continue;
@@ -366,7 +373,7 @@ impl AccessDenied {
     fn forbidden(reason: String) -> Self {
         Self {
             status: StatusCode::FORBIDDEN,
-            reason,
+            reason: shorten(&reason, REASON_BYTES_MAX).into_owned(),
             advice: String::new(),
         }
     }

@@ -17,6 +17,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use networkdb::internal::input::SmallFile;
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
@@ -269,7 +270,8 @@ impl Client {
             path: path.to_owned(),
             reason,
         };
-        let text = std::fs::read_to_string(path).map_err(unreadable)?;
+        let text = SmallFile::open(path).and_then(SmallFile::text_lossy);
+        let text = text.map_err(unreadable)?;
         let mut lines = text.lines().map(str::trim);
         let token = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
         let mut value = token

@@ -8,11 +8,13 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use axum::Extension;
 use networkdb::NetworkId;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::metrics::Families;
 use crate::routes::{NetworkNames, Route, Routes};
+use crate::v1::BodyLimit;
 
 type FamiliesFuture = Pin<Box<dyn Future<Output = Families> + Send>>;
 type MetricsSource = Arc<dyn Fn() -> FamiliesFuture + Send + Sync>;
@@ -24,6 +26,7 @@ pub struct Extras {
     routes: Vec<Route>,
     metrics: Vec<MetricsSource>,
     names: Option<Arc<NetworkNames>>,
+    body_limit: Option<BodyLimit>,
 }
 
 impl Extras {
@@ -31,6 +34,13 @@ impl Extras {
     #[must_use]
     pub fn with_endpoints(mut self, endpoints: OpenApiRouter) -> Self {
         self.endpoints = self.endpoints.merge(endpoints);
+        self
+    }
+
+    /// Makes all added endpoints refuse a larger JSON body before they parse it. The server accepts 16 MiB.
+    #[must_use]
+    pub fn with_body_limit(mut self, bytes: usize) -> Self {
+        self.body_limit = Some(BodyLimit(bytes));
         self
     }
 
@@ -63,7 +73,10 @@ impl Extras {
     }
 
     pub(crate) fn endpoints(&self) -> OpenApiRouter {
-        self.endpoints.clone()
+        match self.body_limit {
+            Some(limit) => self.endpoints.clone().layer(Extension(limit)),
+            None => self.endpoints.clone(),
+        }
     }
 
     pub(crate) fn routes(&self) -> Routes {

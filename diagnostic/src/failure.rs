@@ -6,6 +6,7 @@ use std::fmt::{self, Write};
 
 use bytes::Bytes;
 use networkdb::internal::engine::Lookup;
+use networkdb::internal::input::shorten;
 use networkdb::internal::node::JoinError;
 use networkdb::{NetworkError, WriteError};
 
@@ -13,6 +14,9 @@ use percent_encoding::utf8_percent_encode;
 
 use crate::client::UNRESERVED;
 use crate::entries::EntryAddress;
+
+/// Limit on a member in an error. No host name with a port is longer.
+const MEMBER_BYTES_MAX: usize = 260;
 
 /// Reason of a failed request: the text after `Error: `.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -127,7 +131,11 @@ impl Failure {
             let reason = &failure.reason;
             match failure.addr {
                 Some(addr) => writeln!(text, "\t* failed to join {addr}: {reason}"),
-                None => writeln!(text, "\t* failed to resolve {}: {reason}", failure.member),
+                None => writeln!(
+                    text,
+                    "\t* failed to resolve {}: {reason}",
+                    shorten(&failure.member, MEMBER_BYTES_MAX)
+                ),
             }
             .expect("writing to a string cannot fail");
         }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use networkdb::internal::input::SmallFile;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
@@ -43,7 +44,7 @@ pub struct ClientFiles {
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read, or is not a PEM file of the expected kind.
-    #[error("TLS file {}: {source}", path.display())]
+    #[error("TLS file {}: {}", path.display(), describe(source))]
     File {
         /// The file.
         path: PathBuf,
@@ -63,6 +64,19 @@ pub enum TlsError {
     /// The certificate authorities for clients cannot be used.
     #[error("TLS client certificate authorities: {0}")]
     Roots(#[from] VerifierBuilderError),
+}
+
+/// Describes an error without the content of the file, which the parser would print as a list of numbers.
+fn describe(error: &pem::Error) -> String {
+    match error {
+        pem::Error::Io(error) => error.to_string(),
+        pem::Error::NoItemsFound => "contains no unencrypted private key in PEM".to_owned(),
+        pem::Error::MissingSectionEnd { .. } => "a BEGIN line has no END line".to_owned(),
+        pem::Error::IllegalSectionStart { .. } => {
+            "a BEGIN line does not end in five dashes".to_owned()
+        }
+        pem::Error::Base64Decode(_) | pem::Error::SectionTooLarge | _ => error.to_string(),
+    }
 }
 
 impl Tls {
@@ -115,8 +129,16 @@ fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
+fn read(path: &Path) -> Result<String, pem::Error> {
+    let text = SmallFile::open(path).and_then(SmallFile::text_lossy);
+    let text = text.map_err(pem::Error::Io)?;
+    // Text that was pasted from a web page or from YAML is indented.
+    Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
+}
+
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(path).map_err(|source| TlsError::File {
+    let key = read(path).and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()));
+    key.map_err(|source| TlsError::File {
         path: path.to_owned(),
         source,
     })
@@ -127,8 +149,8 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         path: path.to_owned(),
         source,
     };
-    let read: Vec<_> = CertificateDer::pem_file_iter(path)
-        .map_err(refused)?
+    let text = read(path).map_err(refused)?;
+    let read: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes())
         .collect::<Result<_, _>>()
         .map_err(refused)?;
     if read.is_empty() {

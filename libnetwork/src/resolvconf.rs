@@ -26,7 +26,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use networkdb::internal::input::decode_lossy;
+use tracing::warn;
 
+pub(crate) use file::read;
 pub use file::{File, HostFile, build, get_specific};
 
 /// Longest search list that musl reads, in bytes. It ignores lines of more than 254 bytes.
@@ -76,7 +79,7 @@ impl ResolvConf {
     #[must_use]
     pub fn parse(content: &[u8]) -> Self {
         let mut conf = Self::default();
-        for line in String::from_utf8_lossy(content).lines() {
+        for line in decode_lossy(content).lines() {
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let words: Vec<&str> = line.split_whitespace().collect();
             match words.as_slice() {
@@ -106,6 +109,9 @@ impl ResolvConf {
         };
         self.nameservers.retain(is_usable);
         if self.nameservers.is_empty() {
+            warn!(
+                "resolv.conf has no name server that the container can reach; using Google Public DNS"
+            );
             self.nameservers = valid(&DEFAULT_NAMESERVERS);
             self.nameservers.retain(is_usable);
             // The host trusts the DNSSEC validation of its own servers, not that of these.

@@ -8,6 +8,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 
+use networkdb::internal::input::SmallFile;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::netns::HostView;
 pub use overlay_sync::kernel::netns::{
@@ -75,6 +76,8 @@ impl Sandbox {
         addresses: &[IpAddr],
         name_server: Option<Ipv4Addr>,
     ) -> io::Result<Child> {
+        let sources = SmallFile::open("/etc/nsswitch.conf".as_ref());
+        let sources = sources.and_then(SmallFile::text_lossy);
         let view = HostView {
             hostname: self.options.hostname.clone(),
             dirs: self.options.dirs.clone(),
@@ -82,10 +85,7 @@ impl Sandbox {
                 ("hosts", self.options.hosts(addresses)),
                 ("hostname", format!("{}\n", self.options.hostname)),
                 ("resolv.conf", resolv_conf(addresses, name_server)?),
-                (
-                    "nsswitch.conf",
-                    nsswitch(&fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default()),
-                ),
+                ("nsswitch.conf", nsswitch(&sources.unwrap_or_default())),
             ],
         };
         self.namespace.spawn(&view, command)
@@ -127,6 +127,8 @@ fn resolv_conf(addresses: &[IpAddr], name_server: Option<Ipv4Addr>) -> io::Resul
     let mut conf = ResolvConf::parse(&content);
     match name_server {
         Some(server) => conf.use_names_of_networks(server),
+        // The sandbox has the network of the host, or none.
+        None if addresses.is_empty() => {}
         None => conf.filter_nameservers(addresses.iter().any(IpAddr::is_ipv6)),
     }
     Ok(conf.to_string())

@@ -38,6 +38,11 @@ finds() {
     on 2 networkdb run --network app --name client -- ping -c 1 -W 1 "$1"
 }
 
+# Prints the process of the shim.
+shim() {
+    in_system 1 systemctl show -P MainPID networkdb-shim
+}
+
 @test "the package is installed and upgraded, and containers keep their connections" {
     [[ $(dpkg-deb --field "$BATS_FILE_TMPDIR/1.deb" Depends) == "libc6 (>= 2."*nftables* ]]
     install_version 1
@@ -55,6 +60,32 @@ finds() {
     no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
     [ "$(in_system 1 sh -c 'readlink /proc/$(systemctl show -P MainPID networkdb-shim)/exe')" = /usr/bin/networkdb ]
     [ "$(in_system 1 ps -o user:20= -C networkdb | sort -u)" = networkdb ]
+    is_locked_out "$(shim)" in_system 1
+}
+
+@test "the socket for Docker refuses a large request" {
+    answer=$(head -c 2M /dev/zero | in_system 1 curl -s -w ' %{http_code}' --data-binary @- \
+        --unix-socket /run/docker/plugins/networkdb.sock localhost/NetworkDriver.CreateNetwork)
+    [[ $answer == *'larger than 1048576 bytes'*' 413' ]]
+}
+
+@test "the agent replaces a shim that hangs" {
+    hung=$(shim)
+    in_system 1 kill -STOP "$hung"
+    eventually in_system 1 test ! -e "/proc/$hung"
+    eventually finds web
+}
+
+@test "systemd waits for an agent that loads" {
+    in_system 1 sh -ec 'cd /var/lib/networkdb
+        mkdir /run/systemd/system/networkdb.service.d
+        printf "[Service]\nTimeoutStartSec=2\n" >/run/systemd/system/networkdb.service.d/short.conf
+        systemctl daemon-reload
+        systemctl stop networkdb
+        mv gossip.key kept
+        mkfifo -m 600 gossip.key
+        { sleep 3; cat kept >gossip.key; mv kept gossip.key; } >/dev/null 2>&1 &
+        systemctl start networkdb' 3>&-
 }
 
 @test "containers return after a reboot and after a power cut" {
@@ -80,13 +111,28 @@ finds() {
 }
 
 @test "without a package, the program installs and removes its own units" {
+    on 2 networkdb down
     # As `cargo install` leaves it with the umask 077.
     in_system 1 sh -c 'umask 077; cat >/root/networkdb && chmod 700 /root/networkdb' <"$BATS_FILE_TMPDIR/programs/networkdb"
     in_system 1 /root/networkdb up
     [ "$(in_system 1 stat -c %a /usr/local/bin/networkdb)" = 755 ]
     in_system 1 systemctl is-active networkdb networkdb-shim.socket networkdb-docker.socket
+    is_locked_out "$(shim)" in_system 1
+
+    # The unit of an earlier version, as after an upgrade that has replaced only the program.
+    in_system 1 sh -ec 'sed -i "/^DynamicUser/d; s/^User=.*/User=networkdb/" /etc/systemd/system/networkdb-shim.service
+        systemctl daemon-reload
+        systemctl restart networkdb-shim'
+    eventually fails_with 'can read the keys' in_system 1 networkdb status
+    run ! is_locked_out "$(shim)" in_system 1
+    run -1 in_system 1 networkdb status
+    in_system 1 sh -c "${output##*run: }"
+    is_locked_out "$(shim)" in_system 1
+    eventually in_system 1 networkdb status
+
     in_system 1 networkdb leave
     fails_with 'No files found' in_system 1 systemctl cat networkdb
     run -1 in_system 1 pgrep networkdb
     fails_with 'no such user' in_system 1 id networkdb
+    fails_with 'no such user' in_system 1 id networkdb-shim
 }

@@ -58,3 +58,43 @@ shows() {
     eventually shows '"diagnostic-changes": "root"'
     create 1 fourth
 }
+
+# Runs a command as a user on the network app: as USER COMMAND...
+as() {
+    on 1 networkdb run --network app --name program --user "$1" -- "${@:2}"
+}
+
+@test "run has Docker's rules for users and groups" {
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    local show='echo "$(id -u):$(id -g):$(id -G):$HOME"'
+    home=$(getent passwd nobody | cut -d : -f 6)
+    [ "$(as nobody sh -c "$show")" = "65534:65534:65534:$home" ]
+    [ "$(as 65534:daemon sh -c "$show")" = "65534:1:1:$home" ]
+    [ "$(as 54321 sh -c "$show")" = 54321:0:0:/ ]
+    [ "$(as 54321:12345 sh -c "$show")" = 54321:12345:12345:/ ]
+    { cat /etc/group && echo extra:x:4242:nobody; } >"$BATS_TEST_TMPDIR/group"
+    groups=$(on 1 unshare --mount sh -c "mount --bind '$BATS_TEST_TMPDIR/group' /etc/group
+        networkdb run --network app --name program -u nobody -- id -G")
+    [ "$groups" = '65534 4242' ]
+    for wrong in missing nobody:missing 2147483648 0:-1; do
+        run -125 as "$wrong" true
+        [[ $output == *--user:* ]]
+    done
+}
+
+@test "a user of run cannot read the key, and can use its network" {
+    as root cat /var/lib/networkdb/gossip.key >/dev/null
+    fails_with 'Permission denied' as nobody cat /var/lib/networkdb/gossip.key
+    as nobody grep -x 'CapEff:.0*' /proc/self/status
+    (umask 077 && as nobody grep program /etc/hosts)
+    local bind='import socket; socket.socket().bind(("", 80))'
+    as nobody /usr/bin/python3 -c "$bind"
+    fails_with 'Permission denied' on 1 networkdb run --network host --name program --user nobody -- /usr/bin/python3 -c "$bind"
+}
+
+@test "without systemd, the shim has no access to the keys and the socket" {
+    for pid in $(ip netns pids "tk-$HOSTS-1"); do
+        [ "$(cat "/proc/$pid/comm")" != networkdb-shim ] || shim=$pid
+    done
+    is_locked_out "$shim"
+}

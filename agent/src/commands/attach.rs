@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode, ExitStatus};
 
 use agent::api::endpoints::{AttachedEndpoint, NewAttachedEndpoint, detach as detach_call};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::CommandFactory as _;
 use diagnostic::{Client, ClientError};
 use ipnet::IpNet;
@@ -18,6 +18,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::args::{Args, AttachArgs, DetachArgs, OutputFormat, RunArgs};
+use crate::commands::user::Account;
+use crate::process::log;
 use crate::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
@@ -31,6 +33,9 @@ const EXIT_NO_COMMAND: u8 = 127;
 
 /// Added to the number of a signal that has ended a command, as in a shell.
 const EXIT_SIGNAL: i32 = 128;
+
+/// Longest host name of Linux.
+const HOSTNAME_MAX: usize = 64;
 
 /// Attaches a container to a network.
 pub(crate) async fn attach(args: &AttachArgs) -> Result<ExitCode> {
@@ -63,14 +68,22 @@ pub(crate) async fn detach(args: &DetachArgs) -> Result<ExitCode> {
 /// Runs a command in a sandbox that is attached to a network.
 pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
+    log::start_for_command();
+    let has_own_network = args.network != "host";
+    let command = match command(args, has_own_network) {
+        Ok(command) => command,
+        Err(error) => {
+            print_error(&format!("{error:#}"));
+            return Ok(EXIT_SANDBOX.into());
+        }
+    };
     let options = SandboxOptions {
         hostname: args.name.to_string(),
         ..SandboxOptions::default()
     };
-    // The network of the host needs no namespace.
-    let created = match args.network.as_str() {
-        "host" => Sandbox::of_host(options),
-        _ => Sandbox::new(options),
+    let created = match has_own_network {
+        true => Sandbox::new(options),
+        false => Sandbox::of_host(options),
     };
     let sandbox = match created {
         Ok(sandbox) => sandbox,
@@ -94,7 +107,7 @@ pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
             return Ok(EXIT_SANDBOX.into());
         }
     };
-    let code = execute(&sandbox, &args.command, &endpoint).await;
+    let code = execute(&sandbox, command, &endpoint).await;
     match agent::call(&client, &detach_call(&args.network, &args.name)).await {
         // The agent removes the endpoint when the last process of the sandbox ends.
         Ok(()) | Err(ClientError::Refused(_)) => {}
@@ -103,25 +116,38 @@ pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
     code
 }
 
+/// Checks the flags of `run`, and returns its command.
+fn command(args: &RunArgs, has_own_network: bool) -> Result<Command> {
+    let length = args.name.to_string().len();
+    ensure!(
+        length <= HOSTNAME_MAX,
+        "--name has {length} characters, but it is also the host name, which has at most {HOSTNAME_MAX}"
+    );
+    let (program, rest) = args.command.split_first().context("no command")?;
+    let mut command = Command::new(program);
+    command.args(rest);
+    if let Some(user) = &args.user {
+        let account = Account::find(user).context("--user")?;
+        account.apply(&mut command, has_own_network);
+    }
+    Ok(command)
+}
+
 /// Runs a command in a sandbox to its end, and returns its exit code.
 async fn execute(
     sandbox: &Sandbox,
-    command: &[String],
+    mut command: Command,
     endpoint: &AttachedEndpoint,
 ) -> Result<ExitCode> {
-    let [program, args @ ..] = command else {
-        return Ok(EXIT_NO_COMMAND.into());
-    };
     let addresses: Vec<IpAddr> = endpoint.addresses.iter().map(IpNet::addr).collect();
     // A terminal sends SIGINT to the command as well, which decides what it means.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let mut command = Command::new(program);
-    let started = sandbox.start(command.args(args), &addresses, endpoint.name_server);
+    let started = sandbox.start(&mut command, &addresses, endpoint.name_server);
     let mut child = match started {
         Ok(child) => child,
         Err(error) => {
-            print_error(&format!("{program}: {error}"));
+            print_error(&format!("{}: {error}", command.get_program().display()));
             let code = match error.kind() == ErrorKind::NotFound {
                 true => EXIT_NO_COMMAND,
                 false => EXIT_NOT_EXECUTABLE,

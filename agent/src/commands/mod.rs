@@ -10,3 +10,4 @@ pub(crate) mod leave;
 pub(crate) mod network;
 pub(crate) mod status;
 pub(crate) mod support;
+mod user;

@@ -71,7 +71,7 @@ fn facts() -> Facts {
             advertised: ([192, 0, 2, 1], 7_946).into(),
             seen_at: None,
             was_reached: true,
-            state: crate::address::AddressState::default(),
+            state: AddressState::default(),
         },
         syncs: Vec::new(),
         differing: Vec::new(),

@@ -6,7 +6,11 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
+use networkdb::internal::input::one_line;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::FormatFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -25,6 +29,22 @@ pub(crate) struct Log {
     recent: Arc<Recent>,
 }
 
+/// Formats the fields of an event on one line. Names from other hosts can then neither add a line nor control the terminal.
+#[derive(Debug)]
+struct Escaped;
+
+impl<'writer> FormatFields<'writer> for Escaped {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'writer>,
+        fields: R,
+    ) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&one_line(&text))
+    }
+}
+
 impl Log {
     /// Installs the global subscriber. Call it once.
     pub(crate) fn start(level: LogLevel, format: LogFormat) -> Self {
@@ -35,8 +55,8 @@ impl Log {
             .with_writer(io::stderr.and(Arc::clone(&recent)))
             .log_internal_errors(false);
         let lines = match format {
-            LogFormat::Text if io::stderr().is_terminal() => lines.boxed(),
-            LogFormat::Text => lines.with_ansi(false).boxed(),
+            LogFormat::Text if io::stderr().is_terminal() => lines.fmt_fields(Escaped).boxed(),
+            LogFormat::Text => lines.with_ansi(false).fmt_fields(Escaped).boxed(),
             LogFormat::Json => lines.json().boxed(),
         };
         tracing_subscriber::registry()
@@ -80,10 +100,20 @@ pub(crate) fn start_for_shim() {
         io::stderr()
     };
     let lines = fmt::layer().with_writer(writer).with_ansi(false);
-    let lines = lines.log_internal_errors(false);
+    let lines = lines.log_internal_errors(false).fmt_fields(Escaped);
     tracing_subscriber::registry()
         .with(LevelFilter::INFO)
         .with(lines)
+        .init();
+}
+
+/// Installs the global subscriber of a command, which prints the warnings of libraries.
+pub(crate) fn start_for_command() {
+    let lines = fmt::layer().with_writer(io::stderr).with_ansi(false);
+    let lines = lines.log_internal_errors(false).fmt_fields(Escaped);
+    tracing_subscriber::registry()
+        .with(LevelFilter::WARN)
+        .with(lines.without_time().with_target(false))
         .init();
 }
 

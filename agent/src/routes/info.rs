@@ -20,6 +20,7 @@ use crate::commands::args::{
 };
 use crate::process::recent::Recent;
 use crate::settings::memory::MemoryMax;
+use crate::settings::values::TimeSpan;
 
 /// Path of the recent log lines.
 pub(crate) const LOGS: &str = "/logs";
@@ -50,11 +51,11 @@ pub(crate) struct PublicSettings {
     data_path: Switch,
     data_path_addr: Option<IpAddr>,
     data_path_port: Option<NonZeroU16>,
-    data_path_hold: Option<u32>,
+    data_path_hold: Option<TimeSpan>,
     data_path_dir: Option<PathBuf>,
     data_path_probe: Option<Switch>,
     load_balancer: LoadBalancer,
-    drain_time: Option<u32>,
+    drain_time: Option<TimeSpan>,
     compat: Option<Compat>,
     overlay_networks: BTreeMap<NetworkId, NetworkConfig>,
     #[serde(flatten)]

@@ -24,6 +24,9 @@ use self::info::AgentInfo;
 use crate::containers::HostEndpoints;
 use crate::findings::{DataPathSource, Monitor};
 
+/// Limit on the body of a request. A stored definition has at most 64 KiB.
+const BODY_BYTES_MAX: usize = 256 << 10;
+
 /// Returns the routes and metrics of an agent.
 pub(crate) fn all(
     info: &AgentInfo,
@@ -34,6 +37,7 @@ pub(crate) fn all(
     let (of_findings, of_names) = (monitor.clone(), host.clone());
     let extras = info
         .extras()
+        .with_body_limit(BODY_BYTES_MAX)
         .with_endpoints(status::endpoints(monitor))
         .with_metrics(move || std::future::ready(of_findings.families()))
         .with_endpoints(definitions::endpoints(&host.definitions, host))

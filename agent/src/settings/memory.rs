@@ -9,6 +9,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::values;
+
 /// Share of the memory that tables may use by default, in percent. The process needs some more than its tables, and other
 /// programs of the machine need the rest.
 const DEFAULT_PERCENT: u8 = 25;
@@ -49,22 +51,13 @@ impl FromStr for MemoryMax {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong =
-            || format!("{text:?} is neither a size such as 512M or 4G nor a share such as 25%");
-        if let Some(percent) = text.strip_suffix('%') {
-            let percent = percent.parse().ok();
+            || "expected a size such as 512M or 1.5G, or a share from 1% to 100%".to_owned();
+        if let Some(percent) = text.trim().strip_suffix('%') {
+            let percent = percent.trim_end().parse().ok();
             let percent = percent.filter(|percent| (1..=100).contains(percent));
             return percent.map(Self::Percent).ok_or_else(wrong);
         }
-        let digits = text.trim_end_matches(['K', 'M', 'G']);
-        let shift = match &text[digits.len()..] {
-            "" => 0,
-            "K" => 10,
-            "M" => 20,
-            "G" => 30,
-            _ => return Err(wrong()),
-        };
-        let number: u64 = digits.parse().map_err(|_| wrong())?;
-        match number.checked_mul(1 << shift) {
+        match values::size(text) {
             Some(bytes) if bytes >= BYTES_MIN => Ok(Self::Bytes(bytes)),
             Some(_) => Err("the lowest limit is 16M".to_owned()),
             None => Err(wrong()),
@@ -89,20 +82,8 @@ impl Serialize for MemoryMax {
 
 impl<'de> Deserialize<'de> for MemoryMax {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(
-            untagged,
-            expecting = "a number of bytes, a size such as \"4G\" or a share such as \"25%\""
-        )]
-        enum Given {
-            Number(u64),
-            Text(String),
-        }
-        let text = match Given::deserialize(deserializer)? {
-            Given::Number(bytes) => bytes.to_string(),
-            Given::Text(text) => text,
-        };
-        text.parse().map_err(serde::de::Error::custom)
+        let expected = "a number of bytes, a size such as \"4G\" or a share such as \"25%\"";
+        values::like_flag(deserializer, expected)
     }
 }
 
@@ -163,7 +144,7 @@ mod tests {
             "0%",
             "101%",
             "-1G",
-            "4T",
+            "4X",
             "15M",
             "99999999999999G",
         ] {

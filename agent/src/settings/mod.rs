@@ -5,13 +5,14 @@
 
 pub(crate) mod memory;
 pub(crate) mod secret;
+pub(crate) mod values;
 
-use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use networkdb::internal::Config;
+use networkdb::internal::input::{SmallFile, one_line, shorten};
 use networkdb::internal::node::NodeConfig;
 use networkdb::{Keyring, NetworkId};
 
@@ -20,10 +21,14 @@ use crate::commands::args::{AgentArgs, LogFormat, LogLevel, Preset};
 use crate::datapath::DataPathSettings;
 use crate::routes::info::PublicSettings;
 use crate::routes::server::{ServerSettings, SocketSettings};
-use crate::settings::secret::{read_secret, read_text};
+use crate::settings::secret::read_secret;
 
 /// Default gossip port.
 const GOSSIP_PORT: u16 = 7946;
+
+/// Limits on the parts of an error in a config file. A reason can list all keys.
+const KEY_BYTES_MAX: usize = 200;
+const REASON_BYTES_MAX: usize = 1_400;
 
 /// Settings of `networkdb agent`.
 #[derive(Debug)]
@@ -103,8 +108,8 @@ fn bind_ip(wanted: Option<IpAddr>, keys: bool, insecure_gossip: bool) -> Result<
 
 /// Reads a config file.
 pub(crate) fn read_config(path: &Path) -> Result<AgentArgs> {
-    let open = || File::open(path).and_then(read_text);
-    let text = open().with_context(|| format!("cannot read config file {}", path.display()))?;
+    let text = SmallFile::open(path).and_then(SmallFile::text);
+    let text = text.with_context(|| format!("cannot read config file {}", path.display()))?;
     parse_config(&text).with_context(|| format!("config file {}", path.display()))
 }
 
@@ -112,15 +117,19 @@ pub(crate) fn read_config(path: &Path) -> Result<AgentArgs> {
 fn parse_config(text: &str) -> Result<AgentArgs> {
     // Serde would accept a list as the fields in order.
     if !text.trim_start().starts_with('{') {
-        bail!("line 1 must start an object with flag names as keys");
+        bail!("line 1 must start an object with flag names as keys, in JSON without comments");
     }
     let mut json = serde_json::Deserializer::from_str(text);
     let args: AgentArgs = serde_path_to_error::deserialize(&mut json).map_err(|error| {
-        let key = error.path().to_string();
+        let key = one_line(&shorten(&error.path().to_string(), KEY_BYTES_MAX));
+        let reason = anyhow!(one_line(&shorten(
+            &error.inner().to_string(),
+            REASON_BYTES_MAX
+        )));
         match key.as_str() {
-            // There is no key to name; the inner error contains the line.
-            "." | "?" => error.into_inner().into(),
-            key => anyhow::Error::new(error.into_inner()).context(format!("key \"{key}\"")),
+            // There is no key to name; the reason contains the line.
+            "." | "?" => reason,
+            key => reason.context(format!("key \"{key}\"")),
         }
     })?;
     json.end()?;
@@ -185,6 +194,9 @@ mod tests {
         );
         let list = error(r#"{"join": 3}"#);
         assert!(list.contains("a string or a list of strings"), "{list}");
+        let large = format!("{{\"{}\": 1}}", "x".repeat(500_000));
+        let large = format!("{:#}", parse_config(&large).unwrap_err());
+        assert!(large.len() < 2_000 && large.contains("line 1"), "{large}");
         assert!(error("[]").contains("line 1 must start an object"));
         assert!(error("{} x").contains("trailing characters"));
         assert!(error("{\"bind-port\": }").contains("line 1"));

@@ -10,6 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Collected};
+use networkdb::internal::input::shorten;
 use networkdb::{Key, NetworkId, TableName, VersionTag};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -19,8 +20,11 @@ use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Schema, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use super::problem::Problem;
-use crate::upload::media_type;
+use crate::upload::{BODY_BYTES_MAX, media_type};
 use crate::value;
+
+/// Limit on the error of the parser, which quotes the body.
+const REASON_BYTES_MAX: usize = 512;
 
 /// Path parameters of a network.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -111,11 +115,32 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
-        if media_type(request.headers()) != "application/json" {
-            return Err(Problem::media_type("the body must be application/json"));
-        }
-        parse(&body(request).await).map(Self)
+        let limit = request.extensions().get::<BodyLimit>().copied();
+        json(request, limit.map_or(BODY_BYTES_MAX, |limit| limit.0))
+            .await
+            .map(Self)
     }
+}
+
+/// A lower limit for [`JsonBody`], in bytes. Parsed JSON can take 30 times its size.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BodyLimit(pub(crate) usize);
+
+/// Parses the body of a request, unless it is too large.
+pub(crate) async fn json<T: DeserializeOwned>(
+    request: Request,
+    bytes_max: usize,
+) -> Result<T, Problem> {
+    if media_type(request.headers()) != "application/json" {
+        return Err(Problem::media_type("the body must be application/json"));
+    }
+    let body = body(request).await;
+    if body.len() > bytes_max {
+        return Err(Problem::too_large(format!(
+            "the body is larger than {bytes_max} bytes"
+        )));
+    }
+    parse(&body)
 }
 
 /// Returns the body of a request, which the server has received already.
@@ -126,9 +151,14 @@ pub(crate) async fn body(request: Request) -> Bytes {
 
 /// Parses JSON. Invalid JSON gets status 400, valid JSON that does not match the type 422.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
-    serde_json::from_slice(body).map_err(|error| match error.classify() {
-        Category::Data => Problem::shape(error),
-        Category::Io | Category::Syntax | Category::Eof => Problem::bad_request(error),
+    // Editors add a byte order mark to the files that clients send (RFC 8259, section 8.1).
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    serde_json::from_slice(body).map_err(|error| {
+        let reason = shorten(&error.to_string(), REASON_BYTES_MAX).into_owned();
+        match error.classify() {
+            Category::Data => Problem::shape(reason),
+            Category::Io | Category::Syntax | Category::Eof => Problem::bad_request(reason),
+        }
     })
 }
 

@@ -39,6 +39,7 @@ use crate::extras::Extras;
 use crate::server::Shutdown;
 pub use consistency::{CheckedPeer, Consistency, HeldVersion, KeyDifference, OutcomeName};
 pub use entries::Entry;
+pub(crate) use extract::BodyLimit;
 pub use extract::{Base64, JsonBody, NetworkPath, NoQuery, PathParams, QueryParams};
 pub use networks::{Digest, Network, Networks, Peer, Peers, Sync, Syncs, Table, Tables};
 pub use node::{Member, Members, Node, StateName, Stats};

@@ -2,17 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use networkdb::internal::node::{MemberState, MemberStatus};
 use networkdb::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::JsonBody;
+use super::extract::json;
 use super::problem::Problem;
 use super::{Api, Json};
 use crate::client::Call;
+
+/// Limit on the body of a join.
+const JOIN_BYTES_MAX: usize = 1 << 20;
 
 /// Largest number of members in a join request.
 const MEMBERS_MAX: usize = 64;
@@ -216,10 +219,8 @@ fn without_predecessors(nodes: &[MemberStatus]) -> impl Iterator<Item = &MemberS
     (status = 408, response = Problem), (status = 413, response = Problem),
     (status = 415, response = Problem), (status = 422, response = Problem),
 ))]
-pub(crate) async fn join(
-    State(api): State<Api>,
-    JsonBody(join): JsonBody<Join>,
-) -> Result<StatusCode, Problem> {
+pub(crate) async fn join(State(api): State<Api>, request: Request) -> Result<StatusCode, Problem> {
+    let join: Join = json(request, JOIN_BYTES_MAX).await?;
     if join.members.is_empty() || join.members.len() > MEMBERS_MAX {
         let count = join.members.len();
         return Err(Problem::shape(format!(

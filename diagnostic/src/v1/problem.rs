@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use networkdb::internal::Version;
 use networkdb::internal::engine::Lookup;
+use networkdb::internal::input::shorten;
 use networkdb::internal::node::{Closed, JoinError};
 use networkdb::{NetworkError, NetworkId, WriteError};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,9 @@ const PROBLEM: &str = "application/problem+json";
 
 /// Seconds after which a client may retry a request that exceeded a limit on concurrency.
 const RETRY_SECONDS: &str = "5";
+
+/// Limit on an explanation, which can quote the request.
+const DETAIL_BYTES_MAX: usize = 4_096;
 
 /// An error, as defined by RFC 9457.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema, ToResponse)]
@@ -65,7 +69,7 @@ macro_rules! kinds {
                 kind: concat!("urn:networkdb:problem:", $urn).into(),
                 title: $title.into(),
                 status: StatusCode::$status.as_u16(),
-                detail: detail.to_string(),
+                detail: shorten(&detail.to_string(), DETAIL_BYTES_MAX).into_owned(),
                 failures: Vec::new(),
             }
         })*

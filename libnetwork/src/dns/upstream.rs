@@ -3,7 +3,6 @@
 //! The servers are asked in their order. The next one is asked when the last one has failed, or is late. A late one can still
 //! answer.
 
-use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::message::{Transport, is_answer_to, is_failure};
-use crate::resolvconf::{NameServer, ResolvConf};
+use crate::resolvconf::{self, NameServer, ResolvConf};
 
 /// File with the name servers. It is read for each query, because the host can change it at any time.
 const FILE: &str = "/etc/resolv.conf";
@@ -54,7 +53,7 @@ pub(super) struct Upstream {
 impl Upstream {
     /// Returns the answer of a name server, `None` if none answers. If all refuse, returns a refusal.
     pub(super) async fn ask(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let servers = servers_in(&fs::read(FILE).unwrap_or_default());
+        let servers = servers_in(&resolvconf::read(FILE.as_ref()).unwrap_or_default());
         self.ask_each(servers, |server| {
             let query = query.to_vec();
             async move {

@@ -1,10 +1,11 @@
 //! Reading and writing `resolv.conf` files.
 
-use std::fs::{self, OpenOptions, Permissions};
-use std::io::{self, Read as _, Write as _};
+use std::fs::{OpenOptions, Permissions};
+use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use networkdb::internal::input::SmallFile;
 use sha2::{Digest as _, Sha256};
 
 use super::{NameServer, ResolvConf};
@@ -109,15 +110,9 @@ pub fn build(path: &Path, conf: &ResolvConf) -> io::Result<File> {
     Ok(file)
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    let file = fs::File::open(path)?;
-    file.take(SIZE_MAX as u64 + 1).read_to_end(&mut content)?;
-    if content.len() > SIZE_MAX {
-        let text = format!("larger than {SIZE_MAX} bytes");
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
-    }
-    Ok(content)
+/// Returns the bytes of a `resolv.conf`.
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    SmallFile::open(path)?.limit(SIZE_MAX).bytes()
 }
 
 fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {

@@ -115,7 +115,7 @@ fn get_specific() {
     let error = resolvconf::get_specific(&path).unwrap_err();
     assert_eq!(
         error.to_string(),
-        format!("{}: larger than 65536 bytes", path.display())
+        format!("{}: larger than 64 KiB", path.display())
     );
     let missing = resolvconf::get_specific(Path::new("/missing")).unwrap_err();
     assert_eq!(missing.kind(), std::io::ErrorKind::NotFound);

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, ExitStatus};
 use std::thread;
@@ -352,6 +352,8 @@ pub(super) fn spawn(namespace: &File, view: &HostView, command: &mut Command) ->
             let (file, target) = (scratch.join(name), Path::new("/etc").join(name));
             if target.exists() {
                 fs::write(&file, content)?;
+                // The program may run as another user, whatever the umask is.
+                fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
                 mount_bind(file, target)?;
             }
         }

@@ -16,6 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::address::Wanted;
 use crate::settings::memory::MemoryMax;
+use crate::settings::values::TimeSpan;
 
 /// Flags of `networkdb agent`. All except `config` are also keys of its config file.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
@@ -47,7 +48,7 @@ pub(crate) struct AgentArgs {
     /// address while the host has it, and follows a change [default: the listen address; for 0.0.0.0 that of the default route]
     #[arg(long, value_name = "IP|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
-    /// Members through which to join the cluster; retried until one responds [default port: 7946]
+    /// Members through which to join the cluster; retried until one responds [default port: that of --bind-port, then 7946]
     #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',')]
     #[serde(deserialize_with = "join_list")]
     pub(crate) join: Vec<String>,
@@ -66,7 +67,7 @@ pub(crate) struct AgentArgs {
     /// [default: default]
     #[arg(long)]
     pub(crate) preset: Option<Preset>,
-    /// Memory that the tables may use: bytes, a number with K, M or G, or a share of the machine's memory or the cgroup's
+    /// Memory that the tables may use: bytes, a size such as 512M or 1.5G, or a share of the machine's memory or the cgroup's
     /// limit with %. Writes that exceed it are refused. Should be equal on all nodes [default: 25%]
     #[arg(long, value_name = "SIZE")]
     pub(crate) memory_max: Option<MemoryMax>,
@@ -119,19 +120,19 @@ pub(crate) struct AgentArgs {
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]
     pub(crate) data_path_probe: Option<Switch>,
-    /// Longest time to wait for the records of other hosts after a start, in seconds; until then nothing is removed from the
-    /// kernel [default: 60]
-    #[arg(long, value_name = "SECONDS")]
-    pub(crate) data_path_hold: Option<u32>,
+    /// Longest time to wait for the records of other hosts after a start, in seconds or as in 1m30s; until then nothing is
+    /// removed from the kernel [default: 60]
+    #[arg(long, value_name = "DURATION")]
+    pub(crate) data_path_hold: Option<TimeSpan>,
     /// Directory of the network namespaces [default: /run/networkdb/netns]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_path_dir: Option<PathBuf>,
     /// Load balancer for services; auto selects IPVS if available, else nftables [default: auto]
     #[arg(long)]
     pub(crate) load_balancer: Option<LoadBalancer>,
-    /// Longest time to keep connections to an endpoint that is shutting down, in seconds [default: 60]
-    #[arg(long, value_name = "SECONDS")]
-    pub(crate) drain_time: Option<u32>,
+    /// Longest time to keep connections to an endpoint that is shutting down, in seconds or as in 1m30s [default: 60]
+    #[arg(long, value_name = "DURATION")]
+    pub(crate) drain_time: Option<TimeSpan>,
     /// Create devices compatible with SYSTEM (MAC learning, miss notifications)
     #[arg(long, value_name = "SYSTEM")]
     pub(crate) compat: Option<Compat>,

@@ -54,7 +54,7 @@ pub(crate) struct RunArgs {
     /// Name or id of the network
     #[arg(long, value_name = "NETWORK")]
     pub(crate) network: String,
-    /// Name of the endpoint, and host name of the command
+    /// Name of the endpoint, and host name of the command; at most 64 characters
     #[arg(long, value_parser = name)]
     pub(crate) name: Name,
     /// Other name of the endpoint
@@ -66,6 +66,9 @@ pub(crate) struct RunArgs {
     /// Port of the host that leads to the endpoint, or a range such as 8000-8002. Without HOST_PORT, a free one is chosen and printed
     #[arg(short, long, value_name = "[[IP:][HOST_PORT]:]PORT[/PROTOCOL]")]
     pub(crate) publish: Vec<PortRange>,
+    /// User and group of the command, as names or numbers of this host [default: root]
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    pub(crate) user: Option<String>,
     /// The command with its arguments
     #[arg(required = true, last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use diagnostic::{Client, ServerAddr, default_socket};
+use networkdb::internal::input::SmallFile;
 use serde_json::{Map, Value, json};
 
 use super::service;
@@ -139,9 +140,9 @@ impl Home {
         }
         // For its errors, which name the key.
         settings::read_config(&path)?;
-        Ok(Some(serde_json::from_str(&secret::read_text(
-            fs::File::open(path)?,
-        )?)?))
+        Ok(Some(serde_json::from_str(
+            &SmallFile::open(&path)?.text()?,
+        )?))
     }
 
     /// Returns the settings of a new member. It takes the gossip port of the cluster if that is free.

@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail};
+use networkdb::internal::input::SmallFile;
 use time::OffsetDateTime;
 
 use crate::commands::args::SupportArgs;
@@ -94,7 +95,8 @@ async fn collect(args: &SupportArgs) -> Result<ExitCode> {
 fn scrubber(args: &SupportArgs) -> Result<Scrubber> {
     let mut scrubber = Scrubber::default();
     if let Some(path) = &args.server.token_file {
-        let text = std::fs::read_to_string(path)
+        let text = SmallFile::open(path)
+            .and_then(SmallFile::text_lossy)
             .with_context(|| format!("token file {}", path.display()))?;
         let tokens = text.lines().map(str::trim);
         for token in tokens.filter(|line| !line.starts_with('#')) {

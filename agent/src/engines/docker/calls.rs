@@ -9,6 +9,7 @@ use std::process;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use networkdb::internal::input::shorten;
 use overlay_sync::shim::Entry;
 use rustix::fs::{Mode, OFlags, open};
 use serde::Serialize;
@@ -20,7 +21,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{interval, sleep};
 use tracing::{debug, warn};
 
-use super::plugin::{AGENT, BODY_MAX, refusal};
+use super::plugin::{AGENT, BODY_MAX, ERROR_MAX, refusal};
 use super::{Docker, REFUSED};
 
 /// Interval between two signs of life while a call is performed. The shim gives up after some seconds without one.
@@ -62,7 +63,8 @@ pub(super) fn serve(docker: Docker) -> io::Result<(Entry, AbortHandle)> {
 
 async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
     let mut request = String::new();
-    let mut limited = (&mut stream).take(BODY_MAX as u64);
+    // The name of the call precedes the body.
+    let mut limited = (&mut stream).take(2 * BODY_MAX as u64);
     limited.read_to_string(&mut request).await?;
     let (call, body) = request.split_once('\n').unwrap_or_default();
     // Fails if the shim has given up, as after a suspension. JSON can begin with spaces.
@@ -79,9 +81,10 @@ async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
     let content = match performed {
         Ok(content) => content.to_string(),
         Err(error) => {
+            let reason = format!("{error:#}");
             warn!(
                 call,
-                error = format!("{error:#}"),
+                error = &*shorten(&reason, ERROR_MAX),
                 "refused a request of Docker"
             );
             refusal(&error.context(REFUSED))

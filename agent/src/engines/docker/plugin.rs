@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use networkdb::internal::input::shorten;
 use overlay_sync::shim::{Entry, Service};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -42,6 +43,9 @@ pub(super) const AGENT: &str = "docker/agent";
 
 /// Limit on a request and on an answer, in bytes.
 pub(super) const BODY_MAX: usize = 1 << 20;
+
+/// Limit on an error, which can quote the request, in bytes.
+pub(super) const ERROR_MAX: usize = 1_024;
 
 /// Longest wait for a sign of life of the agent.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -161,8 +165,12 @@ async fn answer(
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let call = request.uri().path().trim_start_matches('/').to_owned();
-    let body = Limited::new(request.into_body(), BODY_MAX).collect().await;
-    let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+    let Some(body) = receive(request.into_body()).await else {
+        let error = anyhow!("the request is larger than {BODY_MAX} bytes");
+        let mut response = Response::new(Full::from(refusal(&error)));
+        *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
+        return Ok(response);
+    };
     let content = match call.as_str() {
         "Plugin.Activate" => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
         "NetworkDriver.GetCapabilities" => json!({"Scope": "local"}),
@@ -201,9 +209,20 @@ async fn answer(
     Ok(Response::new(Full::from(content.to_string())))
 }
 
+/// Returns a body, `None` if it is too large. One that breaks off is empty.
+async fn receive(body: Incoming) -> Option<Bytes> {
+    if body.size_hint().lower() > BODY_MAX as u64 {
+        return None;
+    }
+    match Limited::new(body, BODY_MAX).collect().await {
+        Ok(body) => Some(body.to_bytes()),
+        Err(error) => (!error.is::<LengthLimitError>()).then(Bytes::new),
+    }
+}
+
 /// Returns the answer to a request that failed.
 pub(super) fn refusal(error: &anyhow::Error) -> String {
-    let text = format!("{error:#}");
+    let text = shorten(&format!("{error:#}"), ERROR_MAX).into_owned();
     // The two kinds of drivers have different names for it.
     json!({"Err": text, "Error": text}).to_string()
 }

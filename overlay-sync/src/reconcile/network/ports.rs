@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use networkdb::Key;
+use networkdb::internal::input::shell_word;
 use tracing::warn;
 
 use super::Network;
@@ -110,7 +111,8 @@ impl Network {
         let ended = clock.now();
         if self.ports.enter.is_empty() {
             let namespace = kernel.namespace_path_on_host(&self.id);
-            self.ports.enter = format!("nsenter --net={}", namespace.display());
+            self.ports.enter =
+                format!("nsenter --net={}", shell_word(&namespace.to_string_lossy()));
         }
         self.ports.update(&interfaces, &endpoints, ended);
         let pause = self.timing.full_sync_interval_min.max(4 * (ended - began));
@@ -248,12 +250,12 @@ impl Ports {
             Some(Interface { name, is_up, .. }) if !is_up => fault(
                 FaultKind::InterfaceDown,
                 format!("interface {name} of endpoint {key} is down"),
-                format!("{enter} ip link set {name} up"),
+                format!("{enter} ip link set {} up", shell_word(name)),
             ),
             Some(Interface { name, .. }) => fault(
                 FaultKind::OtherBridge,
                 format!("interface {name} of endpoint {key} is not a port of {bridge}"),
-                format!("{enter} ip link set {name} master {bridge}"),
+                format!("{enter} ip link set {} master {bridge}", shell_word(name)),
             ),
             // The container may be behind a port whose other end cannot be read.
             None if all().any(|interface| is_port(&interface) && interface.mac.is_none()) => None,
