@@ -104,10 +104,13 @@ pub(super) fn peer(connection: &Connection) -> Option<Pid> {
 
 /// Returns true if systemd runs the shim as the user of this process, as the unit of 86a5d80 does.
 pub(super) fn shares_user(connection: &Connection) -> bool {
-    let user = getsockopt(connection, sockopt::PeerCredentials).map(|peer| peer.uid());
-    let groups = |pid: Pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
-    let in_unit = |groups: String| groups.lines().any(|group| group.ends_with(UNIT));
-    user == Ok(geteuid().as_raw()) && peer(connection).and_then(groups).is_some_and(in_unit)
+    // Unlike `peer`, this ignores the name of the process, which is another one for a moment after `exec`.
+    let is_in_unit = |pid| {
+        let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        groups.lines().any(|group| group.ends_with(UNIT))
+    };
+    let peer = getsockopt(connection, sockopt::PeerCredentials);
+    peer.is_ok_and(|peer| peer.uid() == geteuid().as_raw() && is_in_unit(peer.pid()))
 }
 
 /// Listens at a path in place of a shim that has ended. Only the user of this process can connect.
