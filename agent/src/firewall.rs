@@ -1,4 +1,4 @@
-//! Tells the firewall of this host who the members are, and keeps its rules.
+//! Passes the members to the firewall of this host, and keeps its rules.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 # Functions of the tests of the firewall.
 
-PACKETS=${BASH_SOURCE[0]%/*}/packets.py
+export PACKETS=${BASH_SOURCE[0]%/*}/packets.py
 
 # Creates three hosts that forward nothing. New namespaces inherit that setting from this machine.
 add_hosts() {

@@ -105,8 +105,12 @@ arrives() {
     create 2 local --driver bridge
     container 2 local guest
     inside guest python3 "$PACKETS" vxlan 10.77.0.2 5000 "$address" stranger
+    create 1 local --driver bridge --subnet 192.168.92.0/24
+    container 1 local forger
+    inside forger sh -ec 'ip address add 10.77.0.3/32 dev eth0; ip route add 10.77.0.2 via 192.168.92.1 src 10.77.0.3'
+    inside forger python3 "$PACKETS" vxlan 10.77.0.2 5000 "$address" stranger
     only_members_arrive running
-    on 1 nft list counter inet networkdb-tunnels dropped | grep 'packets 1 '
+    on 1 nft list counter inet networkdb-tunnels dropped | grep 'packets 2 '
     on 1 nft flush ruleset
     eventually on 1 nft list table inet networkdb-tunnels
     only_members_arrive reloaded

@@ -45,7 +45,8 @@ def advertise(link):
     """Announces this host as a default router (RFC 4861, section 4.2)."""
     router = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
     router.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
-    router.sendto(struct.pack("!2BH2BH2I", 134, 0, 0, 64, 0, 1800, 0, 0), ("ff02::1", 0, 0, socket.if_nametoindex(link)))
+    message = struct.pack("!2BH2BH2I", 134, 0, 0, 64, 0, 1800, 0, 0)
+    router.sendto(message, ("ff02::1", 0, 0, socket.if_nametoindex(link)))
 
 
 {"answer": answer, "ask": ask, "vxlan": vxlan, "advertise": advertise}[sys.argv[1]](*sys.argv[2:])

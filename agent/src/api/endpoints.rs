@@ -120,7 +120,7 @@ impl AttachedEndpoint {
     }
 }
 
-/// Reads published ports, each of which can be a range.
+/// Reads published ports and ranges of them.
 fn ranges<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PublishedPort>, D::Error> {
     let mut ports = Vec::new();
     for text in Vec::<String>::deserialize(from)? {

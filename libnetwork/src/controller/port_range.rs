@@ -114,7 +114,7 @@ fn parse_ip(text: &str) -> Result<Option<IpAddr>, &'static str> {
         None => text.parse().map(IpAddr::V4),
     };
     let ip = ip.map_err(|_| "expected an address as in 127.0.0.1:8080:80 or [::1]:8080:80")?;
-    // `[::]` stays, because it asks for IPv6 even if the container has none.
+    // `[::]` stays, because it requests IPv6 even if the container has none.
     Ok(Some(ip.to_canonical()).filter(|ip| ip.is_ipv6() || !ip.is_unspecified()))
 }
 

@@ -71,7 +71,7 @@ impl PublishedPort {
         is_same_ip && (self.protocol, self.host_port) == (other.protocol, other.host_port)
     }
 
-    /// Returns true if these are the ports that were asked for.
+    /// Returns true if these are the ports of a request.
     pub(super) fn fulfil(held: &[Self], asked: &[Self]) -> bool {
         let fits = |(held, asked): (&Self, &Self)| {
             let any = Self {

@@ -36,7 +36,7 @@ pub struct NetlinkKernel {
     monitor: Option<Monitor>,
     /// The tunnel address, if no interface of this host has it.
     translated: Option<IpAddr>,
-    /// Devices and rows for the firewall, if it was asked for.
+    /// Devices and rows for the firewall. `None` until [`Self::firewall`] is called.
     tunnels: Option<Tunnels>,
 }
 

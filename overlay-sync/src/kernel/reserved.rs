@@ -43,7 +43,7 @@ impl ReservedPort {
     }
 }
 
-/// Opens a socket on a port of the host. The errors tell the operator what to change.
+/// Opens a socket on a port of the host. The errors show what to change.
 pub(super) fn bind(
     protocol: Protocol,
     addr: SocketAddr,

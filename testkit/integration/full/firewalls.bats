@@ -1,4 +1,6 @@
 # Hosts with firewalls of other programs. Each remedy of `status` is run. Host 1 is 10.77.0.2.
+# RELEASED names the directory with the released `networkdb`.
+# shellcheck disable=SC2016 # Inner shells expand the commands.
 
 load ../helpers
 load ../firewall
@@ -141,8 +143,8 @@ with_iptables() {
     join_and_publish
     on 2 networkdb run --network app --name idle -- sleep infinity >/dev/null 2>&1 3>&- &
     all_works
-    first nft 'add table ip own; add chain ip own in { type filter hook input priority 5; }
-        add rule ip own in ip saddr 10.77.0.3 udp dport 4789 drop'
+    first nft 'add table ip own; add chain ip own received { type filter hook input priority 5; }
+        add rule ip own received ip saddr 10.77.0.3 udp dport 4789 drop'
     eventually fails_with 'at 10.77.0.2 run: networkdb status' on 2 networkdb status
     reports 'also add the new ones where yours come from'
     mend 'closes 4789/udp'
@@ -155,11 +157,37 @@ with_iptables() {
     on 2 networkdb run --network app --name idle -- sleep infinity >/dev/null 2>&1 3>&- &
     all_works
     on 2 ip address add 10.77.0.99/32 dev eth0
-    on 2 nft 'add table ip own; add chain ip own out { type filter hook postrouting priority 100; }
-        add rule ip own out udp dport 4789 ip saddr set 10.77.0.99'
+    on 2 nft 'add table ip own; add chain ip own sent { type filter hook postrouting priority 100; }
+        add rule ip own sent udp dport 4789 ip saddr set 10.77.0.99'
     eventually reports 'no member has their source: 10.77.0.99'
     command=$(first networkdb status | grep -o 'networkdb [a-z; ]*--advertise-addr 10.77.0.99' | head -n 1)
     on 2 sh -c "$command"
+    all_works
+}
+
+@test "a host that cannot write its rules or settings says so" {
+    first sh -ec 'mount --bind /proc/sys /proc/sys; mount -o remount,bind,ro /proc/sys'
+    first sh -ec 'networkdb up; networkdb network create local --driver bridge'
+    eventually reports 'net.ipv4.conf.all.forwarding is 0'
+    on 1 sysctl -qw net.ipv4.ip_forward=1
+    eventually first networkdb status
+    nft=$(command -v nft)
+    first sh -ec "mount --bind /dev/null $nft; networkdb network create app"
+    eventually reports 'cannot restrict VXLAN to members: the program nft is not installed'
+    first umount "$nft"
+    eventually first networkdb status
+    first nft list table inet networkdb-tunnels
+}
+
+@test "the rules of the released version are taken over, and its hosts are members" {
+    old=${RELEASED:?must name a directory with the released networkdb}
+    first sh -ec 'iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -I FORWARD -j DOCKER-USER'
+    PATH=$old:$PATH start
+    PATH=$old:$PATH join_and_publish
+    first iptables -S DOCKER-USER | grep br-
+    first sh -ec 'networkdb down; networkdb up'
+    eventually prints_no br- first iptables -S DOCKER-USER
+    eventually first nft list table inet networkdb-tunnels
     all_works
 }
 

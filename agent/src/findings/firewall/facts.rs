@@ -25,8 +25,8 @@ const PEERS_MAX: usize = 32;
 /// Longest wait for the rules. The last result is used until they are read.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval between two readings of what the kernel does not report.
-const PERIOD: Duration = Duration::from_secs(10);
+/// Interval between two readings of what the kernel does not report. `networkdb status` does not wait for it.
+const PERIOD: Duration = Duration::from_secs(20);
 
 /// Facts about the firewall.
 #[derive(Clone, Debug, Default)]

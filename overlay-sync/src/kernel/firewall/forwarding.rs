@@ -34,6 +34,24 @@ pub(in crate::kernel) fn is_off(is_v6: bool) -> bool {
     forwarding(VERSIONS[usize::from(is_v6)], "all").is_some_and(|value| value == OFF)
 }
 
+/// Returns an error if our links need forwarding that is off, as when `/proc/sys` is read-only.
+pub(super) fn check(own: &[OwnLink]) -> Result<(), RequestError> {
+    let subnets = own
+        .iter()
+        .filter(|link| !link.is_internal)
+        .flat_map(|link| &link.subnets);
+    match subnets
+        .map(|net| net.addr().is_ipv6())
+        .find(|is_v6| is_off(*is_v6))
+    {
+        Some(is_v6) => Err(RequestError::custom(&format!(
+            "net.{}.conf.all.forwarding is 0, and the agent cannot change it",
+            VERSIONS[usize::from(is_v6)]
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Turns forwarding on or off for each IP version, unless another program has turned it on.
 pub(super) fn reconcile(socket: &mut Socket, own: &[OwnLink]) -> Result<(), RequestError> {
     let mut guarded = Vec::new();

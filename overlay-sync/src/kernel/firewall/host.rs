@@ -84,3 +84,9 @@ pub(in crate::kernel) fn reconcile_forwarding() -> Result<(), RequestError> {
     let own = own_links(&mut socket)?;
     forwarding::reconcile(&mut socket, &own)
 }
+
+/// Returns an error if the host does not forward although our links need it.
+pub(super) fn check_forwarding() -> Result<(), RequestError> {
+    let _shared = SHARED.lock();
+    forwarding::check(&own_links(&mut Socket::open()?)?)
+}

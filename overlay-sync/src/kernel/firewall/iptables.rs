@@ -6,6 +6,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use tracing::warn;
+
 use super::super::balancer::HOST_END;
 use super::super::socket::RequestError;
 use super::host::OwnLink;
@@ -123,7 +125,11 @@ pub(super) fn reconcile(own: &[OwnLink]) -> Result<(), RequestError> {
         if !program.is_legacy && !table::chains(family, "filter")?.iter().any(is_concerned) {
             continue;
         }
-        for command in plan(&program.list()?, &links) {
+        // A variant that does not work here must not keep containers from starting.
+        let listed = program
+            .list()
+            .inspect_err(|error| warn!(%error, "cannot read the rules of iptables"));
+        for command in plan(&listed.unwrap_or_default(), &links) {
             program.run(&command.split(' ').collect::<Vec<_>>())?;
         }
     }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use tracing::warn;
 
 use super::super::KernelError;
 use super::super::host_watch::{AnyChange, HostWatch};
@@ -53,7 +54,7 @@ struct State {
 struct Cluster {
     /// `None` until the first call of [`Firewall::set_members`].
     members: Option<Members>,
-    /// Addresses that an earlier run has accepted, and of which this one knows nothing.
+    /// Addresses that an earlier run has accepted. This one knows nothing of them.
     inherited: BTreeSet<IpAddr>,
 }
 
@@ -148,9 +149,7 @@ impl Firewall {
                     true => Ok(()),
                     false => wanted.write(),
                 };
-                is_right = self
-                    .attempt(0, "accept VXLAN from members only", write)
-                    .await;
+                is_right = self.attempt(0, "restrict VXLAN to members", write).await;
                 written = is_right.then_some(filter);
             }
             tokio::select! {
@@ -172,6 +171,7 @@ impl Firewall {
                 true => host::reconcile,
                 false => host::reconcile_forwarding,
             };
+            let reconcile = move || reconcile().and_then(|()| host::check_forwarding());
             let is_right = self
                 .attempt(1, "forward the packets of containers", reconcile)
                 .await;
@@ -214,7 +214,7 @@ async fn next_change(watch: &mut io::Result<HostWatch>) -> AnyChange {
     if let Ok(open) = watch {
         match open.any_changes(PAUSE).await {
             Ok(change) => return change,
-            Err(error) => tracing::warn!(%error, "cannot watch the rules of this host"),
+            Err(error) => warn!(%error, "cannot watch the rules of this host"),
         }
     }
     sleep(RETRY_PERIOD).await;

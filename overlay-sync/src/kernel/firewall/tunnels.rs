@@ -30,6 +30,9 @@ counter dropped { }";
 /// The VNI in a packet, by its bits after the start of the UDP header (RFC 7348, section 5).
 const VNI: &str = "@th,96,24";
 
+/// Names of our bridges and of those of container engines.
+const CONTAINER_BRIDGES: [&str; 3] = ["br-*", "docker*", "podman*"];
+
 /// VXLAN packets that this host has dropped because no member has sent them.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 #[non_exhaustive]
@@ -246,10 +249,24 @@ impl Filter {
             .map(|(foreign, ip, version)| {
                 format!("{foreign} {ip} daddr @members{version} counter name dropped drop")
             });
+        // A container can write any source. That of a member does not come from its bridge.
+        let forged = self.known.iter().flat_map(|(port, vnis)| {
+            let vnis = set_of(vnis.iter().map(|vni| vni.number()));
+            CONTAINER_BRIDGES.map(|name| {
+                format!(
+                    "udp dport {port} iifname \"{name}\" {VNI} {vnis} fib saddr . iif oif missing counter name dropped drop"
+                )
+            })
+        });
         Table {
             name: TABLE.to_owned(),
             objects: OBJECTS,
             chains: vec![
+                Chain::new(
+                    "forged",
+                    "type filter hook prerouting priority raw",
+                    forged.collect(),
+                ),
                 Chain::new(
                     "input",
                     "type filter hook input priority filter + 20",
@@ -295,7 +312,7 @@ mod tests {
     fn host_is_a_member_while_a_row_leads_to_it() {
         let (tunnels, network) = (Tunnels::default(), NetworkId::new("n").unwrap());
         let (vni, vtep) = (Vni::new(4_096).unwrap(), IpAddr::from([192, 0, 2, 1]));
-        tunnels.change(|devices| drop(devices.add((network.clone(), vni), 4_789)));
+        tunnels.devices.lock().add((network.clone(), vni), 4_789);
         let [one, two] = [1, 2].map(|last| Mac::new([2, 0, 0, 0, 0, last]).unwrap());
         let after = |ops: &[Op]| {
             tunnels.apply(&network, ops.iter());

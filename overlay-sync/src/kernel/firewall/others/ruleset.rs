@@ -51,7 +51,7 @@ pub(super) enum Verdict {
     Goto(String),
 }
 
-/// Compares a field with values, of which one must fit.
+/// Compares a field with values. One must fit.
 #[derive(Clone, Debug)]
 pub(super) struct Match {
     pub(super) field: Field,
