@@ -122,19 +122,15 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
         has_data_path: data_path.is_some(),
         started: receiver,
     };
-    let path = data_path
-        .as_mut()
-        .map(|running| (running.source().path, running.take_shim()));
+    let for_containers = |it: &mut RunningDataPath| (it.source().path, it.take_shim());
+    let path = data_path.as_mut().map(for_containers);
     let (mut parts, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
     let joining = (join.clone(), settings.networks, attached);
     parts.spawn(join_and_serve(host.clone(), joining, path, started));
-    if let Some(path) = &data_path {
-        let known = host.definitions.clone();
-        parts.spawn(firewall::run(db.clone(), known, path.source()));
-    }
+    let source = data_path.as_ref().map(RunningDataPath::source);
+    parts.spawn(firewall::run(host.clone(), source.clone()));
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
-    let source = data_path.as_ref().map(RunningDataPath::source);
     let monitor = Monitor::start(&host, join, source.clone(), address.state());
     let extras = routes::all(&info, &monitor, &host, source);
     let mut agent = Agent {

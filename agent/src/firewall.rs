@@ -10,6 +10,7 @@ use overlay_sync::Vni;
 use overlay_sync::kernel::firewall::Members;
 use tokio::time::sleep;
 
+use crate::containers::HostEndpoints;
 use crate::findings::DataPathSource;
 
 /// Interval between two looks at the live members. No event reports a new address.
@@ -21,11 +22,14 @@ const LOOKS: u32 = 10;
 /// Looks after a start within which the other members have answered.
 const START_LOOKS: u32 = 50;
 
-/// Keeps the rules until the node stops.
-pub(crate) async fn run(db: NetworkDb, definitions: Definitions, source: DataPathSource) {
+/// Keeps the rules until the node stops. An agent without a data path has none.
+pub(crate) async fn run(host: HostEndpoints, source: Option<DataPathSource>) {
+    let Some(source) = source else {
+        return;
+    };
     tokio::select! {
         () = source.firewall.run() => {}
-        _ = follow(&db, &definitions, &source) => {}
+        _ = follow(&host.db, &host.definitions, &source) => {}
     }
 }
 
