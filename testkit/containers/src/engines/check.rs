@@ -147,7 +147,11 @@ fn works(
             })
             .cloned()
     };
-    let network = link.ok_or("no interface")?.network;
+    let missing = || {
+        let (links, endpoints) = (run.driver.kernel.links.lock(), run.controller.endpoints());
+        format!("no interface for {container:?} among {links:?} of {endpoints:?}")
+    };
+    let network = link.ok_or_else(missing)?.network;
     let mut leased = run.driver.agent.addresses.endpoints().into_iter();
     if !leased.any(|it| it.network == network && it.addresses[0].addr() == address) {
         return Err(format!("the host does not have {address}"));

@@ -232,7 +232,7 @@ impl MemoryEngine {
         (attachment.address, attachment.mac) =
             (Some(endpoint.addresses[0].addr()), Some(endpoint.mac()));
         sleep(CALL_TIME).await;
-        if !self.kernel.move_link(endpoint.mac(), HOST.as_ref(), path) {
+        if !self.kernel.hand_over(&endpoint.id, path) {
             return Err("the interface is missing".to_owned());
         }
         // The container starts without it, too.

@@ -70,6 +70,16 @@ impl Kernel {
         self.changed.notify_one();
     }
 
+    /// Moves the interface of an endpoint from the host into a container. Returns false if there is none.
+    ///
+    /// An engine finds it by its name. The interface of a forgotten endpoint can have the same MAC address.
+    pub(super) fn hand_over(&self, endpoint: &Key, to: &Path) -> bool {
+        let mut links = self.links.lock();
+        let found = links.get_mut(&port_name(endpoint));
+        let found = found.filter(|link| link.namespace == Path::new(HOST));
+        found.map(|link| link.namespace = to.to_owned()).is_some()
+    }
+
     /// Moves the interface with a MAC address to another namespace. Returns false if there is none.
     pub(super) fn move_link(&self, mac: Mac, from: &Path, to: &Path) -> bool {
         let mut links = self.links.lock();
