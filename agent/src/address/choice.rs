@@ -178,12 +178,14 @@ impl HostView {
             return Some(usable(kept));
         }
         // An address of other settings is not waited for.
-        let last = last.filter(|it| it.wanted.as_ref() == wanted && it.interface.is_some());
+        let last = last.filter(|it| it.wanted.as_ref() == wanted);
+        let translated = last.filter(|it| it.interface.is_none());
+        let last = last.filter(|it| it.interface.is_some());
         let matching = self.addresses.iter().filter(|it| it.matches(wanted));
         let found = match (wanted, last) {
             (Some(Wanted::Ip(ip)), None) if self.find(*ip).is_none() => {
                 return Some(Choice::Usable(Address {
-                    ip: *ip,
+                    ip: translated.map_or(*ip, |it| it.ip),
                     interface: None,
                     has_default_route: false,
                     wanted: wanted.cloned(),
@@ -229,6 +231,12 @@ impl HostView {
         sources.any(|(_, source)| *source == local.net.addr())
     }
 
+    /// Returns true for a single address in the subnet of another one. With IPv6 the kernel often prefers it.
+    fn is_floating(&self, local: &Local) -> bool {
+        let mut others = self.addresses.iter().filter(|it| !it.is_single());
+        local.is_single() && others.any(|it| it.net.contains(&local.net.addr()))
+    }
+
     /// Returns the candidate that leads to the cluster, else to the outside. Among equals, that is the first one.
     fn best<'a>(&self, candidates: impl Iterator<Item = &'a Local>) -> Option<&'a Local> {
         candidates.min_by_key(|it| {
@@ -244,7 +252,7 @@ impl HostView {
             (
                 (route.unwrap_or(usize::MAX), !has_family),
                 (!it.has_default_route, ip.is_ipv6()),
-                ip.is_ipv6() && !it.is_primary,
+                (ip.is_ipv6() && !it.is_primary, self.is_floating(it)),
                 (!self.is_source(it), !self.default_sources.contains(&ip)),
                 (!it.is_primary, it.is_single()),
             )

@@ -169,7 +169,10 @@ impl OwnAddress {
             };
             if !is_lost || lost_for > OVERDUE {
                 let period = if is_lost { LOST_PERIOD } else { PERIOD };
-                drop(timeout(period, changes.changed()).await);
+                tokio::select! {
+                    _ = timeout(period, changes.changed()) => {}
+                    () = self.await_translation(db) => {}
+                }
             }
             sleep(SETTLE).await;
         }
@@ -182,7 +185,10 @@ impl OwnAddress {
         let host = self.view(others.filter_map(|it| Some(it.addr?.ip())))?;
         let wanted = self.settings.wanted.as_ref();
         let last = self.address.as_ref();
-        let choice = last.and_then(|_| host.choose(wanted, last, is_overdue));
+        let choice = match self.new_translation(db, &host).await {
+            Some(address) => Some(Choice::Usable(address)),
+            None => last.and_then(|_| host.choose(wanted, last, is_overdue)),
+        };
         let trouble = match choice.zip(self.address.clone()) {
             None => None,
             Some((Choice::Lost(lost), _)) => Some(Trouble::Lost(lost)),
@@ -211,6 +217,34 @@ impl OwnAddress {
         let is_lost = matches!(trouble, Some(Trouble::Lost(_)));
         self.state.send_replace(AddressState { trouble, host });
         Ok(Some(is_lost))
+    }
+
+    /// Returns the new public address of a host behind a NAT: members see it there, and no longer reach it at the present one.
+    async fn new_translation(&self, db: &NetworkDb, host: &HostView) -> Option<Address> {
+        let own = self.address.as_ref().filter(|it| it.interface.is_none())?;
+        let is_new = |ip: &IpAddr| *ip != own.ip && !ip.is_loopback() && host.find(*ip).is_none();
+        let (ip, members) = (db.seen_at().filter(is_new)?, db.members().await.ok()?);
+        let is_reached = members.iter().any(|it| it.round_trip.is_some());
+        let has_waited = db.status().await.ok()?.uptime >= OVERDUE;
+        (has_waited && !is_reached).then(|| Address { ip, ..own.clone() })
+    }
+
+    /// Waits until a NAT gives this host another address.
+    async fn await_translation(&self, db: &NetworkDb) {
+        if self
+            .address
+            .as_ref()
+            .is_none_or(|it| it.interface.is_some())
+        {
+            return std::future::pending().await;
+        }
+        let host = self.state.borrow().host.clone();
+        loop {
+            sleep(SETTLE).await;
+            if self.new_translation(db, &host).await.is_some() {
+                return;
+            }
+        }
     }
 
     /// Returns true if the next run selects an address. That may fail on a full disk.

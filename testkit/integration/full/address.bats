@@ -70,6 +70,20 @@ load ../cluster
     containers 1 2
 }
 
+@test "containers follow a new public address of a NAT" {
+    profile_nat 2
+    on 1 networkdb up
+    join 2 --advertise-addr 10.99.0.2
+    containers 1 2
+    on_switch "nft 'flush chain ip router in; flush chain ip router out
+        add rule ip router in ip daddr 10.99.0.22 dnat to 10.82.0.2; add rule ip router out iifname p2 snat to 10.99.0.22'
+        conntrack --flush"
+    eventually reaches c1 10.50.0.12
+    eventually reports 'no longer has 10.99.0.2, the address of its settings' on 2
+    run_remedies on 2
+    works 1 2
+}
+
 @test "a NAT that only passes gossip is named" {
     behind_nat 2
     on 1 networkdb up

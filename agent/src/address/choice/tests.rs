@@ -76,6 +76,11 @@ fn new_host_takes_the_source_of_the_route_to_the_cluster() {
             "eth0* ~fd80::abc/64, eth0* fd80::2/64, fd80::1 from fd80::abc",
             "fd80::2",
         ),
+        (
+            "eth0* fd80::123/128, eth0* fd80::2/64, fd80::1 from fd80::123",
+            "fd80::2",
+        ),
+        ("eth0* 10.72.70.21/31", "10.72.70.21"),
         ("br-lan* 10.0.0.2/24", "10.0.0.2"),
         ("docker0 172.17.0.1/16", "none"),
     ] {
