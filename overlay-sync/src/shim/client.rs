@@ -246,6 +246,8 @@ impl Shared {
                 }
             },
         };
+        // This also waits for a new version. Until that listens, the kernel can name systemd as the peer.
+        self.give_log();
         let connection = match self.restart_exposed(&found, wait) {
             Ok(new) => new.unwrap_or(connection),
             Err(error) => {
@@ -254,7 +256,6 @@ impl Shared {
                 connection
             }
         };
-        self.give_log();
         Ok((connection, found))
     }
 
