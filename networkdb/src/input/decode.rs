@@ -97,7 +97,8 @@ mod tests {
         #[test]
         fn both_decoders_agree_on_any_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..20)) {
             let lossy = decode_lossy(&bytes);
-            prop_assert!(decode(&bytes).map_or(lossy.contains('\u{fffd}'), |text| text == lossy));
+            let is_replaced = lossy.contains(char::REPLACEMENT_CHARACTER);
+            prop_assert!(decode(&bytes).map_or(is_replaced, |text| text == lossy));
         }
     }
 
