@@ -120,10 +120,10 @@ serves() {
 
 # Checks names, large transfers, published ports and the way out: check_traffic HOST...
 check_traffic() {
-    local host next place outside
+    local host next place server
     for host; do
-        next=$((host % $# + 1)) place=${ADDRESS[$host]} outside=$OUTSIDE
-        [[ $place != *:* ]] || place=[$place] outside=[$OUTSIDE_V6]
+        next=$((host % $# + 1)) place=${ADDRESS[$host]} server=$OUTSIDE
+        [[ $place != *:* ]] || place=[$place] server=[$OUTSIDE_V6]
         # The router does not translate its own packets.
         [[ $place != 10.99.* ]] || place=10.8$host.0.2
         eventually serves "$host" on_switch "curl -sS -m 5 http://$place:80/large"
@@ -131,9 +131,9 @@ check_traffic() {
         eventually serves "$next" in_system "$host" docker exec "docker$host" timeout 5 wget -qO- "http://run$next/large"
         in_system "$host" networkdb run --network app --name "client$host" -- sh -ec "
             [ \$(curl -sS -m 20 http://docker$next/large | wc -c) = $BYTES ]
-            [ \$(curl -sS -m 20 http://$outside/) = outside ]"
+            [ \$(curl -sS -m 20 http://$server/) = outside ]"
         # Docker's gateway has no IPv6, as its bridge has none.
-        [[ $place == *:* ]] || [ "$(in_system "$host" docker exec "docker$host" timeout 20 wget -qO- "http://$outside/")" = outside ]
+        [[ $place == *:* ]] || [ "$(in_system "$host" docker exec "docker$host" timeout 20 wget -qO- "http://$server/")" = outside ]
     done
     for host; do
         eventually in_system "$host" networkdb status

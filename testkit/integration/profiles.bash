@@ -33,7 +33,7 @@ routed_hosts() {
             add chain ip router out { type nat hook postrouting priority srcnat; }
             add chain ip router filter { type filter hook forward priority filter; }'"
     for host in $(seq "$1"); do
-        in_network "$host" 'ip route replace default via 10.77.0.1'
+        in_network "$host" 'ip route replace default via 10.77.0.1; sysctl -qw net.ipv4.ip_forward=0'
         ADDRESS[$host]=10.77.0.$((host + 1))
     done
 }

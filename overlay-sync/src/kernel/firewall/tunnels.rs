@@ -109,7 +109,9 @@ impl Tunnels {
             let key = |vni: &Vni| (network.clone(), *vni);
             for op in ops {
                 match op {
-                    Op::SetDevice(device) => drop(devices.add(key(&device.vni), device.port)),
+                    Op::SetDevice(device) => {
+                        devices.add(key(&device.vni), device.port);
+                    }
                     Op::RemoveDevice(gone) => {
                         devices.retain(|of, vni| (of, vni) != (network, *gone))
                     }
