@@ -28,6 +28,8 @@ use crate::names::shown;
 
 /// Endpoints that a refusal names.
 const NAMED_MAX: usize = 5;
+/// Longest wait for the endpoints of containers that have just ended.
+const RELEASE_MAX: Duration = Duration::from_secs(2);
 /// Time limit for the data path to remove its networks.
 const REMOVAL_MAX: Duration = Duration::from_secs(5);
 /// Interval between two looks at them.
@@ -105,11 +107,8 @@ async fn leave(
         endpoints,
     } = node;
     if let Some(DataPathSource { path, firewall, .. }) = data_path {
-        let (of_node, attached) = (db.clone(), endpoints.containers());
-        let used = tokio::task::spawn_blocking(move || containers(&of_node, attached)).await;
-        let used = used.map_err(Problem::closed)?;
-        if !used.is_empty() && !query.force {
-            return Err(Problem::in_use(refusal(&used)));
+        if !query.force {
+            await_unused(&db, &endpoints).await?;
         }
         endpoints.clear().await?;
         remove_networks(&db, &path).await?;
@@ -121,6 +120,24 @@ async fn leave(
     info!("leaving the cluster for good");
     db.depart().await;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Refuses if containers use the networks. One that was just removed takes a moment to release them.
+async fn await_unused(db: &NetworkDb, endpoints: &HostEndpoints) -> Result<(), Problem> {
+    let mut waited = Duration::ZERO;
+    loop {
+        let (db, attached) = (db.clone(), endpoints.containers());
+        let used = tokio::task::spawn_blocking(move || containers(&db, attached)).await;
+        let used = used.map_err(Problem::closed)?;
+        if used.is_empty() {
+            return Ok(());
+        }
+        if waited >= RELEASE_MAX {
+            return Err(Problem::in_use(refusal(&used)));
+        }
+        sleep(POLL_PERIOD).await;
+        waited += POLL_PERIOD;
+    }
 }
 
 /// Removes a failed node that will not return, and frees the addresses of its containers.
