@@ -2,7 +2,7 @@
 
 use std::process::Output;
 
-use agent::api::{Endpoint, Services};
+use agent::api::{Endpoint, Finding, Services};
 use lab::e2e::process::ssd_binary;
 use overlay_sync::PeerRecord;
 use overlay_sync::reconcile::report::State;
@@ -283,8 +283,12 @@ fn missing_balancer_is_reported() -> Result<()> {
         let output = bed.on(1)?.arg(ssd_binary()?).args(args).output()?;
         let text = String::from_utf8_lossy(&output.stdout);
         ensure!(text.contains("nft is not installed"), "{output:?}");
-        // There are no services, so nothing is wrong.
-        ensure!(output.status.success(), "{output:?}");
     }
+    // There are no services, so only the VXLAN filter lacks the program.
+    until("the finding about nft", SOON, || {
+        let findings = bed.findings(1)?;
+        let is_about_filter = |it: &Finding| it.remedy.ends_with("install -y nftables");
+        Ok(!findings.is_empty() && findings.iter().all(is_about_filter))
+    })?;
     Ok(())
 }
