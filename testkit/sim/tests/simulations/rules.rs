@@ -369,9 +369,16 @@ fn needs_early(rule: Rule, scenario: &str) {
             panic!("seed {seed}: {failure}");
         }
     }
-    let broken = (0..5).filter_map(|seed| play(&[Rule::RecordsOnDisk, rule], seed).err());
-    let broken: Vec<u8> = broken.map(|failure| failure.invariant).collect();
-    assert!(broken.contains(&2), "{broken:?} without {rule:?}");
+    // Only some orders of messages need the rule. It must hold in the first of them.
+    let breaks = |seed: &u64| {
+        play(&[Rule::RecordsOnDisk, rule], *seed).is_err_and(|failure| failure.invariant == 2)
+    };
+    let Some(seed) = (0..40).find(breaks) else {
+        panic!("nothing breaks without {rule:?}");
+    };
+    if let Err(failure) = play(&[Rule::RecordsOnDisk], seed) {
+        panic!("seed {seed}: {failure}");
+    }
 }
 
 /// n2 has failed and returns with the entry. n0 would veto it, but has restarted.
