@@ -110,7 +110,7 @@ impl Host {
         }
     }
 
-    /// Changes the interfaces whose wanted MTU is new. Returns false if some have to be tried again.
+    /// Changes the interfaces whose wanted MTU is new. Returns false if some need a retry.
     async fn fit_interfaces(&self) -> bool {
         let Some(mtus) = &mut *self.mtus.lock().await else {
             return true;

@@ -120,7 +120,7 @@ impl FromStr for JoinToken {
 
     /// Reads a token, alone or in the command that has it. It may be wrapped or quoted.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        // UTF-16 has a zero beside each character.
+        // UTF-16 has a zero next to each character.
         let text = text.replace('\0', "");
         let text = text.rsplit("--join").next().unwrap_or_default();
         let is_separator = |it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it);
