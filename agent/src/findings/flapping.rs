@@ -45,9 +45,14 @@ impl Returns {
             let was_missed = missed.is_some_and(|at| now.saturating_duration_since(at) <= OUTAGE);
             // A new process has a much higher epoch.
             let later = member.epoch.0.saturating_sub(last.0);
-            if (1..Epoch::RESTART).contains(&later) && (was_missed || member.id == *me) {
-                self.returns.push_back((now, member.id.clone()));
-            }
+            let count = match later < Epoch::RESTART {
+                // A node that stalls can return several times between two of its own looks.
+                true if member.id == *me => later,
+                true if was_missed => later.min(1),
+                true | false => 0,
+            };
+            self.returns
+                .extend((0..count).map(|_| (now, member.id.clone())));
             let missed = is_silent(member).then_some(now).or(missed);
             self.members
                 .insert(member.id.clone(), (member.epoch, missed));
@@ -136,6 +141,7 @@ mod tests {
             "this host is cut off"
         );
         assert_eq!(counts(&[], &[0], 1), [3, 0, 0], "this host stalls");
+        assert_eq!(counts(&[], &[0], 2), [6, 0, 0], "it misses a return");
         assert_eq!(
             counts(&[2], &[2], 8_000),
             [0, 0, 0],
