@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use libnetwork::cluster::Definitions;
+use networkdb::TableName;
 use networkdb::internal::NetworkDb;
-use networkdb::internal::node::{Closed, MemberState};
+use networkdb::internal::node::{Closed, MemberState, WatchFilter};
 use overlay_sync::Vni;
 use overlay_sync::kernel::firewall::Members;
 use tokio::time::sleep;
@@ -13,14 +14,14 @@ use tokio::time::sleep;
 use crate::containers::HostEndpoints;
 use crate::findings::DataPathSource;
 
-/// Interval between two looks at the live members. No event reports a new address.
-const PERIOD: Duration = Duration::from_millis(200);
+/// Interval between two looks at the live members, besides those after an event. No event reports a new address.
+const PERIOD: Duration = Duration::from_secs(1);
 
 /// The failed members are read after this many looks, and after each change of the live ones.
-const LOOKS: u32 = 10;
+const LOOKS: u32 = 2;
 
 /// Looks after a start within which the other members have answered.
-const START_LOOKS: u32 = 50;
+const START_LOOKS: u32 = 10;
 
 /// Keeps the rules until the node stops. An agent without a data path has none.
 pub(crate) async fn run(host: HostEndpoints, source: Option<DataPathSource>) {
@@ -39,6 +40,12 @@ async fn follow(
     source: &DataPathSource,
 ) -> Result<(), Closed> {
     let mut networks = definitions.watch_networks().await?;
+    let only_members = WatchFilter {
+        network: None,
+        table: TableName::new("_no-table").ok(),
+        members: true,
+    };
+    let mut events = db.watch(only_members).await?;
     let (mut members, mut live) = (Members::default(), Vec::new());
     members.segments = segments(definitions, source.port);
     let mut looks = 0_u32;
@@ -65,6 +72,7 @@ async fn follow(
         }
         tokio::select! {
             () = sleep(PERIOD) => looks = looks.wrapping_add(1),
+            event = events.next() => drop(event.ok_or(Closed)?),
             changed = networks.changed() => {
                 changed?;
                 members.segments = segments(definitions, source.port);

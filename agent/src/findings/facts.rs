@@ -37,6 +37,9 @@ use crate::shim::Health;
 /// A check that takes some time pauses for this multiple of it.
 const PAUSE_FACTOR: u32 = 300;
 
+/// The same for a search for leftovers after one that has found none.
+const LEFTOVERS_FACTOR: u32 = 3_000;
+
 /// Longest pause of such a check.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -153,6 +156,7 @@ pub(super) struct Reader {
     source: Option<DataPathSource>,
     data_path: DataPathFacts,
     services_due: Option<Instant>,
+    leftovers_due: Option<Instant>,
 }
 
 /// Returns true if a member does not answer the failure detector.
@@ -162,8 +166,12 @@ pub(super) fn is_silent(member: &MemberStatus) -> bool {
 
 /// Returns the time at which a check that began at `start` may run again.
 pub(super) fn next_check(start: Instant) -> Option<Instant> {
+    next_check_by(start, PAUSE_FACTOR)
+}
+
+fn next_check_by(start: Instant, factor: u32) -> Option<Instant> {
     let end = now();
-    let pause = end.saturating_duration_since(start) * PAUSE_FACTOR;
+    let pause = end.saturating_duration_since(start) * factor;
     Some(end + pause.min(PAUSE_MAX))
 }
 
@@ -204,6 +212,7 @@ impl Reader {
             walk_due: None,
             data_path: DataPathFacts::default(),
             services_due: None,
+            leftovers_due: None,
             source,
         }
     }
@@ -223,6 +232,11 @@ impl Reader {
     #[cfg(test)]
     pub(super) async fn depart(&self) {
         self.db.depart().await;
+    }
+
+    /// Returns true if no counter of faults has grown lately.
+    pub(super) fn is_calm(&self) -> bool {
+        self.history.is_calm()
     }
 
     /// Reads the facts. With `is_full`, also makes the checks that take long.
@@ -368,10 +382,14 @@ impl Reader {
             if let Ok(Ok(services)) = timeout(DATA_PATH_TIMEOUT, path.services()).await {
                 facts.services = services;
             }
+            self.services_due = next_check(start);
+        }
+        let (start, has_none) = (now(), facts.leftovers.is_empty());
+        if is_full || !has_none || self.leftovers_due.is_none_or(|due| due <= start) {
             if let Ok(Ok(leftovers)) = timeout(DATA_PATH_TIMEOUT, path.leftovers()).await {
                 facts.leftovers = leftovers;
             }
-            self.services_due = next_check(start);
+            self.leftovers_due = next_check_by(start, LEFTOVERS_FACTOR);
         }
         facts.meddled.clear();
         for report in &facts.networks {

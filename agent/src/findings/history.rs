@@ -36,6 +36,11 @@ impl History {
         forget(&mut counter.grown, GROWTH_TIME, now);
         counter.grown.len()
     }
+
+    /// Returns true if no counter had grown lately when it was last seen.
+    pub(super) fn is_calm(&self) -> bool {
+        self.counters.values().all(|it| it.grown.is_empty())
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Findings: everything that is not well on this node and its host, with the command that mends it.
 //!
 //! `facts` reads the state of the node, of its members, tables and data path. [`causes`] is the one function that judges them.
-//! A cause that lasts is a finding (`tracker`). One task repeats this every second. `/v1/status`, the log, the metrics, the page
+//! A cause that lasts is a finding (`tracker`). One task repeats this every second, or less often while a host with many
+//! networks is well. `/v1/status`, the log, the metrics, the page
 //! `/ui` and the commands show its findings, and none of them judges again.
 
 mod address;
@@ -42,6 +43,10 @@ use crate::containers::HostEndpoints;
 
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
+
+/// While all is well, the interval grows by one period for this number of networks, up to a limit.
+const NETWORKS_PER_PERIOD: usize = 16;
+const PERIODS_MAX: usize = 5;
 
 /// End of a remedy that restarts an agent, with or without systemd.
 const RESTART: &str = "run: networkdb down && networkdb up";
@@ -93,6 +98,8 @@ struct Watcher {
     tracker: Tracker,
     /// `None` in tests without containers.
     host: Option<HostEndpoints>,
+    /// Time until the next reading.
+    pause: Duration,
 }
 
 impl Watcher {
@@ -102,6 +109,7 @@ impl Watcher {
             reader,
             tracker,
             host: None,
+            pause: PERIOD,
         }
     }
 
@@ -112,6 +120,10 @@ impl Watcher {
         causes.extend(containers::causes(
             self.host.iter().flat_map(HostEndpoints::faults),
         ));
+        let is_calm = causes.is_empty() && self.reader.is_calm() && !facts.others().any(is_silent);
+        let networks = facts.data_path.as_ref().filter(|_| is_calm);
+        let periods = networks.map_or(0, |it| it.networks.len().div_ceil(NETWORKS_PER_PERIOD));
+        self.pause = PERIOD * u32::try_from(periods.clamp(1, PERIODS_MAX)).unwrap_or(1);
         for change in self.tracker.update(causes, now()) {
             match change {
                 Change::Found(finding) => {
@@ -145,9 +157,13 @@ impl Watcher {
                 },
             };
             let is_full = request.as_ref().is_some_and(|request| request.is_full);
+            let is_slow = self.pause > PERIOD;
             let Ok(status) = self.evaluate(is_full).await else {
                 return;
             };
+            if request.is_none() || self.pause == PERIOD && is_slow {
+                tick.reset_after(self.pause);
+            }
             latest.send_replace(status.findings.clone());
             if let Some(request) = request {
                 // The client may have given up.

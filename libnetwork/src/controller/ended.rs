@@ -13,7 +13,7 @@ use crate::drivers::is_running;
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Limit on the containers of one check. More of them take turns.
-const CONTAINERS_MAX: usize = 100;
+const CONTAINERS_MAX: usize = 32;
 
 /// Reports ended containers to [`Host::container_ended`] until the node stops. An engine reports its own ones.
 pub(super) async fn watch(host: Arc<Host>) {

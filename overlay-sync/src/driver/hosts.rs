@@ -23,7 +23,13 @@ use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
 use crate::vni::Vni;
 
 /// Interval between requests for the hosts to probe.
-pub(super) const PERIOD: Duration = Duration::from_millis(100);
+const PERIOD: Duration = Duration::from_millis(100);
+
+/// The same while no host is probed. The probes of a suspect still end before its suspicion does.
+const CALM_PERIOD: Duration = Duration::from_millis(500);
+
+/// Time without a probe after which no host is probed.
+const CALM_TIME: Duration = Duration::from_secs(3);
 
 /// Time that a host has to answer if only rows of an earlier run lead to it.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -170,9 +176,14 @@ impl HostProber {
 }
 
 impl Prober {
-    /// Sends the probes that are due.
-    pub(super) fn probe_hosts(&mut self, now: Instant) -> Result<(), Closed> {
+    /// Sends the probes that are due. Returns the time of the next call.
+    pub(super) fn probe_hosts(&mut self, now: Instant) -> Result<Instant, Closed> {
         let due = self.runtime.block_on(self.db.hosts_to_probe())?;
+        if !due.is_empty() || self.tunnels.values().any(|it| it.has_earlier_rows) {
+            self.calm_from = now + CALM_TIME;
+        } else if now >= self.calm_from {
+            return Ok(now + CALM_PERIOD);
+        }
         let (members, earlier_run) = (self.db.cluster_peers(), earlier_run());
         let mut by_network: BTreeMap<&NetworkId, BTreeSet<&NodeId>> = BTreeMap::new();
         for (network, node) in &due {
@@ -214,7 +225,7 @@ impl Prober {
                 tunnel.register(&self.epoll);
             }
         }
-        Ok(())
+        Ok(now + PERIOD)
     }
 
     /// Passes the answers in a network to the database.

@@ -25,7 +25,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
-use super::hosts::{self, HostProber, Owners};
+use super::hosts::{HostProber, Owners};
 use super::tcp_limit::TcpLimit;
 use super::{Request, clock};
 use crate::desired::earlier_run;
@@ -104,6 +104,8 @@ pub(super) struct Prober {
     pub(super) runtime: Runtime,
     targets: SharedTargets,
     pub(super) tunnels: BTreeMap<NetworkId, Tunnel>,
+    /// No host is probed from then on.
+    pub(super) calm_from: Instant,
     probes: Probes,
     /// Reports the sockets with packets, by the VNIs of their tunnels.
     pub(super) epoll: OwnedFd,
@@ -129,6 +131,7 @@ pub(super) fn start(
         runtime: Builder::new_current_thread().build()?,
         targets,
         tunnels: BTreeMap::new(),
+        calm_from: clock().now(),
         probes: Probes::default(),
         epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
         reports: reports.clone(),
@@ -158,8 +161,7 @@ impl Prober {
                 targets_at = now + TARGETS_PERIOD;
             }
             if now >= hosts_at {
-                self.probe_hosts(now)?;
-                hosts_at = now + hosts::PERIOD;
+                hosts_at = self.probe_hosts(now)?;
             }
             if now >= send_at && self.send(now) {
                 send_at = now + SLEEP_MIN;

@@ -24,6 +24,9 @@ use crate::service::table::ServiceClaim;
 /// Interval between checks for attached networks.
 const TICK_PERIOD: Duration = Duration::from_millis(250);
 
+/// The same while no record changes and no network is starting.
+const CALM_PERIOD: Duration = Duration::from_secs(1);
+
 /// Interval at which hidden records are read.
 const HIDDEN_PERIOD: Duration = Duration::from_secs(2);
 
@@ -57,6 +60,8 @@ pub(super) struct TableWatcher {
     hidden_due: Instant,
     /// There was a tick since [`TableWatcher::take_tick`].
     has_ticked: bool,
+    /// The next tick comes after [`CALM_PERIOD`].
+    is_calm: bool,
 }
 
 #[derive(Debug)]
@@ -77,6 +82,7 @@ impl TableWatcher {
         Self {
             hidden_due: clock.now(),
             has_ticked: false,
+            is_calm: false,
             db,
             clock,
             watches: None,
@@ -135,6 +141,7 @@ impl TableWatcher {
     ) {
         match event {
             Event::Watch(WatchEvent::Change(change)) => {
+                self.set_calm(false);
                 let key = if change.table == peer_table() {
                     RecordKey::Peer(change.key)
                 } else if change.table == endpoint_table() {
@@ -153,7 +160,19 @@ impl TableWatcher {
             Event::Tick => {
                 self.has_ticked = true;
                 self.update_attachments(reconciler).await;
+                self.is_calm = false;
+                self.set_calm(self.incomplete.is_empty() && self.unpublished.is_empty());
             }
+        }
+    }
+
+    /// Sets the time of the next tick.
+    fn set_calm(&mut self, is_calm: bool) {
+        if let Some(watches) = &mut self.watches
+            && std::mem::replace(&mut self.is_calm, is_calm) != is_calm
+        {
+            let pause = if is_calm { CALM_PERIOD } else { TICK_PERIOD };
+            watches.tick.reset_after(pause);
         }
     }
 
@@ -206,7 +225,7 @@ impl TableWatcher {
         network: &NetworkId,
         reconciler: &mut Reconciler<K>,
     ) {
-        if !self.attached.contains(network) {
+        if !self.attached.contains(network) || !self.db.is_attached(network) {
             self.update_attachments(reconciler).await;
         }
     }
