@@ -6,6 +6,7 @@ pub mod endpoints;
 pub mod engines;
 pub mod hosts;
 pub mod networks;
+pub mod services;
 
 use std::fmt;
 use std::net::IpAddr;

@@ -334,7 +334,12 @@ async fn serve_containers(
         Arc::new(Bridge::default()),
     ];
     let controller = Controller::start(db, drivers, shim).await?;
-    tokio::spawn(controller.clone().follow_mtus(definitions.clone(), path));
+    tokio::spawn(
+        controller
+            .clone()
+            .follow_mtus(definitions.clone(), path.clone()),
+    );
+    let services = controller.clone().serve_services(definitions.clone(), path);
     let docker = of_docker.map(|(shim, held)| (Docker::new(&controller, definitions, shim), held));
     started.send_modify(|it| {
         it.controller = Some(controller.clone());
@@ -345,7 +350,9 @@ async fn serve_containers(
             docker.run(held).await;
         }
     };
-    tokio::join!(engines, find_plugins(db, &controller, started));
+    // It fails only when the node has stopped.
+    let services = async { services.await.unwrap_or_default() };
+    tokio::join!(engines, services, find_plugins(db, &controller, started));
     Ok(())
 }
 

@@ -260,9 +260,10 @@ impl RunningDataPath {
         self.shim.take()
     }
 
-    /// Passes the layouts of the cluster's networks to the data path, now and after each change.
+    /// Passes the cluster's services and the layouts of its networks to the data path, now and after each change.
     pub(crate) fn follow(&self, definitions: &Definitions) {
         let (path, definitions) = (self.source.path.clone(), definitions.clone());
+        tokio::spawn(definitions.clone().serve_balancer(path.clone()));
         tokio::spawn(definitions.serve_data_path(path, self.source.port));
     }
 

@@ -42,7 +42,7 @@ use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 
 use crate::commands::args::{Args, Command};
-use crate::commands::{attach, demo, engine, host, leave, network, status, support};
+use crate::commands::{attach, demo, engine, host, leave, network, service, status, support};
 use crate::process::duplicate;
 
 fn main() -> ExitCode {
@@ -81,6 +81,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Manual(args)) => write_manual(&args.dir)?,
         Some(Command::Engine(args)) => return block_on(engine::run(&args.action)),
         Some(Command::Network(args)) => return block_on(network::run(&args.action)),
+        Some(Command::Service(args)) => return block_on(service::run(&args.action)),
         Some(Command::Attach(args)) => return block_on(attach::attach(&args)),
         Some(Command::Detach(args)) => return block_on(attach::detach(&args)),
         Some(Command::Run(args)) => return block_on(attach::run(&args)),

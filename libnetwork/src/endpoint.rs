@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::controller::PublishedPort;
 use crate::definitions::Name;
+use crate::services::Member;
 
 /// The engine of an endpoint that names none.
 const DEFAULT_ENGINE: &str = "docker";
@@ -92,6 +93,12 @@ pub struct Endpoint {
     /// Name of the engine, if `is_of_engine` is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) engine: Option<String>,
+    /// Its place in a service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) member: Option<Member>,
+    /// The container has passed the check of its service, or has opened its port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_serving: bool,
 }
 
 /// Stage in the life of an endpoint.
@@ -118,6 +125,15 @@ impl Endpoint {
     pub(crate) fn further_names(&self) -> impl Iterator<Item = &str> {
         let aliases = self.aliases.iter().map(Name::as_str);
         aliases.chain(self.other_names.iter().map(String::as_str))
+    }
+
+    /// Returns the key of its service.
+    pub(crate) fn service_key(&self) -> Option<String> {
+        Some(format!(
+            "{}/{}",
+            self.network,
+            self.member.as_ref()?.service
+        ))
     }
 
     /// Returns its phase. `found` is the namespace that is now at its path.

@@ -26,6 +26,8 @@ pub enum Subject {
     Network(String),
     /// A container.
     Container(String),
+    /// A service.
+    Service(String),
 }
 
 impl Fault {

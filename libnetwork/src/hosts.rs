@@ -31,6 +31,8 @@ pub enum Capability {
     /// The host obeys the [options](crate::definitions::NetworkOptions) of networks. It chooses the addresses of containers,
     /// services and its balancer by one rule.
     Addresses,
+    /// The host opens the published ports of defined services.
+    Services,
 }
 
 /// Value of the record of a host.
@@ -82,13 +84,14 @@ pub struct UpgradeNeeded {
 
 impl Capability {
     /// Capabilities of this version.
-    const ALL: [Self; 1] = [Self::Addresses];
+    const ALL: [Self; 2] = [Self::Addresses, Self::Services];
 
     /// Returns the name that records have.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Addresses => "addresses",
+            Self::Services => "services",
         }
     }
 
@@ -98,6 +101,7 @@ impl Capability {
             Self::Addresses => {
                 "older agents ignore address ranges and could give out an address twice"
             }
+            Self::Services => "older agents do not open the ports of services",
         }
     }
 }

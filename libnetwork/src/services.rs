@@ -1,5 +1,9 @@
 //! Definitions of services: names with a virtual IP (VIP) in a network.
 
+mod check;
+mod member;
+mod ports;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -8,8 +12,17 @@ use overlay_sync::record::PortConfig;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::check::{Check, CheckError};
+#[doc(hidden)]
+pub use self::member::LABEL_PREFIX;
+pub(crate) use self::member::{Member, read_labels};
+pub(crate) use self::ports::{HostPort, host_port, host_port_text, port_owners};
+pub use self::ports::{PortsError, checked_ports, parse_ports, ports_text};
 use crate::addresses::Subnets;
 use crate::definitions::{DefinitionError, Name};
+
+/// Limit on the characters of a user's text in an error.
+const EXCERPT_MAX: usize = 100;
 
 /// Definition of a service.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -32,6 +45,16 @@ pub struct ServiceDefinition {
     pub unknown: BTreeMap<String, Value>,
 }
 
+/// Settings of a service that release 86a5d80 keeps without knowing them.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct ServiceOptions {
+    /// Decides whether a container gets requests.
+    pub check: Option<Check>,
+    /// The labels of a container have defined the service. It ends with its last container.
+    pub is_from_labels: bool,
+}
+
 /// Why a service cannot be created.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
@@ -46,6 +69,14 @@ pub enum ServiceConflict {
         name: Name,
         /// The VIP.
         vip: IpAddr,
+    },
+    /// Another service of the cluster publishes a port.
+    #[error("service {name} publishes port {port}")]
+    Port {
+        /// Name of the other service.
+        name: Name,
+        /// The port with its protocol.
+        port: String,
     },
 }
 
@@ -71,6 +102,50 @@ impl ServiceDefinition {
         format!("{}/{}", self.network, self.name)
     }
 
+    /// Returns its options. A check of a later version counts as none.
+    #[must_use]
+    pub fn options(&self) -> ServiceOptions {
+        let check = self.unknown.get("check").and_then(Value::as_str);
+        ServiceOptions {
+            check: check.and_then(|text| text.parse().ok()),
+            is_from_labels: self.unknown.get("from_labels") == Some(&Value::Bool(true)),
+        }
+    }
+
+    /// Replaces its options.
+    pub(crate) fn with_options(mut self, options: &ServiceOptions) -> Self {
+        let check = options.check.as_ref().map(|it| Value::from(it.to_string()));
+        let from_labels = options.is_from_labels.then_some(Value::Bool(true));
+        for (name, value) in [("check", check), ("from_labels", from_labels)] {
+            self.unknown.remove(name);
+            self.unknown.extend(value.map(|it| (name.to_owned(), it)));
+        }
+        self
+    }
+
+    /// Returns the ports that hosts open.
+    pub(crate) fn published(&self) -> impl Iterator<Item = &PortConfig> {
+        self.ports.iter().filter(|port| port.published_port != 0)
+    }
+
+    /// Returns a port that another service of the cluster publishes.
+    pub(crate) fn port_conflict(
+        &self,
+        services: impl IntoIterator<Item = Self>,
+    ) -> Option<ServiceConflict> {
+        self.published().next()?;
+        let own: BTreeSet<HostPort> = self.published().map(host_port).collect();
+        let mut others = services.into_iter().filter(|it| it.key() != self.key());
+        others.find_map(|other| {
+            let port = other
+                .published()
+                .map(host_port)
+                .find(|it| own.contains(it))?;
+            let (name, port) = (other.name, host_port_text(port));
+            Some(ServiceConflict::Port { name, port })
+        })
+    }
+
     /// Returns why the service cannot be created, `None` if it can or exists already. The creator asks all live hosts.
     pub fn conflict<'a>(
         &self,
@@ -87,6 +162,10 @@ impl ServiceDefinition {
             Some(ServiceConflict::Vip { name: name(), vip })
         })
     }
+}
+
+fn excerpt(text: &str) -> String {
+    text.chars().take(EXCERPT_MAX).collect()
 }
 
 /// Returns a VIP in the last sixteenth of the subnet, `None` if none is left. It knows neither options nor containers.

@@ -52,7 +52,7 @@ pub struct NetworkConfig {
     /// Load balancing of its services.
     #[serde(default, skip_serializing_if = "ServicesConfig::is_default")]
     pub services: ServicesConfig,
-    /// Opens the published ports of its services on every host. A host has at most one such network.
+    /// Opens the published ports in the records of its services on every host.
     #[serde(default, skip_serializing_if = "is_false")]
     pub ingress: bool,
 }

@@ -4,6 +4,7 @@ mod agent;
 mod containers;
 mod host;
 mod networks;
+mod services;
 
 use std::path::PathBuf;
 
@@ -14,10 +15,15 @@ use networkdb::{NetworkId, NodeName};
 pub(crate) use self::agent::{
     AgentArgs, Compat, DiagnosticChanges, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
 };
-pub(crate) use self::containers::{AttachArgs, DetachArgs, EngineAction, EngineArgs, RunArgs};
+pub(crate) use self::containers::{
+    AttachArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RunArgs,
+};
 pub(crate) use self::host::{AddArgs, UpArgs};
 pub(crate) use self::networks::{
     CreateNetworkArgs, NetworkAction, NetworkArgs, OutputFormat, UpdateNetworkArgs,
+};
+pub(crate) use self::services::{
+    CreateServiceArgs, Mode, Ports, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
 };
 
 /// Connects containers on many hosts, without a server to run. Shows a demo if no command is given.
@@ -85,6 +91,10 @@ pub(crate) enum Command {
     /// A network exists on all hosts until it is removed. Queries the agent of this host. Exit codes: 0 done; 1 refused, nothing has
     /// changed; 2 wrong usage; 3 agent not reachable.
     Network(NetworkArgs),
+    /// Create, list, show, change and remove services: one name and one port for many containers
+    ///
+    /// Queries the agent of this host. Exit codes: 0 done; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable.
+    Service(ServiceArgs),
     /// Attach a container of this host to a network, and print its address
     ///
     /// Creates an interface in the network namespace of the container. No other container of the cluster has its address. The

@@ -3,10 +3,11 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus};
 
 use agent::api::endpoints::{AttachedEndpoint, NewAttachedEndpoint, detach as detach_call};
+use agent::api::services::{ServiceDetails, join};
 use anyhow::{Context as _, Result, ensure};
 use clap::CommandFactory as _;
 use diagnostic::{Client, ClientError};
@@ -17,7 +18,7 @@ use libnetwork::{Name, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::commands::args::{Args, AttachArgs, DetachArgs, OutputFormat, RunArgs};
+use crate::commands::args::{Args, AttachArgs, DetachArgs, EndpointArgs, OutputFormat, RunArgs};
 use crate::commands::user::Account;
 use crate::process::log;
 use crate::{print_error, print_line};
@@ -40,18 +41,37 @@ const HOSTNAME_MAX: usize = 64;
 /// Attaches a container to a network.
 pub(crate) async fn attach(args: &AttachArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
+    let netns = std::path::absolute(&args.netns).context("--netns")?;
+    let name = args.name.clone();
+    let name = name.unwrap_or_else(|| name_of(&args.netns).unwrap_or_else(|| usage_error()));
+    match connect(&client, (&args.network, &name), netns, &args.endpoint).await {
+        Ok(endpoint) => print_endpoint(&endpoint, args.output),
+        Err(error) => Ok(report(&client, error)),
+    }
+}
+
+/// Creates an endpoint, and adds it to its service.
+async fn connect(
+    client: &Client,
+    (network, name): (&str, &Name),
+    netns: PathBuf,
+    args: &EndpointArgs,
+) -> Result<AttachedEndpoint, ClientError> {
+    if let Some(service) = &args.service {
+        // Nothing is attached if it is missing.
+        agent::call(client, &ServiceDetails::get(network, service.as_str())).await?;
+    }
     let new = NewAttachedEndpoint {
-        netns: std::path::absolute(&args.netns).context("--netns")?,
+        netns,
         ip: args.ip,
         aliases: args.aliases.clone(),
         ports: args.publish.iter().flat_map(PortRange::ports).collect(),
     };
-    let name = args.name.clone();
-    let name = name.unwrap_or_else(|| name_of(&args.netns).unwrap_or_else(|| usage_error()));
-    match agent::call(&client, &new.attach(&args.network, &name)).await {
-        Ok(endpoint) => print_endpoint(&print_ports(endpoint, &args.publish), args.output),
-        Err(error) => Ok(report(&client, error)),
+    let endpoint = agent::call(client, &new.attach(network, name)).await?;
+    if let Some(service) = args.service.clone() {
+        agent::call(client, &join(network, name, service)).await?;
     }
+    Ok(print_ports(endpoint, &args.publish))
 }
 
 /// Detaches a container from a network.
@@ -94,14 +114,9 @@ pub(crate) async fn run(args: &RunArgs) -> Result<ExitCode> {
             return Ok(EXIT_SANDBOX.into());
         }
     };
-    let new = NewAttachedEndpoint {
-        netns: sandbox.key(),
-        ip: args.ip,
-        aliases: args.aliases.clone(),
-        ports: args.publish.iter().flat_map(PortRange::ports).collect(),
-    };
-    let endpoint = match agent::call(&client, &new.attach(&args.network, &args.name)).await {
-        Ok(endpoint) => print_ports(endpoint, &args.publish),
+    let place = (args.network.as_str(), &args.name);
+    let endpoint = match connect(&client, place, sandbox.key(), &args.endpoint).await {
+        Ok(endpoint) => endpoint,
         Err(error) => {
             report(&client, error);
             return Ok(EXIT_SANDBOX.into());

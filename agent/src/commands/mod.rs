@@ -8,6 +8,8 @@ pub(crate) mod engine;
 pub(crate) mod host;
 pub(crate) mod leave;
 pub(crate) mod network;
+mod report;
+pub(crate) mod service;
 pub(crate) mod status;
 pub(crate) mod support;
 mod user;

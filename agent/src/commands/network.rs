@@ -1,37 +1,21 @@
 //! `networkdb network`: creates, changes, lists, shows and removes networks.
 
-use std::fmt;
 use std::process::ExitCode;
 
 use agent::api::definitions::{NetworkDefinition, NetworkSettings, NewNetwork, overlay};
 use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::CommandFactory as _;
 use clap::error::ErrorKind;
-use diagnostic::{Client, ClientError};
+use diagnostic::Client;
 use libnetwork::Subnets;
-use serde::Serialize;
 
+use super::report::{Refused, exit_code, print_json, print_table};
 use crate::commands::args::{
     Args, CreateNetworkArgs, NetworkAction, OutputFormat, UpdateNetworkArgs,
 };
 use crate::names::line;
 use crate::{print_error, print_line};
-
-/// Exit code if the agent did not answer.
-const EXIT_NO_ANSWER: u8 = 3;
-
-/// A request that the agent would accept without doing what the user wants. Nothing has changed.
-#[derive(Debug)]
-struct Refused(String);
-
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Refused {}
 
 /// Runs the command.
 pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
@@ -49,23 +33,7 @@ pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
         NetworkAction::Inspect(args) => inspect(&client, &args.networks, args.output).await,
         NetworkAction::Rm(args) => remove(&client, &args.networks, args.output).await,
     };
-    let Err(error) = done else {
-        return Ok(ExitCode::SUCCESS);
-    };
-    if let Some(Refused(reason)) = error.downcast_ref() {
-        print_error(reason);
-        return Ok(ExitCode::FAILURE);
-    }
-    match error.downcast_ref() {
-        Some(ClientError::Refused(problem)) => {
-            print_error(&problem.to_string());
-            Ok(ExitCode::FAILURE)
-        }
-        _ => {
-            print_error(&agent::describe(&client, &error));
-            Ok(ExitCode::from(EXIT_NO_ANSWER))
-        }
-    }
+    Ok(exit_code(&client, done))
 }
 
 async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
@@ -155,18 +123,8 @@ async fn list(client: &Client, output: OutputFormat) -> Result<()> {
         let (name, driver) = (network.name.to_string(), network.driver.clone());
         [network.id.to_string(), name, driver, subnets(network)]
     };
-    let mut rows = vec![["NETWORK ID", "NAME", "DRIVER", "SUBNETS"].map(str::to_owned)];
-    rows.extend(networks.iter().map(|it| row(&it.definition)));
-    let widths = [0, 1, 2].map(|column| {
-        let widths = rows.iter().map(|row: &[String; 4]| row[column].len());
-        widths.max().unwrap_or_default()
-    });
-    for [id, name, driver, subnets] in &rows {
-        let [first, second, third] = widths;
-        print_line(&format!(
-            "{id:first$}  {name:second$}  {driver:third$}  {subnets}"
-        ));
-    }
+    let rows = networks.iter().map(|it| row(&it.definition));
+    print_table(["NETWORK ID", "NAME", "DRIVER", "SUBNETS"], rows);
     Ok(())
 }
 
@@ -229,10 +187,4 @@ async fn remove(client: &Client, networks: &[String], output: OutputFormat) -> R
 fn subnets(network: &NetworkDefinition) -> String {
     let subnets = network.subnets.iter().map(|subnet| subnet.to_string());
     subnets.collect::<Vec<_>>().join(",")
-}
-
-fn print_json(value: &impl Serialize) -> Result<()> {
-    let text = serde_json::to_string_pretty(value).context("cannot format the result")?;
-    print_line(&text);
-    Ok(())
 }

@@ -17,6 +17,7 @@ pub(super) fn causes(faults: impl Iterator<Item = Fault>) -> Vec<Cause> {
     let cause = |fault: Fault| {
         let kind = match fault.subject {
             Subject::Network(_) => Kind::Definition,
+            Subject::Service(_) => Kind::Service,
             Subject::Container(_) | Subject::Program(_) | _ => Kind::Endpoint,
         };
         // The text can change with each attempt.

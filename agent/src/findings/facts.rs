@@ -94,6 +94,7 @@ pub(super) struct DataPathFacts {
     /// Why services cannot be balanced, if so.
     pub(super) no_balancer: Option<String>,
     pub(super) networks: Vec<NetworkReport>,
+    /// They list only the services that lack something.
     pub(super) services: Vec<ServicesReport>,
     /// Networks with a namespace on this host, but without a data path.
     pub(super) leftovers: BTreeSet<NetworkId>,
@@ -379,7 +380,7 @@ impl Reader {
         }
         let start = now();
         if is_full || self.services_due.is_none_or(|due| due <= start) {
-            if let Ok(Ok(services)) = timeout(DATA_PATH_TIMEOUT, path.services()).await {
+            if let Ok(Ok(services)) = timeout(DATA_PATH_TIMEOUT, path.incomplete_services()).await {
                 facts.services = services;
             }
             self.services_due = next_check(start);

@@ -81,6 +81,7 @@ pub(super) fn walk(
         let mut endpoints = records.endpoints.iter();
         facts.has_services |= endpoints.any(|(_, endpoint)| !endpoint.service_id.is_empty());
     }
+    facts.has_services |= services.iter().any(|it| !it.ports.is_empty());
     if let Err(old) = hosts.require(Capability::Addresses) {
         for network in networks.iter() {
             let unprotected = leases::unprotected(db, network);

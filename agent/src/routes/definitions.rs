@@ -1,16 +1,15 @@
-//! `/v1/definitions` and `/v1/hosts`: the networks, services and hosts of the cluster.
+//! `/v1/definitions` and `/v1/hosts`: the networks and hosts of the cluster.
 
-use agent::api::definitions::{
-    self, EndpointMode, NetworkSettings, NewService, ServiceDefinition, ServiceDefinitions,
-    ServiceSettings,
-};
+use std::time::Duration;
+
+use agent::api::definitions::{self, NetworkSettings};
 use agent::api::hosts::Hosts;
 use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
-use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions, VipRequest};
+use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions};
 use libnetwork::definitions::{NetworkDefinition, NetworkOptions};
 use libnetwork::hosts::Capability;
 use libnetwork::underlay::HIDES_ROUTES;
@@ -23,6 +22,10 @@ use utoipa_axum::routes;
 use crate::containers::HostEndpoints;
 use crate::findings::underlay::{hidden_routes, mtu_problem};
 
+/// Interval between two attempts to remove a network that hosts are attached to, and their number.
+const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
+const REMOVALS_MAX: u32 = 15;
+
 /// Path parameters of a network.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
@@ -30,18 +33,6 @@ pub(crate) struct NetworkPath {
     /// Id or name of the network. A request for the network can also contain its id in the Docker engine of this host.
     #[param(min_length = 1, max_length = 255)]
     network: String,
-}
-
-/// Path parameters of a service.
-#[derive(Debug, Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
-pub(crate) struct ServicePath {
-    /// Id or name of the network.
-    #[param(min_length = 1, max_length = 255)]
-    network: String,
-    /// Name of the service.
-    #[param(min_length = 1, max_length = 255)]
-    service: String,
 }
 
 /// The networks of the cluster, and those of this host.
@@ -62,13 +53,11 @@ pub(crate) fn endpoints(definitions: &Definitions, host: &HostEndpoints) -> Open
         .routes(routes!(get_network, change_network, remove_network))
         .route_layer(from_fn(no_query))
         .with_state(networks);
-    let services = OpenApiRouter::new()
+    let hosts = OpenApiRouter::new()
         .routes(routes!(list_hosts))
-        .routes(routes!(list_services, create_service))
-        .routes(routes!(get_service, change_service, remove_service))
         .route_layer(from_fn(no_query))
         .with_state(definitions.clone());
-    networks.merge(services)
+    networks.merge(hosts)
 }
 
 /// Lists the hosts of the cluster, with their versions and capabilities.
@@ -306,7 +295,7 @@ async fn remove_network(
                 // Its last container may have been removed a moment ago.
                 docker.settle().await;
             }
-            match all.definitions.remove_network(&path.network).await {
+            match remove_when_left(&all.definitions, &path.network).await {
                 // The cluster has lost the network, and the disk is a finding.
                 Err(ChangeError::Write(WriteError::NotStored { .. })) => {}
                 removed => removed.map_err(change_problem)?,
@@ -316,114 +305,20 @@ async fn remove_network(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists the services of the cluster.
-#[utoipa::path(get, path = "/v1/definitions/services", tag = "definitions", operation_id = "listServiceDefinitions", responses(
-    (status = 200, description = "The services.", body = ServiceDefinitions)
-))]
-async fn list_services(
-    State(definitions): State<Definitions>,
-) -> Result<Json<ServiceDefinitions>, Problem> {
-    let services = definitions.services().await?;
-    let services = services.into_iter().map(Into::into).collect();
-    Ok(Json(ServiceDefinitions { services }))
-}
-
-/// Creates a service.
-///
-/// All live hosts have to accept it, and know it afterwards. If the network has a service with the name and the endpoint mode,
-/// and with the VIP if it is given, that is returned as it is.
-#[utoipa::path(post, path = "/v1/definitions/services", tag = "definitions", operation_id = "createServiceDefinition",
-    request_body = NewService, responses(
-    (status = 200, description = "The service exists.", body = ServiceDefinition),
-    (status = 201, description = "The service was created.", body = ServiceDefinition),
-    (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Another service of the network has the name or the VIP, an endpoint has the VIP, or hosts need an upgrade for it.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "A setting is invalid, or the address cannot be a VIP of the network.", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
-))]
-async fn create_service(
-    State(definitions): State<Definitions>,
-    JsonBody(new): JsonBody<NewService>,
-) -> Result<(StatusCode, Json<ServiceDefinition>), Problem> {
-    let vip = match (new.endpoint_mode, new.vip) {
-        (EndpointMode::Vip, None) => VipRequest::Any,
-        (EndpointMode::Vip, Some(vip)) => VipRequest::Fixed(vip),
-        (EndpointMode::Dnsrr, None) => VipRequest::None,
-        (EndpointMode::Dnsrr, Some(_)) => {
-            return Err(Problem::shape(
-                "a service with the endpoint mode dnsrr has no VIP",
-            ));
+/// Removes a network. The hosts that were in it only for the ports of its last service take a moment to leave.
+async fn remove_when_left(cluster: &Definitions, network: &str) -> Result<(), ChangeError> {
+    for _ in 0..REMOVALS_MAX {
+        match cluster.remove_network(network).await {
+            Err(ChangeError::InUse(it)) if it.users.iter().all(|it| it.starts_with("host ")) => {
+                tokio::time::sleep(REMOVAL_PERIOD).await;
+            }
+            removed => return removed,
         }
-    };
-    let new = cluster::NewService {
-        network: new.network,
-        name: new.name,
-        vip,
-        settings: cluster::ServiceSettings {
-            aliases: new.aliases,
-            ports: new.ports,
-        },
-    };
-    let created = definitions.create_service(&new).await;
-    Ok(reply(created.map_err(create_problem)?))
+    }
+    cluster.remove_network(network).await
 }
 
-/// Returns a service of the cluster.
-#[utoipa::path(get, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "getServiceDefinition",
-    params(ServicePath), responses(
-    (status = 200, description = "The service.", body = ServiceDefinition),
-    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
-))]
-async fn get_service(
-    State(definitions): State<Definitions>,
-    PathParams(path): PathParams<ServicePath>,
-) -> Result<Json<ServiceDefinition>, Problem> {
-    let service = definitions.service(&path.network, &path.service).await;
-    Ok(Json(service.map_err(change_problem)?.into()))
-}
-
-/// Replaces the settings of a service that can change.
-#[utoipa::path(put, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "putServiceDefinition",
-    params(ServicePath), request_body = ServiceSettings, responses(
-    (status = 200, description = "The changed service.", body = ServiceDefinition),
-    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
-    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
-))]
-async fn change_service(
-    State(definitions): State<Definitions>,
-    PathParams(path): PathParams<ServicePath>,
-    JsonBody(settings): JsonBody<ServiceSettings>,
-) -> Result<Json<ServiceDefinition>, Problem> {
-    let settings = cluster::ServiceSettings {
-        aliases: settings.aliases,
-        ports: settings.ports,
-    };
-    let ServicePath { network, service } = &path;
-    let changed = definitions.change_service(network, service, &settings);
-    Ok(Json(changed.await.map_err(change_problem)?.into()))
-}
-
-/// Removes a service from the cluster.
-#[utoipa::path(delete, path = "/v1/definitions/services/{network}/{service}", tag = "definitions", operation_id = "removeServiceDefinition",
-    params(ServicePath), responses(
-    (status = 204, description = "The service was removed."),
-    (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
-))]
-async fn remove_service(
-    State(definitions): State<Definitions>,
-    PathParams(path): PathParams<ServicePath>,
-) -> Result<StatusCode, Problem> {
-    let removed = definitions.remove_service(&path.network, &path.service);
-    removed.await.map_err(change_problem)?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-fn reply<T, R: From<T>>(created: Created<T>) -> (StatusCode, Json<R>) {
+pub(super) fn reply<T, R: From<T>>(created: Created<T>) -> (StatusCode, Json<R>) {
     let status = match created.is_new {
         true => StatusCode::CREATED,
         false => StatusCode::OK,
@@ -431,7 +326,7 @@ fn reply<T, R: From<T>>(created: Created<T>) -> (StatusCode, Json<R>) {
     (status, Json(created.definition.into()))
 }
 
-fn create_problem(error: CreateError) -> Problem {
+pub(super) fn create_problem(error: CreateError) -> Problem {
     match error {
         CreateError::Undefined(error) => Problem::undefined(error),
         CreateError::Config(error) => Problem::shape(error),
@@ -457,6 +352,7 @@ pub(crate) fn change_problem(error: ChangeError) -> Problem {
         ChangeError::Undefined(error) => Problem::undefined(error),
         ChangeError::InUse(error) => Problem::network_in_use(error),
         ChangeError::Config(error) => Problem::shape(error),
+        ChangeError::Service(error) => Problem::defined(error),
         ChangeError::Write(error) => error.into(),
         ChangeError::Attach(error) => error.into(),
         ChangeError::Closed(error) => error.into(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use agent::api::definitions::{NetworkDefinition, NewNetwork};
 use agent::api::endpoints::{AttachedEndpoint, AttachedEndpoints, NewAttachedEndpoint};
+use agent::api::services::Membership;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
@@ -19,6 +20,7 @@ use utoipa_axum::routes;
 
 use super::datapath;
 use crate::containers::HostEndpoints;
+use crate::names::shown;
 use crate::routes::addresses::assign_problem;
 use crate::routes::definitions::change_problem;
 
@@ -105,6 +107,7 @@ pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(attach, detach))
+        .routes(routes!(join_service))
         .route_layer(from_fn(no_query))
         .with_state(host.clone())
 }
@@ -172,6 +175,48 @@ async fn detach(
 ) -> Result<StatusCode, Problem> {
     let detached = host.controller()?.detach(&of.network, &of.endpoint).await;
     detached.map_err(detach_problem)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Adds an endpoint of this host to a service of its network.
+///
+/// It gets requests as soon as it is ready, and until it is detached. Containers of an engine use labels instead.
+#[utoipa::path(put, path = "/v1/endpoints/{network}/{endpoint}/service", tag = "endpoints", operation_id = "joinService",
+    params(EndpointPath), request_body = Membership, responses(
+    (status = 204, description = "The endpoint is in the service."),
+    (status = 404, description = "There is no such service, or no such endpoint on this host.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "The name is invalid, or the container belongs to an engine.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn join_service(
+    State(host): State<HostEndpoints>,
+    PathParams(of): PathParams<EndpointPath>,
+    JsonBody(wanted): JsonBody<Membership>,
+) -> Result<StatusCode, Problem> {
+    let controller = host.controller()?;
+    let service = host
+        .definitions
+        .service(&of.network, wanted.service.as_str());
+    let service = service.await.map_err(change_problem)?;
+    let mut endpoints = controller.endpoints().into_iter();
+    let found =
+        endpoints.find(|it| it.network == service.network && it.name.as_str() == of.endpoint);
+    let missing = || {
+        format!(
+            "this host has no endpoint {} in that network",
+            shown(&of.endpoint)
+        )
+    };
+    let endpoint = found.ok_or_else(|| Problem::unknown_endpoint(missing()))?;
+    if endpoint.is_of_engine {
+        return Err(Problem::shape(
+            "a container of an engine joins with the label networkdb.service",
+        ));
+    }
+    let joined = controller.join_service(&endpoint, service.name).await;
+    joined.map_err(attach_problem)?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -8,6 +8,7 @@ mod decoded;
 mod hosts;
 pub mod leases;
 mod networks;
+mod service_records;
 mod services;
 mod underlay;
 mod upkeep;
@@ -19,8 +20,8 @@ use std::time::Duration;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{ConsentError, Decision, RecordRef, Store};
 use networkdb::{
-    Closed, Db, Entry, NetworkError, NetworkId, NodeId, Raw, Table, TableName, TableOptions,
-    WriteError,
+    Closed, Db, Entry, Mirror, NetworkError, NetworkId, NodeId, Raw, Table, TableName,
+    TableOptions, WriteError,
 };
 use overlay_sync::network::NetworkConfigError;
 use parking_lot::Mutex;
@@ -31,6 +32,8 @@ use self::decoded::Decoded;
 pub use self::hosts::hosts;
 pub(crate) use self::networks::routes;
 pub use self::networks::{NetworkSettings, NewNetwork};
+pub use self::service_records::ServiceRecord;
+pub(crate) use self::service_records::services_of;
 pub use self::services::{NewService, ServiceSettings, VipRequest};
 use crate::definitions::{Conflict, InUse, Name, NetworkDefinition, Networks, OptionsError};
 use crate::hosts::UpgradeNeeded;
@@ -97,7 +100,7 @@ pub enum CreateError {
     /// Another network has the name, the VNI or some of the addresses.
     #[error(transparent)]
     Network(#[from] Conflict),
-    /// Another service of the network has the name or the VIP.
+    /// Another service has the name, the VIP or a port.
     #[error(transparent)]
     Service(#[from] ServiceConflict),
     /// The network of a service is not defined.
@@ -145,6 +148,9 @@ pub enum ChangeError {
     /// Hosts or services use the network.
     #[error(transparent)]
     InUse(#[from] InUse),
+    /// Another service has a port.
+    #[error(transparent)]
+    Service(#[from] ServiceConflict),
     /// The data path cannot use the changed network.
     #[error(transparent)]
     Config(#[from] NetworkConfigError),
@@ -185,10 +191,11 @@ impl Definitions {
             let new = ServiceDefinition::decode(&new.key, &new.value);
             decide(new.map(|new| {
                 let prefix = format!("{}/", new.network);
+                let port = new.port_conflict(others.iter().filter_map(service_in));
                 let others = others.iter();
                 let others = others.filter(|other| other.key.as_str().starts_with(&prefix));
                 let conflict = new.conflict(&others.filter_map(service_in).collect::<Vec<_>>());
-                let conflict = conflict.map(|conflict| conflict.to_string());
+                let conflict = conflict.or(port).map(|conflict| conflict.to_string());
                 conflict.or_else(|| Some(leases::vip_conflict(&store, &me, &new)?.to_string()))
             }))
         };
@@ -282,6 +289,15 @@ pub fn networks(node: &NetworkDb) -> Networks {
 #[must_use]
 pub fn services(node: &NetworkDb) -> Vec<ServiceDefinition> {
     services_in(&table(node, SERVICES))
+}
+
+/// Follows the definitions of a network's services.
+pub(crate) async fn watch_services(
+    node: &NetworkDb,
+    network: &NetworkId,
+) -> Option<Mirror<Vec<u8>>> {
+    let prefix = format!("{network}/");
+    table(node, SERVICES).mirror(&prefix).await.ok()
 }
 
 fn services_in(table: &Table<Raw>) -> Vec<ServiceDefinition> {

@@ -184,6 +184,7 @@ impl Definitions {
         loop {
             let (record, definition) = self.network_record(id_or_name)?;
             let id = definition.id();
+            self.end_unused_services(&id).await?;
             let hosts = self.node.attached_nodes(&id).await?;
             let services = self.services_of(&id).into_iter();
             let names: Vec<Name> = services.map(|service| service.name).collect();

@@ -15,7 +15,7 @@ use crate::allocation::{Allocation, Reach};
 use crate::definitions::{Name, NetworkDefinition};
 use crate::hosts::Capability;
 use crate::pool::FixedAddressError;
-use crate::services::ServiceDefinition;
+use crate::services::{ServiceConflict, ServiceDefinition, ServiceOptions};
 
 /// A service to create.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -87,11 +87,12 @@ impl NewService {
     fn propose(
         &self,
         network: &NetworkDefinition,
-        known: &[ServiceDefinition],
+        (known, options): (&[ServiceDefinition], &ServiceOptions),
         choose: impl FnOnce() -> Result<Option<IpAddr>, CreateError>,
     ) -> Result<Proposal<ServiceDefinition>, CreateError> {
         let existing = known.iter().find(|service| service.name == self.name);
-        if let Some(existing) = existing.filter(|service| self.vip.is_met_by(service.vip)) {
+        let fits = |it: &&ServiceDefinition| options.is_from_labels || self.vip.is_met_by(it.vip);
+        if let Some(existing) = existing.filter(fits) {
             return Ok(Proposal::Exists(existing.clone(), existing.key()));
         }
         let ServiceSettings { aliases, ports } = self.settings.clone();
@@ -103,6 +104,7 @@ impl NewService {
             ports,
             unknown: BTreeMap::new(),
         };
+        let service = service.with_options(options);
         if let Some(conflict) = service.conflict(known) {
             return Err(conflict.into());
         }
@@ -127,6 +129,16 @@ impl Definitions {
         &self,
         new: &NewService,
     ) -> Result<Created<ServiceDefinition>, CreateError> {
+        self.create_service_with(new, &ServiceOptions::default())
+            .await
+    }
+
+    /// Does the same with options.
+    pub async fn create_service_with(
+        &self,
+        new: &NewService,
+        options: &ServiceOptions,
+    ) -> Result<Created<ServiceDefinition>, CreateError> {
         self.attach().await?;
         let (_, network) = self.network_record(&new.network)?;
         // Hosts of release 86a5d80 give all other addresses to containers.
@@ -143,14 +155,19 @@ impl Definitions {
         let reach = reach(&self.node).await?;
         let propose = |attempt| {
             let (_, network) = self.network_record(&new.network)?;
-            new.propose(&network, &self.services_of(&network.id()), || {
+            let others = self.services_of(&network.id());
+            let proposal = new.propose(&network, (&others, options), || {
                 let known = Known::of(&self.node, &network);
                 let vip = new
                     .vip
                     .choose(&new.name, known.allocation(), (attempt, &reach))?;
                 upgraded.clone()?;
                 Ok(vip)
-            })
+            })?;
+            if let Proposal::New(service, ..) = &proposal {
+                self.check_ports(service)?;
+            }
+            Ok(proposal)
         };
         let object = |service: &_, accepted: &_| {
             unasked_owner(&self.node, service, accepted).map(CreateError::VipInUse)
@@ -177,6 +194,18 @@ impl Definitions {
         name: &str,
         settings: &ServiceSettings,
     ) -> Result<ServiceDefinition, ChangeError> {
+        self.change_service_with(network, name, settings, |_| ())
+            .await
+    }
+
+    /// Replaces the settings of a service, and changes its options. Labels no longer define it then.
+    pub async fn change_service_with(
+        &self,
+        network: &str,
+        name: &str,
+        settings: &ServiceSettings,
+        change: impl Fn(&mut ServiceOptions),
+    ) -> Result<ServiceDefinition, ChangeError> {
         self.attach().await?;
         let key = self.service_key(network, name);
         loop {
@@ -184,10 +213,20 @@ impl Definitions {
             let record = record.ok_or_else(|| undefined(name))?;
             let service = service_in(&record).ok_or_else(|| undefined(name))?;
             let ServiceSettings { aliases, ports } = settings.clone();
+            let mut options = service.options();
+            options.is_from_labels = false;
+            change(&mut options);
+            // It can keep a port that another service has got during a partition.
+            let mut added = ports.clone();
+            added.retain(|port| !service.ports.contains(port));
+            self.check_ports(&ServiceDefinition {
+                ports: added,
+                ..service.clone()
+            })?;
             let changed = ServiceDefinition {
                 aliases,
                 ports,
-                ..service
+                ..service.with_options(&options)
             };
             match self.services.update_if(&record, &changed.encode()).await {
                 Ok(_) => return Ok(changed),
@@ -206,6 +245,41 @@ impl Definitions {
             Err(WriteError::Missing { .. } | WriteError::Name(_)) => Err(undefined(name).into()),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Replaces or removes a service, unless it has changed.
+    pub(crate) async fn replace_service(
+        &self,
+        old: &ServiceDefinition,
+        new: Option<&ServiceDefinition>,
+    ) -> Result<(), WriteError> {
+        let record = self.services.get(&old.key()).ok().flatten();
+        let Some(record) = record.filter(|it| service_in(it).as_ref() == Some(old)) else {
+            return Ok(());
+        };
+        let written = match new {
+            Some(new) => self
+                .services
+                .update_if(&record, &new.encode())
+                .await
+                .map(drop),
+            None => self.services.delete_if(&record).await.map(drop),
+        };
+        match written {
+            Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => Ok(()),
+            written => written,
+        }
+    }
+
+    /// Refuses a port that another service publishes.
+    fn check_ports(&self, service: &ServiceDefinition) -> Result<(), ServiceConflict> {
+        let others = self.services.iter().filter_map(|it| service_in(&it));
+        service.port_conflict(others).map_or(Ok(()), Err)
+    }
+
+    /// Returns a service by its key, without waiting for the other hosts.
+    pub(crate) fn known_service(&self, key: &str) -> Option<ServiceDefinition> {
+        service_in(&self.services.get(key).ok()??)
     }
 
     /// Returns the services that this host knows, in no particular order.

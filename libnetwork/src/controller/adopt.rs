@@ -9,6 +9,7 @@ use overlay_sync::Mac;
 use super::{AttachError, Controller, Endpoint, Host, NewEndpoint, Stored, run_to_end};
 use crate::definitions::Name;
 use crate::drivers::engine_port;
+use crate::services::Member;
 
 /// Changes of an endpoint. What is `None` stays.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -18,6 +19,8 @@ pub(crate) struct Identity {
     pub(crate) mac: Option<Mac>,
     /// Namespace of the container that has its interface.
     pub(crate) namespace: Option<PathBuf>,
+    pub(crate) member: Option<Option<Member>>,
+    pub(crate) is_serving: Option<bool>,
 }
 
 impl Controller {
@@ -32,6 +35,7 @@ impl Controller {
             names: Some((container.name, aliases)),
             mac: container.mac,
             namespace: (!container.is_for_engine).then_some(container.namespace),
+            ..Identity::default()
         };
         self.identify(&endpoint.id, identity).await
     }
@@ -110,6 +114,8 @@ impl Host {
             }
         }
         endpoint.mac = identity.mac.or(endpoint.mac);
+        endpoint.member = identity.member.unwrap_or(endpoint.member);
+        endpoint.is_serving = identity.is_serving.unwrap_or(endpoint.is_serving);
         if let Some(path) = identity.namespace {
             endpoint.namespace_id = self.namespaces.open(&path)?;
             let interface = self.namespaces.interface_with(&path, endpoint.mac());

@@ -112,6 +112,8 @@ impl Host {
             namespace: new.namespace,
             namespace_id,
             uses_gateway: false,
+            member: None,
+            is_serving: false,
             is_starting: new.is_for_engine,
             is_of_engine: owner != Owner::Caller,
             engine: match owner {

@@ -73,6 +73,7 @@ impl Host {
             mac: None,
             ports: Vec::new(),
             uses_gateway: false,
+            member: None,
             ..container.clone()
         };
         let of = (&network, &*driver);

@@ -21,6 +21,7 @@ mod names;
 mod namespaces;
 mod port_range;
 mod ports;
+mod services;
 mod steps;
 mod upkeep;
 
@@ -31,7 +32,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use networkdb::internal::NetworkDb;
 use networkdb::{Codec, Db, Key, NetworkId, Table};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use sha2::{Digest as _, Sha256};
 
 pub(crate) use self::adopt::Identity;
@@ -89,6 +90,8 @@ struct Host {
     names: Names,
     /// The object in a key is the id of an endpoint or of a network.
     faults: Faults,
+    /// Those of the last round of [`Controller::serve_services`].
+    service_faults: Mutex<Vec<Fault>>,
     /// `None` until [`Controller::follow_mtus`] runs.
     mtus: tokio::sync::Mutex<Option<mtu::Mtus>>,
     /// A task that needs several locks takes them in this order.
@@ -135,6 +138,7 @@ impl Controller {
         let host = Arc::new(Host {
             names: Names::restore(shim, is_used),
             faults: Faults::default(),
+            service_faults: Mutex::default(),
             ended: tokio::sync::watch::Sender::new(()),
             mtus: tokio::sync::Mutex::default(),
             held: db.typed_table(&disk::network_of(db.id()), &disk::table("held")),
@@ -240,8 +244,9 @@ impl Controller {
                 remedy,
             )];
         }
+        let mut faults = self.0.service_faults.lock().clone();
         if self.0.faults.is_empty() {
-            return Vec::new();
+            return faults;
         }
         let mut objects = BTreeSet::new();
         self.0.endpoints.each(|key, stored| {
@@ -250,7 +255,8 @@ impl Controller {
         });
         let networks = self.0.networks.all().into_iter();
         objects.extend(networks.map(|stored| stored.network.id.to_string()));
-        self.0.faults.list(|object| objects.contains(object))
+        faults.extend(self.0.faults.list(|object| objects.contains(object)));
+        faults
     }
 
     /// Returns a stored table that only this host has.

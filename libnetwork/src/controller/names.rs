@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::{AttachError, Controller, Endpoint, GATEWAY, Host};
+use crate::cluster;
 use crate::dns::{self, EngineText, Scope, View};
 use crate::drivers::{Driver, Network, blocking, open};
 use crate::fault::{Fault, Subject};
@@ -467,6 +468,8 @@ async fn follow(
 ) {
     let mut endpoints = host.endpoints.watch();
     let mut records = driver.names(&network.id).await;
+    let mut services = cluster::watch_services(&host.db, &network.id).await;
+    let mut of_services = lines_of_services(services.as_ref());
     let earlier = host.names.earlier.lock().remove(&network.id);
     let mut earlier = earlier.unwrap_or_default();
     let mut published = None;
@@ -476,7 +479,7 @@ async fn follow(
             Some(records) => names_in(records),
             None => host.own_names(&network.id),
         };
-        lines.extend(earlier.iter().cloned());
+        lines.extend(earlier.iter().chain(&of_services).cloned());
         if published.as_ref() != Some(&lines) {
             let fault = host.names.publish(&network, &lines).err().map(|error| {
                 let name = network.name.to_string();
@@ -496,6 +499,7 @@ async fn follow(
         sleep(LINE_PAUSE * u32::try_from(count).unwrap_or(u32::MAX)).await;
         tokio::select! {
             () = changed(records.as_mut()) => {}
+            () = changed(services.as_mut()) => of_services = lines_of_services(services.as_ref()),
             _ = endpoints.changed() => {}
             () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() || published.is_none() => {
                 if driver.knows_all(&network.id).await {
@@ -510,6 +514,16 @@ async fn follow(
     }
 }
 
+/// Returns the lines of VIPs. They resolve also while their services have no containers.
+fn lines_of_services(services: Option<&Mirror<Vec<u8>>>) -> Lines {
+    let services = services.into_iter().flat_map(cluster::services_of);
+    let lines = services.filter_map(|service| {
+        let names = [service.name].into_iter().chain(service.aliases);
+        dns::line_of(service.vip?, names.map(String::from))
+    });
+    lines.collect()
+}
+
 fn names_in(records: &Mirror<EndpointRecord>) -> Lines {
     let records = records.current();
     records
@@ -519,7 +533,7 @@ fn names_in(records: &Mirror<EndpointRecord>) -> Lines {
 }
 
 /// Waits for the next change of the records. If there are none, or the node has stopped, waits for ever.
-async fn changed(records: Option<&mut Mirror<EndpointRecord>>) {
+async fn changed<T: Send + Sync + 'static>(records: Option<&mut Mirror<T>>) {
     let changed = match records {
         Some(records) => records.changed().await.is_ok(),
         None => false,

@@ -85,9 +85,15 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     } = endpoint;
     let mut own = vec![endpoint.name.clone()];
     own.extend(endpoint.task_aliases.iter().cloned());
+    let names = || [service_name].into_iter().chain(&endpoint.aliases);
+    // Compose gives a container the name of its service as an alias.
+    own.retain(|name| !names().any(|it| it.eq_ignore_ascii_case(name)));
+    if !endpoint.is_service_disabled {
+        let aliases = endpoint.task_aliases.iter();
+        own.extend(aliases.map(|name| format!("tasks.{name}")));
+    }
     let mut lines = BTreeSet::new();
     if !service_name.is_empty() && !endpoint.is_service_disabled {
-        let names = || [service_name].into_iter().chain(&endpoint.aliases);
         own.extend(names().map(|name| format!("tasks.{name}")));
         match endpoint.virtual_ip {
             Some(vip) => lines.extend(line_of(vip, names().cloned())),

@@ -26,6 +26,7 @@ use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointRecords, delete};
 use crate::definitions::NetworkDefinition;
+use crate::services::ServiceDefinition;
 
 /// Longest wait for the bridge of a network that this host has just joined or left.
 const BRIDGE_WAIT: Duration = Duration::from_secs(5);
@@ -136,18 +137,10 @@ impl Overlay {
     /// Writes the records with the names of an endpoint, unless they are current.
     async fn publish_names(&self, endpoint: &Endpoint) -> Result<(), RegisterError> {
         let names = self.names(&endpoint.network);
+        let service = endpoint.service_key();
+        let service = service.and_then(|key| self.definitions.known_service(&key));
         for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
-            let names_of = EndpointRecord {
-                name: endpoint.name.to_string(),
-                service_name: String::new(),
-                service_id: String::new(),
-                virtual_ip: None,
-                endpoint_ip: address.addr(),
-                ingress_ports: Vec::new(),
-                aliases: Vec::new(),
-                task_aliases: endpoint.further_names().map(str::to_owned).collect(),
-                is_service_disabled: false,
-            };
+            let names_of = record_of(endpoint, address.addr(), service.as_ref());
             let (value, known) = (names_of.encode(), names.get(key.as_str()));
             if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
                 names.put(key.as_str(), &value).await?;
@@ -341,6 +334,41 @@ impl Driver for Overlay {
             lost = lost.next() => lost.is_some(),
         }
     }
+}
+
+/// Returns the record with the names of an endpoint's address, and with its service if that is defined.
+fn record_of(
+    endpoint: &Endpoint,
+    ip: IpAddr,
+    service: Option<&ServiceDefinition>,
+) -> EndpointRecord {
+    let mut record = EndpointRecord {
+        name: endpoint.name.to_string(),
+        service_name: String::new(),
+        service_id: String::new(),
+        virtual_ip: None,
+        endpoint_ip: ip,
+        ingress_ports: Vec::new(),
+        aliases: Vec::new(),
+        task_aliases: endpoint.further_names().map(str::to_owned).collect(),
+        is_service_disabled: false,
+    };
+    let Some(member) = &endpoint.member else {
+        return record;
+    };
+    let is_of_service = |name: &String| name.eq_ignore_ascii_case(member.service.as_str());
+    record.task_aliases.retain(|name| !is_of_service(name));
+    if let Some(service) = service {
+        // The ports of such a service follow those in the records.
+        let labels = member.labels.as_ref();
+        let labels = labels.filter(|_| service.options().is_from_labels);
+        record.ingress_ports = labels.map_or(&service.ports, |it| &it.ports).clone();
+        (record.service_name, record.service_id) = (service.name.to_string(), service.key());
+        record.virtual_ip = service.vip;
+        record.aliases = service.aliases.iter().map(ToString::to_string).collect();
+        record.is_service_disabled = !member.is_ready || !endpoint.is_serving;
+    }
+    record
 }
 
 /// Returns the name of an interface on the host that a container engine gives to a container.

@@ -17,7 +17,7 @@ use crate::fault::{Fault, Subject};
 
 /// Interval between two attempts to remove a network from the cluster, and their number. Another host may just be leaving it.
 const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
-const REMOVALS_MAX: u32 = 15;
+const REMOVALS_MAX: u32 = 30;
 
 impl Reconciler {
     /// Performs an action.
@@ -172,8 +172,10 @@ impl Reconciler {
 
 /// Describes a step that has no effect.
 pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
-    let (Subject::Network(name) | Subject::Container(name) | Subject::Program(name)) =
-        &step.subject;
+    let (Subject::Network(name)
+    | Subject::Container(name)
+    | Subject::Program(name)
+    | Subject::Service(name)) = &step.subject;
     let restart = || format!("run `{engine} restart {}`", argument(name, "CONTAINER"));
     let retried = || "remove the cause; the agent tries again".to_owned();
     let (text, remedy) = match &step.action {

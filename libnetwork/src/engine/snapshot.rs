@@ -82,6 +82,10 @@ pub struct Container {
     pub attachments: Vec<Attachment>,
     /// It has a restart policy, but is down because a request for its network failed. The engine does not try again.
     pub is_refused: bool,
+    /// Its labels that begin with `networkdb.`.
+    pub labels: BTreeMap<String, String>,
+    /// It has started, is healthy if the engine checks that, and is neither paused nor being stopped.
+    pub is_ready: bool,
     /// Why the engine does not describe it.
     pub error: Option<String>,
 }

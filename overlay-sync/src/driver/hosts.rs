@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use networkdb::internal::engine::HostProbe;
-use networkdb::internal::node::{Closed, Peer};
+use networkdb::internal::node::{Closed, MemberState, Peer};
 use networkdb::{NetworkId, NodeId};
 use tracing::debug;
 
@@ -226,6 +226,37 @@ impl Prober {
             }
         }
         Ok(now + PERIOD)
+    }
+
+    /// Tells the data path which nodes answer neither gossip nor probes. A host that is cut off declares no other one down, so
+    /// their containers would keep their places in services.
+    pub(super) fn report_unreachable(&mut self) -> Result<(), Closed> {
+        let (lost, mut found) = (
+            self.reports.unreachable(),
+            BTreeMap::<_, BTreeSet<_>>::new(),
+        );
+        if !lost.is_empty() {
+            let members = self.runtime.block_on(self.db.members())?.into_iter();
+            let silent = members.filter(|member| member.state != MemberState::Alive);
+            let silent: BTreeSet<NodeId> = silent.map(|member| member.id).collect();
+            for (network, host) in lost {
+                let owners = self
+                    .tunnels
+                    .get(&network)
+                    .and_then(|it| it.owners.get(&host));
+                let nodes = owners.into_iter().flat_map(|it| it.intersection(&silent));
+                found.entry(network).or_default().extend(nodes.cloned());
+            }
+        }
+        for (network, tunnel) in &mut self.tunnels {
+            let nodes = found.remove(network).unwrap_or_default();
+            let request = || Request::SetUnreachable(network.clone(), nodes.clone());
+            // If the queue is full, the next call tries again.
+            if nodes != tunnel.unreachable && self.requests.try_send(request()).is_ok() {
+                tunnel.unreachable = nodes;
+            }
+        }
+        Ok(())
     }
 
     /// Passes the answers in a network to the database.

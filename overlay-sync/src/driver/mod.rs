@@ -8,25 +8,25 @@ mod hosts;
 pub(crate) mod probes;
 mod registration;
 mod tcp_limit;
+mod thread;
 mod watcher;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::ready;
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::Instant;
 
 use networkdb::internal::NetworkDb;
-use networkdb::internal::node::Closed;
-use networkdb::{NetworkId, NodeName, Raw, Table, TableName};
+use networkdb::{NetworkId, NodeId, NodeName, Raw, Table, TableName};
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot, watch};
-use tracing::{debug, error, warn};
+use tracing::error;
 
-use self::probes::{ProbeTargets, SharedTargets, TunnelReports};
+use self::probes::{SharedTargets, TunnelReports};
 use self::registration::Registration;
+use self::thread::Driver;
 use self::watcher::TableWatcher;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Kernel, KernelError, Notification, Op};
@@ -36,6 +36,7 @@ use crate::reconcile::rows::RowsReport;
 use crate::reconcile::services::{Balanced, ServicesReport};
 use crate::reconcile::{Clock, QueryError, Reconciler, Settings};
 use crate::record::PEER_TABLE;
+use crate::service::DefinedServices;
 use crate::service::plan::ServiceOp;
 use crate::service::source::{SourceLeases, SourceNeeds};
 
@@ -58,9 +59,6 @@ fn is_internal(network: &NetworkId) -> bool {
     let id = network.as_str();
     id == CLUSTER_NETWORK || id.starts_with(HOST_NETWORK_PREFIX)
 }
-
-/// Limit on the events that are handled before a request is answered.
-const EVENTS_MAX: usize = 1_000;
 
 /// Limit on the queued requests; callers wait while the queue is full.
 const REQUESTS_MAX: usize = 64;
@@ -131,6 +129,10 @@ pub(crate) enum Request {
         oneshot::Sender<Vec<(NetworkId, String)>>,
     ),
     SetDefinitions(BTreeMap<NetworkId, NetworkConfig>),
+    DefineServices(DefinedServices),
+    /// Sets the nodes that answer neither gossip nor probes.
+    SetUnreachable(NetworkId, BTreeSet<NodeId>),
+    IncompleteServices(oneshot::Sender<Vec<ServicesReport>>),
     RetryLayouts,
     SetSourceLeases(SourceLeases),
     Register(
@@ -198,7 +200,7 @@ impl DataPath {
         let targets = SharedTargets::clone(&path.targets);
         let db = db.clone();
         let runtime = Builder::new_current_thread().enable_time().build()?;
-        let thread = thread::Builder::new().name("data-path".to_owned());
+        let thread = std::thread::Builder::new().name("data-path".to_owned());
         let thread = thread.spawn(move || {
             let mut reconciler = Reconciler::new(kernel, settings, clock());
             reconciler.set_balancer(balancer, balancing);
@@ -296,6 +298,19 @@ impl DataPath {
     ) -> Result<(), Ended> {
         let request = Request::SetDefinitions(configs);
         self.requests.send(request).await.map_err(|_| Ended)
+    }
+
+    /// Replaces the services that are defined for the cluster.
+    #[doc(hidden)]
+    pub async fn define_services(&self, defined: DefinedServices) -> Result<(), Ended> {
+        let sent = self.requests.send(Request::DefineServices(defined)).await;
+        sent.map_err(|_| Ended)
+    }
+
+    /// Does the same as [`DataPath::services`], but leaves out the services that lack nothing.
+    #[doc(hidden)]
+    pub async fn incomplete_services(&self) -> Result<Vec<ServicesReport>, Ended> {
+        self.request(Request::IncompleteServices).await
     }
 
     /// Tries the refused configurations again, for example because the interfaces of containers have got a larger MTU.
@@ -397,164 +412,4 @@ fn clock() -> Clock {
         reason = "the one place at which the data path reads the clock"
     )]
     Clock::new(Instant::now)
-}
-
-/// State of the thread.
-#[derive(Debug)]
-struct Driver<K> {
-    db: NetworkDb,
-    watcher: TableWatcher,
-    reconciler: Reconciler<K>,
-    targets: SharedTargets,
-    /// The targets that were passed to the probes last.
-    passed_targets: BTreeMap<NetworkId, ProbeTargets>,
-    /// Counts the changes of containers' interfaces.
-    changed: watch::Sender<u64>,
-    needs: watch::Sender<SourceNeeds>,
-}
-
-impl<K: Kernel> Driver<K> {
-    /// Handles events and requests until the data path or the node stops.
-    async fn run(
-        mut self,
-        mut requests: mpsc::Receiver<Request>,
-        mut notices: mpsc::Receiver<Notification>,
-    ) {
-        if self.watcher.open().await.is_err() {
-            return;
-        }
-        loop {
-            let next = self.reconciler.poll();
-            self.publish_pending().await;
-            if self.watcher.take_tick() && self.reconciler.take_changed() {
-                self.pass_targets();
-            }
-            tokio::select! {
-                event = self.watcher.next(next) => match event {
-                    Ok(event) => {
-                        self.watcher.handle_event(event, &mut self.reconciler).await;
-                    }
-                    Err(error) => {
-                        warn!(%error, "node stopped, kernel state left as it is");
-                        return;
-                    }
-                },
-                notice = notices.recv() => match notice {
-                    Some(notice) => {
-                        if matches!(notice, Notification::Interfaces(_) | Notification::Network(_)) {
-                            self.changed.send_modify(|count| *count += 1);
-                        }
-                        self.reconciler.handle_notification(&notice);
-                        self.watcher.load_started(&mut self.reconciler);
-                    }
-                    None => {
-                        error!("kernel notifications ended, data path stopped; kernel state left as it is");
-                        return;
-                    }
-                },
-                request = requests.recv() => match request {
-                    Some(Request::Stop) | None => return,
-                    Some(request) => {
-                        if self.catch_up().await.is_err() {
-                            return;
-                        }
-                        self.handle_request(request).await;
-                    }
-                },
-            }
-        }
-    }
-
-    /// Passes the targets to the probes if they have changed.
-    fn pass_targets(&mut self) {
-        let targets = self.reconciler.probe_targets();
-        if targets != self.passed_targets {
-            *self.targets.lock() = Some(targets.clone());
-            self.passed_targets = targets;
-        }
-    }
-
-    /// Writes the records that the reconciler returns. It returns them again if the write fails.
-    async fn publish_pending(&mut self) {
-        let needs = self.reconciler.source_needs();
-        if *self.needs.borrow() != needs {
-            self.needs.send_replace(needs);
-        }
-        for (network, key, record) in self.reconciler.pending_records() {
-            let peers = peers(&self.db, &network);
-            let written = match &record {
-                Some(record) => peers.put(key.as_str(), &record.encode()).await,
-                None => peers.delete(key.as_str()).await,
-            };
-            if let Err(error) = written {
-                debug!(%network, %key, %error, "could not publish address of the balancer");
-            }
-        }
-    }
-
-    /// Handles the events that have already arrived, so that an answer is current and frequent requests cannot delay
-    /// events.
-    async fn catch_up(&mut self) -> Result<(), Closed> {
-        for _ in 0..EVENTS_MAX {
-            let event = tokio::select! {
-                biased;
-                event = self.watcher.next(None) => event?,
-                () = ready(()) => break,
-            };
-            self.watcher.handle_event(event, &mut self.reconciler).await;
-        }
-        self.reconciler.poll();
-        Ok(())
-    }
-
-    async fn handle_request(&mut self, request: Request) {
-        // A send fails if the caller has given up.
-        match request {
-            Request::Reports(to) => {
-                let mut reports = self.reconciler.reports();
-                for report in &mut reports {
-                    report.is_overridden = self.watcher.is_overridden(&report.network);
-                }
-                drop(to.send(reports));
-            }
-            Request::Plan(network, to) => drop(to.send(self.reconciler.plan(&network))),
-            Request::Rows(network, (after, limit), to) => {
-                drop(to.send(self.reconciler.rows(&network, &after, limit)));
-            }
-            Request::Repair(network, to) => drop(to.send(self.reconciler.repair(&network))),
-            #[expect(deprecated, reason = "only a deprecated method sends this request")]
-            Request::Vteps(to) => drop(to.send(self.reconciler.vteps())),
-            Request::Services(to) => drop(to.send(self.reconciler.services())),
-            Request::PlanServices(network, to) => {
-                let balanced = self.reconciler.plan_services(&network);
-                drop(to.send(balanced.map(Box::new)));
-            }
-            Request::RepairServices(network, to) => {
-                drop(to.send(self.reconciler.repair_services(&network)));
-            }
-            Request::Leftovers(to) => drop(to.send(self.reconciler.leftovers())),
-            Request::Namespace(network, to) => {
-                self.watcher.follow(&network, &mut self.reconciler).await;
-                drop(to.send(self.reconciler.namespace(&network)));
-            }
-            Request::ForgetHost(network, host) => self.reconciler.forget_host(&network, host),
-            Request::SetConfigs(configs, to) => {
-                let (watcher, reconciler) = (&mut self.watcher, &mut self.reconciler);
-                watcher.set_configs(configs, reconciler).await;
-                drop(to.send(reconciler.refused_configs()));
-            }
-            Request::SetDefinitions(configs) => {
-                self.watcher.set_definitions(configs, &mut self.reconciler);
-            }
-            Request::RetryLayouts => {
-                self.reconciler.handle_notification(&Notification::Underlay);
-                self.watcher.load_started(&mut self.reconciler);
-            }
-            Request::SetSourceLeases(leases) => self.reconciler.set_source_leases(leases),
-            Request::Register(registration, to) => {
-                drop(to.send(self.register(*registration).await));
-            }
-            Request::Stop => {}
-        }
-    }
 }

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use networkdb::NetworkId;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Closed;
+use networkdb::{NetworkId, NodeId};
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt as _, SeedableRng as _};
@@ -32,7 +32,7 @@ use crate::desired::earlier_run;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::mac::Mac;
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
-use crate::probe::report::TunnelReport;
+use crate::probe::report::{TunnelReport, TunnelState};
 use crate::probe::table::DueProbe;
 use crate::probe::turns::Probes;
 use crate::reconcile::Clock;
@@ -76,6 +76,18 @@ impl TunnelReports {
     pub(crate) fn of(&self, network: &str) -> NetworkTunnels {
         self.0.lock().get(network).cloned().unwrap_or_default()
     }
+
+    /// Returns the hosts that answer no probe, each with a network.
+    pub(super) fn unreachable(&self) -> Vec<(NetworkId, IpAddr)> {
+        let mut found = Vec::new();
+        for (network, (tunnels, _)) in &*self.0.lock() {
+            let lost = tunnels
+                .iter()
+                .filter(|it| it.state == TunnelState::Unreachable);
+            found.extend(lost.filter_map(|it| Some((network.clone(), it.host.parse().ok()?))));
+        }
+        found
+    }
 }
 
 /// The tunnel of one network.
@@ -91,6 +103,8 @@ pub(super) struct Tunnel {
     pub(super) owners: Owners,
     /// Some of these rows are of an earlier run.
     pub(super) has_earlier_rows: bool,
+    /// The nodes that the data path knows to be unreachable.
+    pub(super) unreachable: BTreeSet<NodeId>,
     tcp_limit: TcpLimit,
 }
 
@@ -109,7 +123,7 @@ pub(super) struct Prober {
     probes: Probes,
     /// Reports the sockets with packets, by the VNIs of their tunnels.
     pub(super) epoll: OwnedFd,
-    reports: TunnelReports,
+    pub(super) reports: TunnelReports,
     clock: Clock,
     rng: StdRng,
     has_warned: bool,
@@ -158,6 +172,7 @@ impl Prober {
             if now >= targets_at {
                 self.take_targets(now);
                 changed = self.update_tunnels(now);
+                self.report_unreachable()?;
                 targets_at = now + TARGETS_PERIOD;
             }
             if now >= hosts_at {
@@ -199,6 +214,7 @@ impl Prober {
                 hosts: HostProber::default(),
                 owners: Owners::new(),
                 has_earlier_rows: false,
+                unreachable: BTreeSet::new(),
                 tcp_limit: TcpLimit::default(),
             });
             if tunnel.vni != vni {

@@ -357,11 +357,11 @@ impl TableWatcher {
             reconciler.set(network, record(key, &entry.value, version));
         }
         let endpoints = self.db.typed_table::<Raw>(network, &endpoint_table());
-        for entry in endpoints.iter() {
-            let version = entry.full_version();
-            let key = RecordKey::Endpoint(entry.key);
-            reconciler.set(network, record(key, &entry.value, version));
-        }
+        let claims = endpoints.iter().map(|entry| {
+            let claim = service_claim(&entry.value, entry.full_version());
+            (entry.key, claim)
+        });
+        reconciler.set_claims(network, claims.collect());
     }
 
     /// Reads the records of failed owners, which keep their rows.
@@ -479,13 +479,14 @@ fn record(key: RecordKey, value: &[u8], version: Version) -> Record {
             };
             Record::Peer(key, claim)
         }
-        RecordKey::Endpoint(key) => {
-            let claim = ServiceClaim {
-                record: EndpointRecord::decode(value),
-                version,
-                owner,
-            };
-            Record::Endpoint(key, claim)
-        }
+        RecordKey::Endpoint(key) => Record::Endpoint(key, service_claim(value, version)),
+    }
+}
+
+fn service_claim(value: &[u8], version: Version) -> ServiceClaim {
+    ServiceClaim {
+        record: EndpointRecord::decode(value),
+        owner: version.owner.clone(),
+        version,
     }
 }

@@ -25,6 +25,7 @@ pub mod netlink;
 pub mod netns;
 mod op;
 pub(crate) mod packet_socket;
+mod policy;
 pub mod queries;
 mod redirect;
 mod relay;
@@ -33,6 +34,7 @@ mod reserved;
 pub mod routes;
 mod rows;
 mod rules;
+mod server;
 mod settings;
 mod socket;
 

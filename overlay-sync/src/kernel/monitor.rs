@@ -26,7 +26,7 @@ use rustix::time::{
 use tokio::sync::mpsc::{Sender, error::TrySendError};
 
 use super::addresses::{RTM_DELADDR, RTM_DELROUTE, RTM_NEWADDR, parse_address};
-use super::balancer::{HOST_END, NAMESPACE_END, are_host_settings_right};
+use super::balancer::{NAMESPACE_END, UplinkNumber, are_host_settings_right};
 use super::interfaces::LOOPBACK;
 use super::links::{self, Link, RTM_DELLINK, RTM_NEWLINK, parse_u32};
 use super::netns::{NamespaceId, Namespaces};
@@ -359,7 +359,11 @@ impl Watch {
     fn is_intact(&self) -> bool {
         match &self.unreported {
             Some(unreported) => self.is_mounted() && unreported.settings.wrong().is_empty(),
-            None => are_host_settings_right(),
+            None => {
+                let names = self.links.values().map(|link| link.name.as_str());
+                let mut uplinks = names.filter(|name| UplinkNumber::of_name(name).is_some());
+                uplinks.all(are_host_settings_right)
+            }
         }
     }
 
@@ -492,7 +496,7 @@ impl Watch {
         match &self.network {
             Some(_) if link.name == NAMESPACE_END => Notification::Uplink,
             Some(network) => Notification::Network(network.clone()),
-            None if link.name == HOST_END => Notification::Uplink,
+            None if UplinkNumber::of_name(&link.name).is_some() => Notification::Uplink,
             None => Notification::Underlay,
         }
     }

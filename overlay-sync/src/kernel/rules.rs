@@ -5,6 +5,7 @@
 //! generations, so that they cause no reading of the rules.
 
 use std::collections::VecDeque;
+use std::fs::File;
 use std::io;
 
 use netlink_packet_core::NetlinkSerializable;
@@ -56,6 +57,31 @@ impl Message {
             return number.map(|number| Self::Generation(u32::from_be_bytes(number)));
         }
         value.starts_with(TABLE_PREFIX).then_some(Self::OurTable)
+    }
+}
+
+/// The generation at which the rules of a namespace were read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ReadAt(Option<u32>);
+
+impl ReadAt {
+    /// Returns the present generation of a namespace.
+    pub(super) fn now(namespace: &File) -> io::Result<Self> {
+        netns::inside(namespace, || {
+            Ok(Self(generation(&mut Socket::open_netfilter()?)))
+        })
+    }
+
+    /// Returns true if only this process has changed rules since. It need not read them again.
+    pub(super) fn is_current(&mut self, namespace: &File) -> io::Result<bool> {
+        let (id, now) = (netns::id_of(namespace)?, Self::now(namespace)?);
+        let is_current = self.0.zip(now.0).is_some_and(|(then, now)| {
+            (1..=now.wrapping_sub(then)).all(|step| is_own(id, then.wrapping_add(step)))
+        });
+        if is_current {
+            *self = now;
+        }
+        Ok(is_current)
     }
 }
 

@@ -17,7 +17,7 @@ const DIR: &str = "/proc/sys/net";
 
 /// Settings below [`DIR`] and their required values, in addition to [`netns::DEFAULTS`]. Those that the kernel lacks
 /// are ignored.
-const OF_NAMESPACE: [(&str, &str); 14] = [
+const OF_NAMESPACE: [(&str, &str); 16] = [
     // Forward packets between segments and to the backends of services.
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
@@ -29,6 +29,9 @@ const OF_NAMESPACE: [(&str, &str); 14] = [
     ("ipv4/conf/default/send_redirects", "0"),
     // Namespaces inherit this setting from the host. Some values hide the addresses of services.
     ("ipv4/conf/all/arp_ignore", "0"),
+    // Refuse each connection to a service without backends, and not only one a second.
+    ("ipv4/icmp_ratelimit", "0"),
+    ("ipv6/icmp/ratelimit", "0"),
     // Do not filter bridged frames.
     ("bridge/bridge-nf-call-iptables", "0"),
     ("bridge/bridge-nf-call-ip6tables", "0"),

@@ -138,7 +138,8 @@ impl Socket {
         Self::open_for(NETLINK_NETFILTER)
     }
 
-    fn open_for(protocol: isize) -> io::Result<Self> {
+    /// Opens a socket for a netlink protocol in the namespace of the calling thread.
+    pub(super) fn open_for(protocol: isize) -> io::Result<Self> {
         let inner = netlink_sys::Socket::new(protocol)?;
         inner.connect(&netlink_sys::SocketAddr::new(0, 0))?;
         // Answers contain the error text of the kernel and no copy of the request.

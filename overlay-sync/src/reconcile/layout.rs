@@ -167,13 +167,6 @@ impl<K: Kernel> Reconciler<K> {
             let done = network.reconfigure(config, underlay, now);
             return done.map_err(|error| error.to_string());
         }
-        if config.ingress
-            && let Some(other) = self.ingress_network()
-        {
-            return Err(format!(
-                "network {other} is already the ingress network of this host"
-            ));
-        }
         let is_balanced = self.balancing == Balancing::On;
         if !is_balanced {
             self.clear_services(id);
@@ -188,6 +181,7 @@ impl<K: Kernel> Reconciler<K> {
         let mut network =
             Network::new(id.clone(), setup, now).map_err(|error| error.to_string())?;
         network.source_leases = self.source_leases.as_ref().map(|all| leases_in(all, id));
+        network.define_services(self.defined.get(id), now);
         info!(network = %id, "data path started");
         self.networks
             .insert(id.clone(), AttachedNetwork::Running(Box::new(network)));

@@ -5,6 +5,7 @@
 //! failed operation. Nothing is removed until all records of a network are known.
 
 mod backoff;
+mod defined;
 mod layout;
 mod network;
 pub mod report;
@@ -39,8 +40,10 @@ use crate::kernel::{Flavour, Kernel, KernelError, Notification, Op};
 use crate::network::NetworkConfig;
 use crate::pace::pause_factor;
 use crate::record::PeerRecord;
+use crate::service::DefinedServices;
 use crate::service::plan::ServiceOp;
 use crate::service::source::SourceLeases;
+use crate::service::table::ServiceClaim;
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::AskError;
@@ -143,6 +146,7 @@ pub struct Reconciler<K> {
     started: BTreeSet<NetworkId>,
     /// Addresses of the balancer; none if the host has no address management.
     source_leases: Option<SourceLeases>,
+    defined: DefinedServices,
     /// A network may have changed since [`Reconciler::take_changed`].
     is_changed: bool,
 }
@@ -188,6 +192,7 @@ impl<K: Kernel> Reconciler<K> {
             networks: BTreeMap::new(),
             started: BTreeSet::new(),
             source_leases: None,
+            defined: DefinedServices::new(),
             is_changed: false,
         }
     }
@@ -197,13 +202,6 @@ impl<K: Kernel> Reconciler<K> {
     pub fn set_balancer(&mut self, balancer: Option<Box<dyn Balancer>>, balancing: Balancing) {
         self.balancer = balancer;
         self.balancing = balancing;
-    }
-
-    /// Returns the network whose published ports are open on this host.
-    fn ingress_network(&self) -> Option<&NetworkId> {
-        let mut running = self.running_networks();
-        let found = running.find(|(_, network)| network.config.ingress);
-        found.map(|(id, _)| id)
     }
 
     /// Removes all load balancing of a network, including that of an earlier run.
@@ -245,6 +243,17 @@ impl<K: Kernel> Reconciler<K> {
         let now = self.clock.now();
         if let Some(network) = self.running_network(network) {
             network.set(record, now);
+        }
+    }
+
+    /// Adds many records of services.
+    pub(crate) fn set_claims(&mut self, network: &NetworkId, claims: Vec<(Key, ServiceClaim)>) {
+        let now = self.clock.now();
+        if let Some(network) = self.running_network(network)
+            && let Some(sync) = &mut network.service_sync
+        {
+            sync.change(now, |services| services.set_all(claims, now));
+            network.schedule_address_selection(now);
         }
     }
 
@@ -317,13 +326,18 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
-    /// Schedules a full sync of a network's services, or of the ingress network after a change on the host.
-    fn schedule_service_sync(&mut self, network: Option<&NetworkId>) {
+    /// Schedules a full sync of a network's services. After a change on the host, it does so where ports are published.
+    fn schedule_service_sync(&mut self, only: Option<&NetworkId>) {
         let now = self.clock.now();
-        let network = network.or_else(|| self.ingress_network()).cloned();
-        let network = network.and_then(|network| self.running_network(&network));
-        if let Some(service_sync) = network.and_then(|network| network.service_sync.as_mut()) {
-            service_sync.schedule_full_sync(now);
+        for (id, entry) in &mut self.networks {
+            if let AttachedNetwork::Running(network) = entry
+                && let Some(sync) = &mut network.service_sync
+            {
+                let has_ports = || network.config.ingress || sync.services.has_defined_ports();
+                if only.map_or_else(has_ports, |only| only == id) {
+                    sync.schedule_full_sync(now);
+                }
+            }
         }
     }
 

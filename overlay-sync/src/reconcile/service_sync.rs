@@ -3,6 +3,8 @@
 //! Works like the sync of rows, but through a [`Balancer`]. A draining backend is removed as soon as its connections
 //! have ended, or when its drain time is over.
 
+mod inherited;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -11,6 +13,7 @@ use ipnet::IpNet;
 use networkdb::{Key, NetworkId};
 use tracing::{info, warn};
 
+use self::inherited::Inherited;
 use super::backoff::FailureLog;
 use super::report::SyncStats;
 use super::{Clock, Timing};
@@ -19,13 +22,22 @@ use crate::kernel::{KernelError, OpFailure};
 use crate::network::NetworkConfig;
 use crate::service::plan::{ServiceOp, plan};
 use crate::service::table::{ServiceClaim, Services};
-use crate::service::{BalancerConfig, Frontend, Target, VirtualService};
+use crate::service::{BalancerConfig, Frontend, ReturnPaths, Target};
 
 /// Interval at which connections to draining backends are counted.
 const DRAIN_PERIOD: Duration = Duration::from_secs(1);
 
 /// Shortest interval at which the balancer looks for changes that the kernel does not report.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
+
+/// A full sync that finds nothing pauses for at least this multiple of its duration.
+const PAUSE_FACTOR: u32 = 500;
+
+/// Longest such pause.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// Longest time for which changes are collected after a slow increment.
+const BATCH_MAX: Duration = Duration::from_millis(100);
 
 /// Keeps the services of a network on this host in line with the tables.
 #[derive(Debug)]
@@ -35,6 +47,13 @@ pub(super) struct ServiceSync {
     timing: Timing,
     /// Kernel state at the last dump, with the operations applied since.
     pub(super) last_known: BalancerState,
+    /// `None` until the kernel was read.
+    inherited: Option<Inherited>,
+    /// Frontends whose last operation has failed, with the reason.
+    pub(super) failed: BTreeMap<Frontend, String>,
+    paths: Option<ReturnPaths>,
+    /// False if the kernel may have other paths.
+    has_paths: bool,
     /// Removed backends whose connections must still be ended.
     removed_targets: BTreeSet<(Frontend, Target)>,
     /// The last full sync included removals: later differences are external changes.
@@ -67,6 +86,10 @@ impl ServiceSync {
             services: Services::new(config, timing.drain),
             timing,
             last_known: BalancerState::default(),
+            inherited: None,
+            failed: BTreeMap::new(),
+            paths: None,
+            has_paths: false,
             removed_targets: BTreeSet::new(),
             has_synced: false,
             due: None,
@@ -105,6 +128,29 @@ impl ServiceSync {
     pub(super) fn set_sources(&mut self, sources: BTreeMap<IpNet, IpAddr>, now: Instant) {
         let is_changed = self.services.set_sources(sources, now);
         self.schedule_changes(is_changed, now);
+    }
+
+    /// Changes the desired state. `change` returns true if it did.
+    pub(super) fn change(&mut self, now: Instant, change: impl FnOnce(&mut Services) -> bool) {
+        let is_changed = change(&mut self.services);
+        self.schedule_changes(is_changed, now);
+    }
+
+    /// Sets the ways of replies to the clients of published ports.
+    pub(super) fn set_return_paths(&mut self, paths: Option<ReturnPaths>, now: Instant) {
+        if paths != self.paths {
+            (self.paths, self.has_paths) = (paths, false);
+            self.schedule_changes(true, now);
+        }
+    }
+
+    /// Returns true if a service lacks a frontend or a backend.
+    pub(super) fn is_incomplete(&self, id: &str) -> bool {
+        self.services.views().get(id).is_some_and(|view| {
+            !view.lost_addresses.is_empty()
+                || view.frontends.keys().any(|it| self.failed.contains_key(it))
+                || !self.services.rejected_frontends(id).is_empty()
+        })
     }
 
     /// Schedules a full sync soon, but limits the rate. Needed when devices were recreated or changed externally.
@@ -206,10 +252,14 @@ impl ServiceSync {
     fn sync_pending(&mut self, balancer: &mut dyn Balancer, is_settling: bool, clock: &Clock) {
         let began = clock.now();
         self.due = None;
-        let ops = self.plan_changes(balancer, is_settling);
-        let failures = self.apply(balancer, &ops);
+        let mut changed = self.services.take_changed();
+        changed.extend(self.failed.keys());
+        let some = Some(&changed).filter(|_| self.unsupported.is_none());
+        let ops = self.plan_changes(balancer, some, is_settling);
+        let failures = self.apply(balancer, &ops, is_settling);
         let ended = clock.now();
-        self.batch_until = ended + self.timing.batch_window;
+        // Otherwise many records that arrive together would each run the program `nft`.
+        self.batch_until = ended + self.timing.batch_window.max((ended - began).min(BATCH_MAX));
         self.syncs.record_increment(ended, ended - began, ops.len());
         self.retry_after(&failures, ended);
     }
@@ -232,16 +282,22 @@ impl ServiceSync {
                 return Err(error);
             }
         };
-        let ops = self.plan_changes(balancer, is_settling);
+        let inherited = || Inherited(self.last_known.config.clone());
+        self.inherited.get_or_insert_with(inherited);
+        self.services.take_changed();
+        self.has_paths &= self.paths.is_none();
+        let ops = self.plan_changes(balancer, None, is_settling);
         if self.has_synced && !was_pending {
             self.count_drift(&ops);
         }
         self.has_synced = !is_settling;
-        let failures = self.apply(balancer, &ops);
+        let failures = self.apply(balancer, &ops, is_settling);
         let ended = clock.now();
         self.batch_until = ended + self.timing.batch_window;
         self.syncs.record_full(ended, ended - began, ops.len());
-        self.full_due = ended + self.timing.full_sync_interval * self.pause_factor;
+        let pause = ops.is_empty().then(|| (ended - began) * PAUSE_FACTOR);
+        let pause = pause.unwrap_or_default().min(PAUSE_MAX);
+        self.full_due = ended + pause.max(self.timing.full_sync_interval * self.pause_factor);
         self.retry_after(&failures, ended);
         match failures.into_iter().next() {
             None => Ok(ops),
@@ -255,52 +311,85 @@ impl ServiceSync {
         balancer: &mut dyn Balancer,
     ) -> Result<(BalancerState, Vec<ServiceOp>), KernelError> {
         let held = balancer.read(&self.network)?;
-        let desired = self.supported(balancer).0;
+        let desired = self.supported(balancer, None).0;
         let ops = plan(&desired, &held, balancer.supports_zero_weight());
         Ok((held, ops))
     }
 
-    /// Returns the desired services; if the balancer does not support them, none, and the reason.
-    fn supported(&self, balancer: &dyn Balancer) -> (BalancerConfig, Option<String>) {
+    /// Returns the desired state of some frontends, or of all. If the balancer does not support it, returns none, and the
+    /// reason.
+    fn supported(
+        &self,
+        balancer: &dyn Balancer,
+        some: Option<&BTreeSet<Frontend>>,
+    ) -> (BalancerConfig, Option<String>) {
         let desired = self.services.desired();
         let first = desired.services.values().next();
         match first.and_then(|service| balancer.unsupported_reason(service)) {
             Some(reason) => (BalancerConfig::default(), Some(reason.to_owned())),
-            None => (desired.clone(), None),
+            None => (part_of(desired, some), None),
         }
     }
 
-    fn plan_changes(&mut self, balancer: &dyn Balancer, is_settling: bool) -> Vec<ServiceOp> {
+    /// Plans the changes of some frontends, or of all.
+    fn plan_changes(
+        &mut self,
+        balancer: &dyn Balancer,
+        some: Option<&BTreeSet<Frontend>>,
+        is_settling: bool,
+    ) -> Vec<ServiceOp> {
         self.removed_targets
             .extend(self.services.take_removed_targets());
-        let (mut desired, refusal) = self.supported(balancer);
+        let (mut desired, refusal) = self.supported(balancer, some);
         if refusal.is_some() && refusal != self.unsupported {
             warn!(network = %self.network, reason = refusal, "load balancing disabled: the balancer does not support this configuration");
         }
         self.unsupported = refusal;
-        let held = &self.last_known.config;
-        if is_settling {
-            keep_held(&mut desired, held);
+        match &mut self.inherited {
+            Some(inherited) if is_settling => {
+                inherited.keep(&mut desired, |it| some.is_none_or(|some| some.contains(it)));
+            }
+            Some(inherited) => *inherited = Inherited::default(),
+            None => {}
         }
-        let mut ops = plan(&desired, &self.last_known, balancer.supports_zero_weight());
-        if !is_settling {
-            // An earlier run may have left backends that the tables do not contain.
-            self.removed_targets
-                .extend(unwanted_targets(&desired, held));
-            let ended = self.removed_targets.iter().copied();
-            ops.extend(ended.map(|(frontend, target)| ServiceOp::EndConnections(frontend, target)));
-        }
+        let held = BalancerState {
+            config: part_of(&self.last_known.config, some),
+            unreachable: self.last_known.unreachable.clone(),
+            ..BalancerState::default()
+        };
+        let mut ops = plan(&desired, &held, balancer.supports_zero_weight());
+        // An earlier run may have left backends that the tables do not contain.
+        self.removed_targets
+            .extend(unwanted_targets(&desired, &held.config));
+        let ended = self.removed_targets.iter().copied();
+        ops.extend(ended.map(|(frontend, target)| ServiceOp::EndConnections(frontend, target)));
         ops
     }
 
-    fn apply(&mut self, balancer: &mut dyn Balancer, ops: &[ServiceOp]) -> Vec<OpFailure> {
-        if ops.is_empty() {
-            return Vec::new();
-        }
-        let failures = balancer.apply(&self.network, ops);
-        let mut failed = failures.iter().map(|failure| failure.index).peekable();
+    fn apply(
+        &mut self,
+        balancer: &mut dyn Balancer,
+        ops: &[ServiceOp],
+        is_settling: bool,
+    ) -> Vec<OpFailure> {
+        let paths = match self.has_paths {
+            true => Ok(()),
+            false => balancer.set_return_paths(&self.network, self.paths.as_ref(), is_settling),
+        };
+        // It has removed nothing while records were missing.
+        self.has_paths |= paths.is_ok() && !is_settling;
+        let mut failures = match ops {
+            [] => Vec::new(),
+            ops => balancer.apply(&self.network, ops),
+        };
+        self.failed.clear();
+        let mut failed = failures.iter().peekable();
         for (index, op) in ops.iter().enumerate() {
-            if failed.next_if_eq(&index).is_some() {
+            if let Some(failure) = failed.next_if(|failure| failure.index == index) {
+                if let ServiceOp::Set(frontend, _) | ServiceOp::Remove(frontend) = op {
+                    self.failed.insert(*frontend, reason(&failure.error));
+                }
+                while failed.next_if(|failure| failure.index == index).is_some() {}
                 continue;
             }
             self.last_known.apply(op);
@@ -308,6 +397,8 @@ impl ServiceSync {
                 self.removed_targets.remove(&(*frontend, *target));
             }
         }
+        let index = ops.len();
+        failures.extend(paths.err().map(|error| OpFailure { index, error }));
         failures
     }
 
@@ -331,26 +422,26 @@ impl ServiceSync {
     }
 }
 
-/// Adds the actual state to the desired one, so that nothing is removed.
-fn keep_held(desired: &mut BalancerConfig, held: &BalancerConfig) {
-    for (vni, ips) in &held.addresses {
-        desired.addresses.entry(*vni).or_default().extend(ips);
+/// Returns a state with some of its frontends, or with all.
+fn part_of(config: &BalancerConfig, some: Option<&BTreeSet<Frontend>>) -> BalancerConfig {
+    let Some(some) = some else {
+        return config.clone();
+    };
+    let services = some.iter();
+    let services = services.filter_map(|it| Some((*it, config.services.get(it)?.clone())));
+    BalancerConfig {
+        services: services.collect(),
+        addresses: config.addresses.clone(),
+        sources: config.sources.clone(),
     }
-    for (subnet, ip) in &held.sources {
-        desired.sources.entry(*subnet).or_insert(*ip);
+}
+
+/// Returns the cause of an error, without the operation.
+fn reason(error: &KernelError) -> String {
+    if let KernelError::Refused { reason, .. } = error {
+        return reason.clone();
     }
-    for (frontend, service) in &held.services {
-        let wanted = desired
-            .services
-            .entry(*frontend)
-            .or_insert_with(|| VirtualService {
-                targets: BTreeMap::new(),
-                ..service.clone()
-            });
-        for (target, weight) in &service.targets {
-            wanted.targets.entry(*target).or_insert(*weight);
-        }
-    }
+    error.to_string()
 }
 
 /// Lists the backends in the kernel that the desired state lacks.

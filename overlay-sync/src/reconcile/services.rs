@@ -24,7 +24,7 @@ const PLAN_LINES_MAX: usize = 1_000;
 pub struct ServicesReport {
     /// The network.
     pub network: String,
-    /// Published ports of its services are open on this host.
+    /// It is an ingress network: the ports in its records are published. Those of defined services are in any network.
     pub ingress: bool,
     /// Some records are not known yet, as shortly after a start; nothing is removed until they are.
     pub settling: bool,
@@ -144,8 +144,19 @@ impl ServicesReport {
         service_sync: &ServiceSync,
         now: Instant,
     ) -> Self {
+        Self::of_some(id, network, service_sync, |_| true, now)
+    }
+
+    /// Describes a network with the services whose ids are selected.
+    pub(super) fn of_some(
+        id: &NetworkId,
+        network: &Network,
+        service_sync: &ServiceSync,
+        is_selected: impl Fn(&str) -> bool,
+        now: Instant,
+    ) -> Self {
         let services = &service_sync.services;
-        let views = services.views().iter();
+        let views = services.views().iter().filter(|(id, _)| is_selected(id));
         let mut reports: Vec<ServiceReport> = views
             .map(|(id, view)| service_report(service_sync, id, view))
             .collect();
@@ -204,6 +215,9 @@ fn service_report(service_sync: &ServiceSync, id: &str, view: &ServiceView) -> S
         .frontends
         .iter()
         .filter(|(frontend, _)| !taken.contains(frontend));
+    let failed = frontends
+        .clone()
+        .filter_map(|(frontend, _)| Some((*frontend, service_sync.failed.get(frontend)?.clone())));
     ServiceReport {
         id: id.to_owned(),
         name: view.name.clone(),
@@ -224,9 +238,11 @@ fn service_report(service_sync: &ServiceSync, id: &str, view: &ServiceView) -> S
             .collect(),
         refused: refused
             .into_iter()
+            .map(|(frontend, reason)| (frontend, reason.to_string()))
+            .chain(failed)
             .map(|(frontend, reason)| RefusedReport {
                 frontend: frontend.to_string(),
-                reason: reason.to_string(),
+                reason,
             })
             .collect(),
     }

@@ -114,7 +114,9 @@ impl Network {
         if !self.pending_records.is_empty() {
             self.selection_due = Some(now + RETRY_DELAY);
         }
+        let paths = self.return_paths();
         if let Some(service_sync) = &mut self.service_sync {
+            service_sync.set_return_paths(paths, now);
             service_sync.set_sources(sources, now);
         }
     }
@@ -162,7 +164,8 @@ impl Network {
     fn request_address(&mut self, key: Key, subnet: IpNet, vni: Vni, now: Instant) {
         let is_free = |ip: &IpAddr| !self.is_taken(&key, *ip, vni);
         let kept = self.held_address(&key, &subnet, vni);
-        if kept.is_none() && self.is_settling() && now < self.selection_from {
+        let is_leased = matches!(self.lease(&subnet), Some(SourceLease::Address(_)));
+        if kept.is_none() && !is_leased && self.is_settling() && now < self.selection_from {
             self.selection_due = Some(self.selection_from);
             return;
         }

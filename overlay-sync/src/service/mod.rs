@@ -8,6 +8,7 @@
 //! A *frontend* is what clients connect to. A *backend* is an endpoint of a service. A *target* is the address and port
 //! of a backend behind one frontend.
 
+mod defined;
 pub mod plan;
 pub mod source;
 pub mod table;
@@ -20,13 +21,14 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+pub use self::defined::{DefinedService, DefinedServices, ReturnPaths};
 use crate::record::Protocol;
 use crate::vni::Vni;
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::{Balancing, Link, Service};
 
-/// Addresses of the link between the host and the namespace of its ingress network.
+/// Addresses of the link between the host and the namespace of the first network with published ports.
 pub const UPLINK: UplinkAddresses = UplinkAddresses {
     v4: [
         Ipv4Addr::new(169, 254, 254, 1),

@@ -1,6 +1,7 @@
 //! Computes the desired load balancing state of one network from its endpoint records.
 //!
-//! A service consists of all records with the same service id. Its newest record determines its VIP, name and ports.
+//! A service consists of all records with the same service id. Its definition determines its VIP, name and ports,
+//! or else its newest record.
 //! Its backends are addresses, not records. A backend is active if any of its records is enabled, so an address that is
 //! used again gets connections at once, whatever its older records say. If all of its records are disabled, the backend
 //! is *draining*: it keeps its connections until they end or the drain time is over. A backend without records is
@@ -9,6 +10,7 @@
 //! Several services may claim the same endpoint address, VIP or published port. The newest record wins, so that all
 //! hosts agree.
 
+mod settings;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +22,7 @@ use networkdb::internal::Version;
 use networkdb::{Key, NodeId};
 
 pub use self::view::{Backend, BackendState, ServiceView};
-use super::{BalancerConfig, Frontend, Target};
+use super::{BalancerConfig, DefinedService, Frontend, Target};
 use crate::network::NetworkConfig;
 use crate::record::{EndpointRecord, EndpointRecordError};
 use crate::vni::Vni;
@@ -75,6 +77,13 @@ pub enum FrontendRejection {
 /// Decides conflicts between records: first by version, then by key.
 type Rank = (Version, Key);
 
+/// Decides conflicts between services: a defined one wins, and then the one with the newest record.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) enum Standing {
+    Recorded(Rank),
+    Defined(String),
+}
+
 /// Endpoint records of one network and the desired state computed from them.
 #[derive(Debug)]
 pub struct Services {
@@ -88,10 +97,15 @@ pub struct Services {
     /// End of the drain time by service id and backend; `None` once the drain has ended.
     draining: BTreeMap<(String, IpAddr), Option<Instant>>,
     views: BTreeMap<String, ServiceView>,
-    contenders: BTreeMap<Frontend, BTreeMap<Rank, String>>,
+    /// Ids of the services by their VIP.
+    by_vip: BTreeMap<IpAddr, BTreeSet<String>>,
+    defined: BTreeMap<String, DefinedService>,
+    unreachable: BTreeSet<NodeId>,
+    contenders: BTreeMap<Frontend, BTreeMap<Standing, String>>,
     /// Addresses of the balancer by subnet.
     sources: BTreeMap<IpNet, IpAddr>,
     desired: BalancerConfig,
+    changed: BTreeSet<Frontend>,
     removed_targets: BTreeSet<(Frontend, Target)>,
 }
 
@@ -108,6 +122,10 @@ impl Services {
             by_ip: BTreeMap::new(),
             draining: BTreeMap::new(),
             views: BTreeMap::new(),
+            by_vip: BTreeMap::new(),
+            defined: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
+            changed: BTreeSet::new(),
             contenders: BTreeMap::new(),
             sources: BTreeMap::new(),
             desired: BalancerConfig::default(),
@@ -123,9 +141,9 @@ impl Services {
         new.sources = std::mem::take(&mut self.sources);
         new.sources.retain(|subnet, _| subnets.contains(subnet));
         new.removed_targets = std::mem::take(&mut self.removed_targets);
-        for (key, claim) in std::mem::take(&mut self.claims) {
-            new.set(key, claim, now);
-        }
+        new.unreachable = std::mem::take(&mut self.unreachable);
+        new.set_all(std::mem::take(&mut self.claims), now);
+        new.define(std::mem::take(&mut self.defined), now);
         for (frontend, service) in &self.desired.services {
             let kept = new.desired.services.get(frontend);
             let is_kept =
@@ -139,6 +157,11 @@ impl Services {
 
     /// Adds or replaces a record. Returns true if the desired state changed.
     pub fn set(&mut self, key: Key, claim: ServiceClaim, now: Instant) -> bool {
+        self.set_all([(key, claim)], now)
+    }
+
+    /// Adds a record and returns the ids of the affected services.
+    fn insert_claim(&mut self, key: Key, claim: ServiceClaim) -> BTreeSet<String> {
         let mut touched = self.remove_claim(&key);
         match self.validate(&claim) {
             Ok(record) => {
@@ -157,7 +180,7 @@ impl Services {
                 self.claims.insert(key, claim);
             }
         }
-        self.update_services(&touched, now)
+        touched
     }
 
     /// Removes a record. Returns true if the desired state changed.
@@ -172,7 +195,7 @@ impl Services {
             return false;
         }
         self.sources = sources;
-        let all: BTreeSet<String> = self.by_service.keys().cloned().collect();
+        let all: BTreeSet<String> = self.views.keys().cloned().collect();
         self.update_services(&all, now);
         self.update_addresses();
         true
@@ -237,15 +260,25 @@ impl Services {
     /// Returns the subnets in which the balancer needs an address.
     #[must_use]
     pub fn needed_sources(&self) -> BTreeSet<IpNet> {
-        let asking = self.views.values();
-        let asking = asking.filter(|view| view.vip.is_some() || self.publishes(view));
-        let members = asking.flat_map(|view| view.backends.keys());
-        let subnets = members.filter_map(|ip| self.subnet_of(*ip));
-        subnets.map(|(subnet, _)| subnet).collect()
+        let is_needed = |subnet: &IpNet| {
+            self.views.values().any(|view| {
+                let mut backends = view.backends.range(subnet.network()..=subnet.broadcast());
+                let has_vip = view.vip.is_some_and(|vip| subnet.contains(&vip));
+                match view.is_defined() {
+                    // Its first backend must not wait for the address.
+                    true => has_vip || self.publishes(view),
+                    false => {
+                        (view.vip.is_some() || self.publishes(view)) && backends.next().is_some()
+                    }
+                }
+            })
+        };
+        let subnets = self.config.subnets().map(IpNet::trunc);
+        subnets.filter(is_needed).collect()
     }
 
     fn publishes(&self, view: &ServiceView) -> bool {
-        self.config.ingress && !view.ports.is_empty()
+        (self.config.ingress || view.is_defined()) && !view.ports.is_empty()
     }
 
     /// Removes a record and returns the ids of the affected services.
@@ -271,8 +304,7 @@ impl Services {
         let keys = self.by_ip.get(&ip).into_iter().flatten();
         let members = keys.filter_map(|key| self.record(key));
         let members = members.map(|record| record.service_id.clone());
-        let named = self.views.iter().filter(|(_, view)| view.vip == Some(ip));
-        let named = named.map(|(service, _)| service.clone());
+        let named = self.by_vip.get(&ip).into_iter().flatten().cloned();
         members.chain(named).filter(|id| !id.is_empty()).collect()
     }
 
@@ -321,12 +353,18 @@ impl Services {
                 None => self.views.remove(id),
             };
             if let Some(old) = old {
+                if let Some(vip) = &old.vip {
+                    remove_key(&mut self.by_vip, vip, id);
+                }
                 for frontend in old.frontends.keys() {
                     self.set_contender(*frontend, &old.rank, None);
                     frontends.insert(*frontend);
                 }
             }
             if let Some(view) = view {
+                if let Some(vip) = view.vip {
+                    self.by_vip.entry(vip).or_default().insert(id.clone());
+                }
                 for frontend in view.frontends.keys() {
                     self.set_contender(*frontend, &view.rank, Some(id));
                     frontends.insert(*frontend);
@@ -347,7 +385,7 @@ impl Services {
         is_changed
     }
 
-    fn set_contender(&mut self, frontend: Frontend, rank: &Rank, service: Option<&String>) {
+    fn set_contender(&mut self, frontend: Frontend, rank: &Standing, service: Option<&String>) {
         let claims = self.contenders.entry(frontend).or_default();
         match service {
             Some(service) => drop(claims.insert(rank.clone(), service.clone())),
@@ -397,8 +435,10 @@ impl Services {
         let removed = old.filter(|(target, _)| !is_kept(target));
         let removed = removed.map(|(target, _)| (frontend, target));
         self.removed_targets.extend(removed);
-        self.removed_targets
-            .retain(|(of, target)| *of != frontend || !is_kept(target));
+        for target in wanted.iter().flat_map(|service| service.targets.keys()) {
+            self.removed_targets.remove(&(frontend, *target));
+        }
+        self.changed.insert(frontend);
         true
     }
 
@@ -478,7 +518,7 @@ impl Services {
     /// Returns the name of the service with a VIP, or its id if it has no name.
     #[must_use]
     pub fn service_with_vip(&self, ip: IpAddr) -> Option<&str> {
-        let (id, view) = self.views.iter().find(|(_, view)| view.vip == Some(ip))?;
+        let (id, view) = self.views.get_key_value(self.by_vip.get(&ip)?.first()?)?;
         Some(match view.name.as_str() {
             "" => id,
             name => name,
@@ -488,12 +528,11 @@ impl Services {
     /// Returns true if the address belongs to an endpoint or a VIP.
     #[must_use]
     pub fn has_address(&self, ip: IpAddr) -> bool {
-        let mut views = self.views.values();
-        self.by_ip.contains_key(&ip) || views.any(|view| view.vip == Some(ip))
+        self.by_ip.contains_key(&ip) || self.by_vip.contains_key(&ip)
     }
 }
 
-fn remove_key<T: Ord>(map: &mut BTreeMap<T, BTreeSet<Key>>, of: &T, key: &Key) {
+fn remove_key<T: Ord, K: Ord>(map: &mut BTreeMap<T, BTreeSet<K>>, of: &T, key: &K) {
     if let Some(keys) = map.get_mut(of) {
         keys.remove(key);
         if keys.is_empty() {

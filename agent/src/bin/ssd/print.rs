@@ -11,6 +11,9 @@ use crate::verify::{FrontendCheck, NetworkCheck, ServiceCheck, State, Targets};
 /// Limit on the printed operations.
 const PLAN_LINES_MAX: usize = 20;
 
+/// Limit on the lines with the results of all containers. Beyond it they are printed once.
+const REPEATED_MAX: usize = 1_000;
+
 /// Formats the result of a network.
 pub(crate) fn network(check: &NetworkCheck) -> Vec<String> {
     let name = if check.ingress {
@@ -29,7 +32,15 @@ pub(crate) fn network(check: &NetworkCheck) -> Vec<String> {
         return lines;
     }
     let results = results(check);
-    for container in container_names(check) {
+    let mut containers = container_names(check);
+    if containers.len() > 1 && containers.len() * results.len() > REPEATED_MAX {
+        containers = vec![format!(
+            "{} and {} more",
+            containers[0],
+            containers.len() - 1
+        )];
+    }
+    for container in containers {
         lines.push(format!("Verifying container {container}..."));
         lines.extend(results.iter().cloned());
     }

@@ -11,6 +11,9 @@ use serde::Serialize;
 /// Weights by backend.
 pub(crate) type Targets = BTreeMap<String, u32>;
 
+/// The frontends in the kernel, by name.
+type Held<'a> = BTreeMap<&'a str, &'a FrontendReport>;
+
 /// Result for one network.
 #[derive(Debug, Eq, PartialEq, Serialize)]
 pub(crate) struct NetworkCheck {
@@ -110,10 +113,12 @@ impl NetworkCheck {
     /// Compares the services; `node` is the id of this node, whose containers are listed.
     pub(crate) fn new(node: &str, balanced: &Balanced) -> Self {
         let wanted = &balanced.wanted;
+        let held = balanced.held.iter();
+        let held: Held<'_> = held.map(|it| (it.frontend.as_str(), it)).collect();
         let services: Vec<ServiceCheck> = wanted
             .services
             .iter()
-            .map(|service| ServiceCheck::new(service, balanced))
+            .map(|service| ServiceCheck::new(service, balanced, &held))
             .collect();
         let known: BTreeSet<&str> = services
             .iter()
@@ -172,11 +177,11 @@ fn containers(node: &str, wanted: &ServicesReport) -> Vec<String> {
 }
 
 impl ServiceCheck {
-    fn new(service: &ServiceReport, balanced: &Balanced) -> Self {
+    fn new(service: &ServiceReport, balanced: &Balanced, held: &Held<'_>) -> Self {
         let frontends: Vec<FrontendCheck> = service
             .frontends
             .iter()
-            .map(|wanted| FrontendCheck::new(wanted, balanced))
+            .map(|wanted| FrontendCheck::new(wanted, balanced, held))
             .collect();
         Self {
             service: service.name.clone(),
@@ -202,7 +207,7 @@ impl ServiceCheck {
 }
 
 impl FrontendCheck {
-    fn new(wanted: &FrontendReport, balanced: &Balanced) -> Self {
+    fn new(wanted: &FrontendReport, balanced: &Balanced, held: &Held<'_>) -> Self {
         // nftables has no backends with weight 0.
         let holds_idle = balanced.balancer != "nftables";
         let counted = |frontend: &FrontendReport| -> Targets {
@@ -212,10 +217,7 @@ impl FrontendCheck {
                 .map(|(target, weight)| (target.clone(), *weight))
                 .collect()
         };
-        let held = balanced
-            .held
-            .iter()
-            .find(|held| held.frontend == wanted.frontend);
+        let held = held.get(wanted.frontend.as_str()).copied();
         let (expected, actual) = (counted(wanted), held.map(counted).unwrap_or_default());
         let mut check = Self {
             frontend: wanted.frontend.clone(),

@@ -21,6 +21,17 @@ pub(crate) struct AttachArgs {
     /// Name of the endpoint [default: the file name of --netns]
     #[arg(long, value_parser = name)]
     pub(crate) name: Option<Name>,
+    #[command(flatten)]
+    pub(crate) endpoint: EndpointArgs,
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct EndpointArgs {
     /// Other name of the endpoint
     #[arg(long = "alias", value_name = "NAME", value_parser = name)]
     pub(crate) aliases: Vec<Name>,
@@ -30,11 +41,9 @@ pub(crate) struct AttachArgs {
     /// Port of the host that leads to the endpoint, or a range such as 8000-8002. Without HOST_PORT, a free one is chosen and printed
     #[arg(short, long, value_name = "[[IP:][HOST_PORT]:]PORT[/PROTOCOL]")]
     pub(crate) publish: Vec<PortRange>,
-    /// Output format
-    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: OutputFormat,
-    #[command(flatten)]
-    pub(crate) server: ServerArgs,
+    /// Service of the network that sends requests to the endpoint
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    pub(crate) service: Option<Name>,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -57,15 +66,8 @@ pub(crate) struct RunArgs {
     /// Name of the endpoint, and host name of the command; at most 64 characters
     #[arg(long, value_parser = name)]
     pub(crate) name: Name,
-    /// Other name of the endpoint
-    #[arg(long = "alias", value_name = "NAME", value_parser = name)]
-    pub(crate) aliases: Vec<Name>,
-    /// Address of the endpoint [default: a free one]
-    #[arg(long)]
-    pub(crate) ip: Option<IpAddr>,
-    /// Port of the host that leads to the endpoint, or a range such as 8000-8002. Without HOST_PORT, a free one is chosen and printed
-    #[arg(short, long, value_name = "[[IP:][HOST_PORT]:]PORT[/PROTOCOL]")]
-    pub(crate) publish: Vec<PortRange>,
+    #[command(flatten)]
+    pub(crate) endpoint: EndpointArgs,
     /// User and group of the command, as names or numbers of this host [default: root]
     #[arg(short, long, value_name = "USER[:GROUP]")]
     pub(crate) user: Option<String>,

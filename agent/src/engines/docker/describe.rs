@@ -6,11 +6,12 @@ use std::path::Path;
 
 use bollard::models::{
     self, ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum, EndpointSettings,
-    RestartPolicyNameEnum,
+    HealthStatusEnum, RestartPolicyNameEnum,
 };
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
 use libnetwork::engine::{Attachment, Container, Network, Settings};
+use libnetwork::services::LABEL_PREFIX;
 use serde_json::{Value, json};
 
 use super::{DRIVER, REFUSED, options, process};
@@ -187,6 +188,16 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         .trim_start_matches('/')
         .to_owned();
     container.is_running = state.running == Some(true) && state.restarting != Some(true);
+    let health = state.health.and_then(|it| it.status);
+    let is_ill = matches!(
+        health,
+        Some(HealthStatusEnum::STARTING | HealthStatusEnum::UNHEALTHY)
+    );
+    container.is_ready = container.is_running && state.paused != Some(true) && !is_ill;
+    let labels = found.config.and_then(|it| it.labels).into_iter().flatten();
+    container.labels = labels
+        .filter(|(key, _)| key.starts_with(LABEL_PREFIX))
+        .collect();
     container.is_refused =
         has_policy && state.running != Some(true) && REFUSALS.iter().any(|it| error.contains(it));
     container.attachments = attachments(settings.networks.into_iter().flatten());

@@ -24,6 +24,7 @@ mod observer;
 mod options;
 mod plugin;
 mod process;
+mod signals;
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};

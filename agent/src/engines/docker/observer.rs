@@ -3,7 +3,7 @@
 //! An event only says what to read again. Docker does not describe a container while it starts or stops it, so each one is
 //! inspected in its own task. Until then the last description counts, or the short one of Docker's list.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use super::describe;
+use super::{describe, signals};
 
 /// The events that change networks and containers.
-const EVENTS: [&str; 8] = [
+const EVENTS: [&str; 12] = [
     "create",
     "start",
     "die",
@@ -30,6 +30,10 @@ const EVENTS: [&str; 8] = [
     "update",
     "connect",
     "disconnect",
+    "kill",
+    "pause",
+    "unpause",
+    "health_status",
 ];
 
 /// Limit on the containers that are inspected at the same time. Further ones wait.
@@ -43,6 +47,9 @@ const REMOVED_MAX: usize = 1_024;
 
 /// Pause after the events have ended, before the daemon is read again.
 const END_PAUSE: Duration = Duration::from_millis(200);
+
+/// Seconds before the start for which the events are searched for containers that are being stopped.
+const REPLAY_SECONDS: i64 = 120;
 
 /// A run of the daemon.
 #[derive(Debug)]
@@ -67,12 +74,15 @@ struct State {
     networks_listed: u64,
     removed: VecDeque<String>,
     containers: BTreeMap<String, Known>,
+    /// The signals that containers have got since they started.
+    signals: BTreeMap<String, BTreeSet<u32>>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
     container: Option<Container>,
     has_policy: bool,
+    stop_signal: Option<String>,
     /// Time of the last reason to inspect it, and of the last change of the description.
     changed: u64,
     described: u64,
@@ -105,7 +115,7 @@ impl Observer {
         self.state.lock().has_ended
     }
 
-    async fn follow(self: Arc<Self>, since: String) {
+    async fn follow(self: Arc<Self>, since: i64) {
         let filters = [("type", &["container", "network"][..]), ("event", &EVENTS)];
         let filters = filters.map(|(name, values)| {
             (
@@ -115,15 +125,40 @@ impl Observer {
         });
         let mut events = self.api.events(Some(EventsOptions {
             // The first lists may be answered before this request.
-            since: Some(since),
+            since: Some((since - REPLAY_SECONDS).to_string()),
             until: None,
             filters: Some(filters.into()),
         }));
         while let Some(Ok(event)) = events.next().await {
-            self.take(event);
+            self.note_signal(&event);
+            if event.time.is_none_or(|time| time >= since) {
+                self.take(event);
+            }
         }
         sleep(END_PAUSE).await;
         self.state.lock().has_ended = true;
+        self.changed.notify_one();
+    }
+
+    /// Docker does not describe a container as stopping. Only the signal shows it.
+    fn note_signal(&self, event: &EventMessage) {
+        let Some((actor, id)) = event
+            .actor
+            .as_ref()
+            .and_then(|it| Some((it, it.id.as_ref()?)))
+        else {
+            return;
+        };
+        let signal = actor
+            .attributes
+            .as_ref()
+            .and_then(|it| it.get("signal")?.parse().ok());
+        let signals = &mut self.state.lock().signals;
+        match (event.action.as_deref(), signal) {
+            (Some("kill"), Some(signal)) => signals.entry(id.clone()).or_default().extend([signal]),
+            (Some("start" | "destroy"), _) if signals.remove(id).is_some() => {}
+            _ => return,
+        }
         self.changed.notify_one();
     }
 
@@ -171,6 +206,8 @@ impl Observer {
         loop {
             let asked = self.state.lock().tick();
             let found = self.api.inspect_container(&id, None).await;
+            let config = found.as_ref().ok().and_then(|it| it.config.as_ref());
+            let stop_signal = config.and_then(|it| it.stop_signal.clone());
             let found = found.map(|found| describe::inspected(found, &self.process));
             let mut state = self.state.lock();
             let now = state.tick();
@@ -178,7 +215,8 @@ impl Observer {
             let before = known.container.clone();
             match found {
                 Ok((container, has_policy)) => {
-                    (known.container, known.has_policy) = (Some(container), has_policy)
+                    (known.container, known.has_policy) = (Some(container), has_policy);
+                    known.stop_signal = stop_signal;
                 }
                 Err(Error::DockerResponseServerError {
                     status_code: 404, ..
@@ -266,11 +304,13 @@ impl Observer {
         snapshot.instance = self.process.display().to_string();
         snapshot.networks = state.networks.clone();
         snapshot.removed = state.removed.iter().cloned().collect();
-        snapshot.containers = state
-            .containers
-            .values()
-            .filter_map(|it| it.container.clone())
-            .collect();
+        let containers = state.containers.iter().filter_map(|(id, known)| {
+            let mut container = known.container.clone()?;
+            let mut got = state.signals.get(id).into_iter().flatten();
+            container.is_ready &= !got.any(|it| signals::stops(*it, known.stop_signal.as_deref()));
+            Some(container)
+        });
+        snapshot.containers = containers.collect();
         Ok(snapshot)
     }
 
@@ -323,12 +363,12 @@ fn agrees(known: &Container, listed: &Container) -> bool {
         && networks(known) == networks(listed)
 }
 
-/// Returns the present time as Docker's API takes it.
+/// Returns the present time in seconds, as Docker's API has it.
 #[expect(
     clippy::disallowed_methods,
     reason = "Docker selects events by the clock of this host"
 )]
-fn unix_time() -> String {
+fn unix_time() -> i64 {
     let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    time.unwrap_or_default().as_secs().to_string()
+    time.unwrap_or_default().as_secs().cast_signed()
 }

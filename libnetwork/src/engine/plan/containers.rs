@@ -34,6 +34,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             plan_stopped(facts, container, plan);
             continue;
         }
+        super::labels::report(facts, container, plan);
         for attachment in &container.attachments {
             let network = facts.snapshot.network_of(attachment);
             if let (Some(network), Some(address)) =
@@ -160,10 +161,15 @@ impl Claim<'_> {
                 .map(String::as_str)
                 .eq(endpoint.further_names().collect::<BTreeSet<_>>());
         let mac = self.attachment.mac.filter(|mac| *mac != endpoint.mac());
-        if !is_inside || !has_names || mac.is_some() || endpoint.interface.is_empty() {
+        // With the names, so that an alias never leads past the service.
+        let member = super::labels::member(facts, self.container, self.attachment);
+        let is_known = has_names && mac.is_none() && member == endpoint.member;
+        if !is_inside || !is_known || endpoint.interface.is_empty() {
             let identity = Identity {
                 names: Some((name, further.into_iter().collect())),
                 namespace: Some(namespace.clone()),
+                member: Some(member),
+                is_serving: None,
                 mac,
             };
             // A container that the snapshot lacks may have got the address.

@@ -3,6 +3,7 @@
 //! A snapshot can be late. So a step that destroys something has a delay, and runs only if every plan during that time has it.
 
 mod containers;
+mod labels;
 mod names;
 mod networks;
 #[cfg(test)]

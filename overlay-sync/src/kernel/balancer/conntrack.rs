@@ -18,8 +18,9 @@ use super::super::netns;
 use super::super::socket::{
     Attributes, Frames, RequestError, enlarge, parse_error, push_attribute, receive_into,
 };
+use super::UplinkNumber;
 use crate::record::Protocol;
-use crate::service::{Frontend, Published, Target, UPLINK};
+use crate::service::{Frontend, Published, Target};
 
 /// `NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET`.
 const GET: u16 = 0x101;
@@ -177,14 +178,20 @@ impl Connections {
         Ok(counts)
     }
 
-    /// Deletes all connections between the given frontends and targets.
+    /// Deletes all connections between the given frontends and targets, and those that no target of the `opened` frontends
+    /// has got. A client that keeps sending would keep such an entry.
     pub(super) fn delete_paths(
         &mut self,
         paths: &[(Frontend, Target)],
+        opened: &BTreeSet<Frontend>,
     ) -> Result<(), RequestError> {
         let paths: BTreeSet<&(Frontend, Target)> = paths.iter().collect();
         for connection in self.list()? {
-            if connection.paths().iter().any(|path| paths.contains(path)) {
+            let is_refused = connection.original.destination == connection.reply.source;
+            let is_stale = |path: &(Frontend, Target)| {
+                paths.contains(path) || is_refused && opened.contains(&path.0)
+            };
+            if connection.paths().iter().any(is_stale) {
                 self.remove(&connection)?;
             }
         }
@@ -300,8 +307,7 @@ impl Connection {
         let (Some(to), Some(by)) = (self.original.destination, self.reply.source) else {
             return Vec::new();
         };
-        let is_uplink = to == IpAddr::from(UPLINK.v4[1]) || to == IpAddr::from(UPLINK.v6[1]);
-        if !is_uplink {
+        if UplinkNumber::of_inner(to).is_none() {
             return vec![(Frontend::Address(to), Target { ip: by, port: 0 })];
         }
         let protocol = Protocol::from_number(self.original.protocol);

@@ -3,6 +3,8 @@
 //! Both keep all frontends and their targets in the kernel, marked as ours. A restarted process reads them back and
 //! changes only what differs.
 
+mod bridge_addresses;
+mod clients;
 pub(super) mod conntrack;
 mod genl;
 mod ipvs;
@@ -13,29 +15,33 @@ pub(super) mod nft;
 mod nftables;
 mod source_nat;
 mod uplink;
+mod uplink_number;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
 use std::io;
-use std::net::IpAddr;
 use std::path::Path;
 
-use ipnet::IpNet;
 use networkdb::NetworkId;
 
+use self::bridge_addresses::{addresses, change_addresses};
 use self::ipvs::Ipvs;
 use self::nftables::Nftables;
 use self::source_nat::SourceNat;
-use self::uplink::Uplink;
-pub(in crate::kernel) use self::uplink::{HOST_END, NAMESPACE_END, are_host_settings_right};
+use self::uplink::Uplinks;
+pub(in crate::kernel) use self::uplink::{
+    NAMESPACE_END, are_host_settings_right, list as list_uplinks,
+};
+pub(in crate::kernel) use self::uplink_number::{
+    PREFIX as UPLINK_PREFIX, RANGES as UPLINK_RANGES, UplinkNumber,
+};
 use super::devices::OpenNamespace;
 use super::netns::{self, NamespaceId, Namespaces};
 use super::socket::{RequestError, Socket};
-use super::{KernelError, OpFailure, addresses, rules};
+use super::{KernelError, OpFailure, rules};
 use crate::service::plan::ServiceOp;
-use crate::service::{BalancerConfig, Frontend, Target, VirtualService};
-use crate::vni::Vni;
+use crate::service::{BalancerConfig, Frontend, ReturnPaths, Target, VirtualService};
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::{Held, Kind};
@@ -117,7 +123,21 @@ pub trait Balancer: fmt::Debug + Send {
     fn has_unreported_change(&mut self, _network: &NetworkId) -> Option<bool> {
         None
     }
+
+    /// Lets backends see the clients of published ports, or ends that. If the paths are `partial`, it removes none.
+    #[doc(hidden)]
+    fn set_return_paths(
+        &mut self,
+        _network: &NetworkId,
+        _paths: Option<&ReturnPaths>,
+        _partial: bool,
+    ) -> Result<(), KernelError> {
+        Ok(())
+    }
 }
+
+/// The namespace of a network, and its uplink if it has published ports.
+type Place<'a> = (&'a File, UplinkNumber);
 
 /// Selects the target of each connection in a namespace. [`KernelBalancer`] does everything that is independent of the
 /// selector: addresses of bridges, source addresses and published ports.
@@ -134,7 +154,7 @@ trait TargetSelector: fmt::Debug + Send {
     /// Reads our services in a namespace, each with its number.
     fn read(
         &mut self,
-        namespace: &File,
+        place: Place<'_>,
     ) -> Result<BTreeMap<Frontend, (u32, VirtualService)>, RequestError>;
 
     /// Applies an nftables script, and then operations of the kinds [`ServiceOp::Set`], [`ServiceOp::Remove`] and
@@ -142,7 +162,7 @@ trait TargetSelector: fmt::Debug + Send {
     /// script fails, returns its error and changes nothing.
     fn apply(
         &mut self,
-        namespace: &File,
+        place: Place<'_>,
         script: &str,
         ops: &[ServiceOp],
     ) -> Result<Vec<(usize, RequestError)>, RequestError>;
@@ -150,7 +170,7 @@ trait TargetSelector: fmt::Debug + Send {
     /// See [`Balancer::connections`].
     fn connections(
         &mut self,
-        namespace: &File,
+        place: Place<'_>,
     ) -> Result<BTreeMap<(Frontend, Target), u64>, RequestError>;
 
     /// Returns a number that changes with each service and target in a namespace. Returns `None` if the kernel reports
@@ -194,7 +214,7 @@ pub struct KernelBalancer {
     other_selector: Box<dyn TargetSelector>,
     /// Results of [`TargetSelector::fingerprint`]; none if services were read or changed since.
     fingerprints: BTreeMap<NamespaceId, u64>,
-    uplink: Uplink,
+    uplinks: Uplinks,
     host_id: NamespaceId,
 }
 
@@ -226,7 +246,7 @@ impl KernelBalancer {
             selector,
             other_selector,
             fingerprints: BTreeMap::new(),
-            uplink: Uplink::default(),
+            uplinks: Uplinks::default(),
             host_id: netns::id_of(&netns::current()?)?,
         })
     }
@@ -234,12 +254,12 @@ impl KernelBalancer {
     /// Excludes packets of tunnels from connection tracking on this host while ports are published. `port` is the UDP
     /// port of all VXLAN devices.
     pub fn set_tunnel_port(&mut self, port: u16) {
-        self.uplink.rules.tunnel_port = Some(port);
+        self.uplinks.rules.tunnel_port = Some(port);
     }
 
     /// Removes our rules and links on the host, for all networks.
     pub fn clear_host(&mut self) -> Result<(), KernelError> {
-        let cleared = self.uplink.clear_host(&mut self.host);
+        let cleared = self.uplinks.clear_host(&mut self.host);
         cleared.map_err(|error| KernelError::Refused {
             operation: "remove the rules of published ports".to_owned(),
             reason: error.to_string(),
@@ -294,27 +314,51 @@ impl KernelBalancer {
         Ok(())
     }
 
+    /// Returns the table of source addresses. It is read only if another program has changed rules.
+    fn take_source_nat(&mut self, namespace: &OpenNamespace) -> Result<SourceNat, RequestError> {
+        if let Some(mut known) = self.source_nat.remove(&namespace.id)
+            && known.read_at.is_current(namespace.file())?
+        {
+            return Ok(known);
+        }
+        SourceNat::read(namespace.file())
+    }
+
+    /// Returns the uplink of a network, or any if it has none.
+    fn uplink(
+        &mut self,
+        network: &NetworkId,
+        namespace: &mut OpenNamespace,
+    ) -> Result<UplinkNumber, RequestError> {
+        let number = self.uplinks.number((network, namespace))?;
+        Ok(number.unwrap_or_default())
+    }
+
     fn read_all(
         &mut self,
         network: &NetworkId,
         namespace: &mut OpenNamespace,
     ) -> Result<BalancerState, RequestError> {
         self.remove_leftovers(namespace)?;
-        let source_nat = SourceNat::read(namespace.file())?;
+        let source_nat = self.take_source_nat(namespace)?;
+        let uplink = self.uplink(network, namespace)?;
         let mut held = BalancerState::default();
         held.config.addresses = addresses(namespace, network)?;
-        let services = self.selector.read(namespace.file())?;
+        let services = self.selector.read((namespace.file(), uplink))?;
         let has_published = services
             .keys()
             .any(|frontend| matches!(frontend, Frontend::Published(_)));
         let published = match has_published {
-            true => self.uplink.read(&mut self.host, namespace)?,
+            true => self.uplinks.read(&mut self.host, (network, namespace))?,
             false => BTreeSet::new(),
         };
         for (frontend, (index, service)) in services {
             let is_intact = match &frontend {
                 Frontend::Address(ip) => source_nat.frontends.contains(ip),
-                Frontend::Published(port) => published.contains(port),
+                Frontend::Published(port) => {
+                    let ip = uplink.inner(port.is_v6);
+                    published.contains(port) && source_nat.frontends.contains(&ip)
+                }
             };
             held.indices.insert(frontend, index);
             if !is_intact {
@@ -341,7 +385,10 @@ impl KernelBalancer {
             .filter(|at| is_for_selector(&ops[*at]) && !failed.contains(at))
             .collect();
         let sent: Vec<ServiceOp> = positions.iter().map(|at| ops[*at].clone()).collect();
-        let failed_ops = self.change_rules(namespace, ops, &sent)?.into_iter();
+        let uplink = self.uplink(network, namespace)?;
+        let failed_ops = self
+            .change_rules((namespace, uplink), ops, &sent)?
+            .into_iter();
         failures.extend(failed_ops.map(|(position, error)| (positions[position], error)));
         self.fingerprints.remove(&namespace.id);
         let withdrawn = ops.iter().enumerate();
@@ -353,7 +400,9 @@ impl KernelBalancer {
         });
         let (positions, ports): (Vec<_>, Vec<_>) = withdrawn.unzip();
         if !ports.is_empty()
-            && let Err(error) = self.uplink.withdraw(&ports)
+            && let Err(error) = self
+                .uplinks
+                .withdraw(&mut self.host, (network, namespace), &ports)
         {
             failures.extend(positions.into_iter().map(|at| (at, error.clone())));
         }
@@ -381,7 +430,9 @@ impl KernelBalancer {
         });
         let (positions, ports): (Vec<_>, Vec<_>) = published.unzip();
         if !ports.is_empty() {
-            let failed = self.uplink.publish(&mut self.host, namespace, &ports);
+            let failed = self
+                .uplinks
+                .publish(&mut self.host, (network, namespace), &ports);
             failures.extend(failed.into_iter().map(|(at, error)| (positions[at], error)));
         }
         Ok(failures)
@@ -393,35 +444,23 @@ impl KernelBalancer {
     /// that failed.
     fn change_rules(
         &mut self,
-        namespace: &OpenNamespace,
+        (namespace, uplink): (&OpenNamespace, UplinkNumber),
         ops: &[ServiceOp],
         sent: &[ServiceOp],
     ) -> Result<Vec<(usize, RequestError)>, RequestError> {
+        let place = (namespace.file(), uplink);
         let selected = ops.iter().filter(|op| source_nat::is_concerned(op));
         if selected.clone().next().is_none() {
             return match sent {
                 [] => Ok(Vec::new()),
-                sent => self.selector.apply(namespace.file(), "", sent),
+                sent => self.selector.apply(place, "", sent),
             };
         }
-        let mut known = self.source_nat.remove(&namespace.id);
-        loop {
-            let is_known = known.is_some();
-            let mut source_nat = match known.take() {
-                Some(known) => known,
-                None => SourceNat::read(namespace.file())?,
-            };
-            let script = source_nat.script(selected.clone());
-            match self.selector.apply(namespace.file(), &script, sent) {
-                // Another program has changed the table. The script is built again from the actual state.
-                Err(_) if is_known => {}
-                outcome => {
-                    let failures = outcome?;
-                    self.source_nat.insert(namespace.id, source_nat);
-                    return Ok(failures);
-                }
-            }
-        }
+        let mut source_nat = self.take_source_nat(namespace)?;
+        let script = source_nat.script(uplink, selected);
+        let failures = self.selector.apply(place, &script, sent)?;
+        self.source_nat.insert(namespace.id, source_nat);
+        Ok(failures)
     }
 }
 
@@ -479,13 +518,17 @@ impl Balancer for KernelBalancer {
         network: &NetworkId,
     ) -> Result<BTreeMap<(Frontend, Target), u64>, KernelError> {
         self.with(network, "count the connections", |balancer, namespace| {
-            balancer.selector.connections(namespace.file())
+            let uplink = balancer.uplink(network, namespace)?;
+            balancer.selector.connections((namespace.file(), uplink))
         })
     }
 
     fn clear(&mut self, network: &NetworkId) -> Result<(), KernelError> {
         let cleared = self.with(network, "remove the services", |balancer, namespace| {
-            balancer.uplink.clear(&mut balancer.host, namespace)?;
+            balancer
+                .uplinks
+                .clear(&mut balancer.host, (network, namespace))?;
+            clients::set(namespace, None, false)?;
             balancer.selector.clear(namespace.file())?;
             balancer.other_selector.clear(namespace.file())?;
             balancer.source_nat.remove(&namespace.id);
@@ -511,6 +554,17 @@ impl Balancer for KernelBalancer {
         cleared
     }
 
+    fn set_return_paths(
+        &mut self,
+        network: &NetworkId,
+        paths: Option<&ReturnPaths>,
+        partial: bool,
+    ) -> Result<(), KernelError> {
+        self.with(network, "route replies to the clients", |_, namespace| {
+            clients::set(namespace, paths, partial)
+        })
+    }
+
     fn is_own_change(&self, network: Option<&NetworkId>, generation: u32) -> bool {
         let namespace = match network {
             Some(network) => self.in_use.get(network).map(|namespace| namespace.id),
@@ -534,60 +588,4 @@ fn is_for_selector(op: &ServiceOp) -> bool {
         op,
         ServiceOp::Set(..) | ServiceOp::Remove(_) | ServiceOp::EndConnections(..)
     )
-}
-
-/// Returns the addresses of our bridges that are not gateways.
-fn addresses(
-    namespace: &mut OpenNamespace,
-    network: &NetworkId,
-) -> Result<BTreeMap<Vni, BTreeSet<IpAddr>>, RequestError> {
-    let mut found = BTreeMap::new();
-    for (vni, bridge) in namespace.bridges(network)? {
-        let ips = namespace.host_addresses(&bridge)?;
-        if !ips.is_empty() {
-            found.insert(vni, ips);
-        }
-    }
-    Ok(found)
-}
-
-/// Applies those address operations for which `is_selected` returns true.
-fn change_addresses(
-    namespace: &mut OpenNamespace,
-    network: &NetworkId,
-    ops: &[ServiceOp],
-    is_selected: impl Fn(&ServiceOp) -> bool,
-) -> Result<Vec<(usize, RequestError)>, RequestError> {
-    let selected: Vec<(usize, &ServiceOp)> = ops
-        .iter()
-        .enumerate()
-        .filter(|(_, op)| is_selected(op))
-        .collect();
-    if selected.is_empty() {
-        return Ok(Vec::new());
-    }
-    let bridges = namespace.bridges(network)?;
-    let mut failures = Vec::new();
-    let mut sent = Vec::new();
-    let mut requests = Vec::new();
-    for (at, op) in selected {
-        let (ServiceOp::AddAddress(vni, ip) | ServiceOp::RemoveAddress(vni, ip)) = op else {
-            continue;
-        };
-        let net = IpNet::from(*ip);
-        let request = match (bridges.get(vni), op.is_removal()) {
-            (Some(bridge), false) => addresses::add_address(bridge.index, net),
-            (Some(bridge), true) => addresses::remove_address(bridge.index, net),
-            (None, true) => continue,
-            (None, false) => {
-                failures.push((at, RequestError::custom("the segment has no bridge")));
-                continue;
-            }
-        };
-        sent.push(at);
-        requests.push(request);
-    }
-    let mut on_error = |position: usize, error| failures.push((sent[position], error));
-    namespace.socket.batch(requests, &mut on_error);
-    Ok(failures)
 }

@@ -12,9 +12,10 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::Value;
 
+use super::super::rules::ReadAt;
 use super::super::socket::RequestError;
-use super::nft;
 use super::uplink::NAMESPACE_END;
+use super::{UplinkNumber, nft};
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, UPLINK};
 
@@ -29,6 +30,7 @@ const RULES: [(&str, usize); 2] = [("postrouting", 3), ("forward", 1)];
 pub(super) struct SourceNat {
     /// The fixed rules are complete.
     is_intact: bool,
+    pub(super) read_at: ReadAt,
     /// Address of the balancer in each subnet.
     pub(super) sources: BTreeMap<IpNet, IpAddr>,
     /// Original destinations of connections to targets.
@@ -38,12 +40,12 @@ pub(super) struct SourceNat {
 impl SourceNat {
     /// Reads the table of a namespace.
     pub(super) fn read(namespace: &File) -> Result<Self, RequestError> {
+        let read_at = ReadAt::now(namespace)?;
         let objects = nft::list(Some(namespace), TABLE)?;
-        let read = Self::parse(&objects.unwrap_or_default());
-        Ok(if read.is_intact {
-            read
-        } else {
-            Self::default()
+        let read = Some(Self::parse(&objects.unwrap_or_default())).filter(|it| it.is_intact);
+        Ok(Self {
+            read_at,
+            ..read.unwrap_or_default()
         })
     }
 
@@ -66,19 +68,25 @@ impl SourceNat {
     }
 
     /// Updates the state and returns a script with the changes.
-    pub(super) fn script<'a>(&mut self, ops: impl Iterator<Item = &'a ServiceOp>) -> String {
+    pub(super) fn script<'a>(
+        &mut self,
+        uplink: UplinkNumber,
+        ops: impl Iterator<Item = &'a ServiceOp>,
+    ) -> String {
         let mut script = String::new();
         if !self.is_intact {
             self.is_intact = true;
             script.push_str(&table_definition());
+            self.frontends
+                .extend([IpAddr::from(UPLINK.v4[1]), UPLINK.v6[1].into()]);
         }
         for op in ops {
-            self.change(op, &mut script);
+            self.change(uplink, op, &mut script);
         }
         script
     }
 
-    fn change(&mut self, op: &ServiceOp, script: &mut String) {
+    fn change(&mut self, uplink: UplinkNumber, op: &ServiceOp, script: &mut String) {
         let version = |ip: &IpAddr| if ip.is_ipv4() { 4 } else { 6 };
         let mut write = |verb: &str, name: &str, ip: &IpAddr, element: String| {
             let version = version(ip);
@@ -112,9 +120,14 @@ impl SourceNat {
                     write("delete", "frontends", ip, ip.to_string());
                 }
             }
-            // The address of the uplink is always in the set.
-            ServiceOp::Set(Frontend::Published(_), _)
-            | ServiceOp::Remove(Frontend::Published(_))
+            ServiceOp::Set(Frontend::Published(port), _) => {
+                let ip = uplink.inner(port.is_v6);
+                if self.frontends.insert(ip) {
+                    write("add", "frontends", &ip, ip.to_string());
+                }
+            }
+            // The address of the uplink stays in the set.
+            ServiceOp::Remove(Frontend::Published(_))
             | ServiceOp::AddAddress(..)
             | ServiceOp::RemoveAddress(..)
             | ServiceOp::EndConnections(..) => {}

@@ -1,6 +1,6 @@
-//! Connects the host to the namespace of its ingress network. A pair of links joins the two, and rules forward
-//! published ports through it. The ports are reserved on the host, so that no other program can listen on a port that
-//! it would never receive packets for.
+//! Connects the host to the namespaces of networks with published ports. A pair of links joins the host with each, and
+//! rules forward the ports through it. The ports are reserved on the host, so that no other program can listen on a port
+//! that it would never receive packets for.
 //! The rules are in [`firewall::ingress`](super::super::firewall::ingress).
 
 use std::collections::btree_map::Entry;
@@ -9,6 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
+use netlink_packet_route::link::InfoKind;
+use networkdb::NetworkId;
 use rustix::io::Errno;
 
 use super::super::devices::OpenNamespace;
@@ -19,115 +21,215 @@ use super::super::links::{self, Link};
 use super::super::reserved::ReservedPort;
 use super::super::socket::{RequestError, Socket};
 use super::super::{addresses, netns, settings};
-use crate::service::{Published, UPLINK};
-
-/// Name of the link on the host.
-pub(in crate::kernel) const HOST_END: &str = "networkdb0";
+use super::UplinkNumber;
+use crate::service::Published;
 
 /// Name of the link in the namespace.
 pub(in crate::kernel) const NAMESPACE_END: &str = "uplink";
 
+/// A network with its namespace.
+type Place<'a> = (&'a NetworkId, &'a mut OpenNamespace);
+
 /// Published ports of this host.
 #[derive(Debug, Default)]
-pub(super) struct Uplink {
-    reserved: BTreeMap<Published, ReservedPort>,
+pub(super) struct Uplinks {
+    numbers: BTreeMap<NetworkId, UplinkNumber>,
+    reserved: BTreeMap<Published, (UplinkNumber, ReservedPort)>,
     pub(super) rules: Ingress,
 }
 
-impl Uplink {
-    /// Returns the ports that are forwarded into a namespace. There are none if the link does not end there.
+impl Uplinks {
+    /// Returns the number of a network's uplink, also of one that an earlier run has created.
+    pub(super) fn number(
+        &mut self,
+        (network, namespace): Place<'_>,
+    ) -> Result<Option<UplinkNumber>, RequestError> {
+        if !self.numbers.contains_key(network)
+            && let Some(link) = links::get_named(&mut namespace.socket, NAMESPACE_END)?
+        {
+            let held = addresses::list(&mut namespace.socket, Some(link.index))?;
+            let mut held = held.iter().map(|(_, net)| net.addr());
+            let found = held.find_map(UplinkNumber::of_inner);
+            self.numbers.extend(found.map(|it| (network.clone(), it)));
+        }
+        Ok(self.numbers.get(network).copied())
+    }
+
+    /// Returns the ports that are forwarded into a namespace. There are none if its link is not intact.
     pub(super) fn read(
-        &self,
+        &mut self,
         host: &mut Socket,
-        namespace: &mut OpenNamespace,
+        (network, namespace): Place<'_>,
     ) -> Result<BTreeSet<Published>, RequestError> {
-        if !is_link_intact(host, namespace)? || !are_host_settings_right() {
+        let Some(number) = self.number((network, namespace))? else {
+            return Ok(BTreeSet::new());
+        };
+        if !is_link_intact(host, namespace, number, self.has_v6(number))?
+            || !are_host_settings_right(&number.name())
+        {
             return Ok(BTreeSet::new());
         }
         let ports = self.rules.read_ports()?.unwrap_or_default();
         // Ports that this process has not reserved count as missing, so that a restarted process publishes them again.
-        let is_reserved = |port: &Published| self.reserved.contains_key(port);
-        Ok(ports.into_iter().filter(is_reserved).collect())
+        let own = self.ports_of(number);
+        Ok(own.filter(|it| ports.get(it) == Some(&number)).collect())
     }
 
     /// Forwards ports of the host into a namespace. Returns the positions and errors of those that failed.
     pub(super) fn publish(
         &mut self,
         host: &mut Socket,
-        namespace: &mut OpenNamespace,
+        (network, namespace): Place<'_>,
         ports: &[Published],
     ) -> Vec<(usize, RequestError)> {
+        let all = |error: RequestError| (0..ports.len()).map(|at| (at, error.clone())).collect();
+        let number = match self.assign(host, (network, namespace)) {
+            Ok(number) => number,
+            Err(error) => return all(error),
+        };
         let mut failures = Vec::new();
         for (at, port) in ports.iter().enumerate() {
-            if let Entry::Vacant(entry) = self.reserved.entry(*port) {
-                match reserve(*port) {
-                    Ok(reserved) => drop(entry.insert(reserved)),
-                    Err(error) => failures.push((at, error)),
+            match self.reserved.entry(*port) {
+                Entry::Occupied(entry) if entry.get().0 == number => {}
+                Entry::Occupied(_) => {
+                    let (port, name) = (port.port, port.protocol.name());
+                    let text = format!("port {port}/{name} is published by another network");
+                    failures.push((at, RequestError::custom(&text)));
                 }
+                Entry::Vacant(entry) => match reserve(*port) {
+                    Ok(reserved) => drop(entry.insert((number, reserved))),
+                    Err(error) => failures.push((at, error)),
+                },
             }
         }
-        let reserved = self.reserved.keys().copied().collect();
-        let done = create_link(host, namespace).and_then(|()| self.rules.publish(&reserved));
-        if let Err(error) = done {
-            return (0..ports.len()).map(|at| (at, error.clone())).collect();
+        let reserved = self.reserved.iter().map(|(port, (to, _))| (*port, *to));
+        let done = create_link(host, namespace, number, self.has_v6(number)).and_then(|is_new| {
+            let renewed = is_new.then_some(number);
+            self.rules.publish(&reserved.collect(), renewed)
+        });
+        done.map_or_else(all, |()| failures)
+    }
+
+    /// Stops forwarding ports. The last one takes the link with it.
+    pub(super) fn withdraw(
+        &mut self,
+        host: &mut Socket,
+        (network, namespace): Place<'_>,
+        ports: &[Published],
+    ) -> Result<(), RequestError> {
+        let Some(number) = self.number((network, namespace))? else {
+            return Ok(());
+        };
+        let left = self.rules.withdraw(number, |port| ports.contains(port))?;
+        self.reserved
+            .retain(|port, (to, _)| *to != number || !ports.contains(port));
+        match left == 0 && self.ports_of(number).next().is_none() {
+            true => self.clear(host, (network, namespace)),
+            false => Ok(()),
         }
-        failures
     }
 
-    /// Stops forwarding ports.
-    pub(super) fn withdraw(&mut self, ports: &[Published]) -> Result<(), RequestError> {
-        self.rules.withdraw(ports)?;
-        self.reserved.retain(|port, _| !ports.contains(port));
-        Ok(())
-    }
-
-    /// Removes the link and the rules if the link ends in this namespace.
+    /// Removes the link of a network and its ports.
     pub(super) fn clear(
         &mut self,
         host: &mut Socket,
-        namespace: &mut OpenNamespace,
+        (network, namespace): Place<'_>,
     ) -> Result<(), RequestError> {
-        if links::get_named(&mut namespace.socket, NAMESPACE_END)?.is_none() {
+        let Some(number) = self.number((network, namespace))? else {
             return Ok(());
+        };
+        self.rules.withdraw(number, |_| true)?;
+        self.reserved.retain(|_, (to, _)| *to != number);
+        if let Some(link) = links::get_named(host, &number.name())? {
+            host.request(links::remove(link.index))?;
         }
-        self.clear_host(host)
+        self.numbers.remove(network);
+        match list(host)?.is_empty() {
+            true => Ingress::remove(),
+            false => Ingress::link_removed(),
+        }
     }
 
-    /// Removes the link and the rules.
+    /// Removes all links and the rules.
     pub(super) fn clear_host(&mut self, host: &mut Socket) -> Result<(), RequestError> {
         self.reserved.clear();
-        if let Some(link) = links::get_named(host, HOST_END)? {
+        self.numbers.clear();
+        for link in list(host)? {
             host.request(links::remove(link.index))?;
         }
         Ingress::remove()
     }
+
+    /// Gives the lowest free number to a network, unless it has one.
+    fn assign(
+        &mut self,
+        host: &mut Socket,
+        (network, namespace): Place<'_>,
+    ) -> Result<UplinkNumber, RequestError> {
+        if let Some(number) = self.number((network, namespace))? {
+            return Ok(number);
+        }
+        if let Some(link) = links::get_named(&mut namespace.socket, NAMESPACE_END)? {
+            // It has lost its addresses.
+            namespace.socket.request(links::remove(link.index))?;
+        }
+        let links = list(host)?;
+        let existing = links
+            .iter()
+            .filter_map(|it| UplinkNumber::of_name(&it.name));
+        let taken: BTreeSet<_> = existing.chain(self.numbers.values().copied()).collect();
+        let free = UplinkNumber::all().find(|number| !taken.contains(number));
+        let free = free.ok_or_else(|| RequestError::custom("too many networks publish ports"))?;
+        self.numbers.insert(network.clone(), free);
+        Ok(free)
+    }
+
+    fn ports_of(&self, number: UplinkNumber) -> impl Iterator<Item = Published> {
+        let own = self.reserved.iter().filter(move |(_, it)| it.0 == number);
+        own.map(|(port, _)| *port)
+    }
+
+    fn has_v6(&self, number: UplinkNumber) -> bool {
+        self.ports_of(number).any(|port| port.is_v6)
+    }
+}
+
+/// Lists the uplinks of the host.
+pub(in crate::kernel) fn list(host: &mut Socket) -> Result<Vec<Link>, RequestError> {
+    let mut found = links::list(host, InfoKind::Veth)?;
+    found.retain(|link| UplinkNumber::of_name(&link.name).is_some());
+    Ok(found)
+}
+
+/// Returns the addresses of the host's end and of the other one. An IPv6 address makes the host forward IPv6.
+fn ends(number: UplinkNumber, has_v6: bool) -> [Vec<IpAddr>; 2] {
+    let versions = [false].into_iter().chain(has_v6.then_some(true));
+    [0, 1].map(|end| versions.clone().map(|it| number.ends(it)[end]).collect())
 }
 
 /// Returns true if both ends of the link are up and have their addresses, and the namespace reaches the outside through
 /// it.
-fn is_link_intact(host: &mut Socket, namespace: &mut OpenNamespace) -> Result<bool, RequestError> {
-    let [v4, v6] = [UPLINK.v4.map(IpAddr::from), UPLINK.v6.map(IpAddr::from)];
-    let socket = &mut namespace.socket;
-    if find_end(host, HOST_END, [v4[0], v6[0]])?.is_none() {
+fn is_link_intact(
+    host: &mut Socket,
+    namespace: &mut OpenNamespace,
+    number: UplinkNumber,
+    has_v6: bool,
+) -> Result<bool, RequestError> {
+    let ([outer, inner], socket) = (ends(number, has_v6), &mut namespace.socket);
+    if find_end(host, &number.name(), &outer)?.is_none() {
         return Ok(false);
     }
-    let Some(inner) = find_end(socket, NAMESPACE_END, [v4[1], v6[1]])? else {
+    let Some(inner) = find_end(socket, NAMESPACE_END, &inner)? else {
         return Ok(false);
     };
-    let mut outside = OUTSIDE.into_iter();
-    Ok(outside.all(|ip| {
-        // Without a route, the kernel returns an error.
-        let link = addresses::outgoing_link(socket, ip).ok().flatten();
-        link == Some(inner.index) || (ip.is_ipv6() && !inner.settings.has_ipv6)
-    }))
+    let has_v6 = has_v6 && inner.settings.has_ipv6;
+    let mut outside = OUTSIDE.into_iter().filter(|ip| ip.is_ipv4() || has_v6);
+    // Without a route, the kernel returns an error.
+    Ok(outside.all(|ip| addresses::outgoing_link(socket, ip).ok().flatten() == Some(inner.index)))
 }
 
 /// Returns one end of the link if it is up and has its addresses.
-fn find_end(
-    socket: &mut Socket,
-    name: &str,
-    ips: [IpAddr; 2],
-) -> Result<Option<Link>, RequestError> {
+fn find_end(socket: &mut Socket, name: &str, ips: &[IpAddr]) -> Result<Option<Link>, RequestError> {
     let Some(link) = links::get_named(socket, name)?.filter(|link| link.is_up) else {
         return Ok(None);
     };
@@ -139,54 +241,71 @@ fn find_end(
     Ok(is_intact.then_some(link))
 }
 
-/// Returns the setting that lets packets of the host to its own 127.0.0.1 use the link.
-fn localnet() -> String {
-    format!("ipv4/conf/{HOST_END}/route_localnet")
+/// Returns the setting that lets packets of the host to its own 127.0.0.1 use a link.
+fn localnet(link: &str) -> String {
+    format!("ipv4/conf/{link}/route_localnet")
 }
 
-/// Returns false if the link exists and a setting of the host that it needs has another value.
-pub(in crate::kernel) fn are_host_settings_right() -> bool {
+/// Returns false if an uplink exists and a setting of the host that it needs has another value.
+pub(in crate::kernel) fn are_host_settings_right(link: &str) -> bool {
     let is_off = || forwarding::is_off(false) && settings::is_restorable("ipv4/ip_forward", "1");
-    !settings::exists(&localnet()) || !(settings::is_restorable(&localnet(), "1") || is_off())
+    let key = localnet(link);
+    !settings::exists(&key) || !(settings::is_restorable(&key, "1") || is_off())
 }
 
-/// Creates the link, or the missing parts of it.
-fn create_link(host: &mut Socket, namespace: &mut OpenNamespace) -> Result<(), RequestError> {
+/// Creates the link, or the missing parts of it. Returns true if it is new.
+fn create_link(
+    host: &mut Socket,
+    namespace: &mut OpenNamespace,
+    number: UplinkNumber,
+    has_v6: bool,
+) -> Result<bool, RequestError> {
+    let name = number.name();
     let inner = links::get_named(&mut namespace.socket, NAMESPACE_END)?;
-    let outer = links::get_named(host, HOST_END)?;
-    if let (Some(outer), None) = (&outer, &inner) {
-        // The link leads to the namespace of another network or to a deleted one.
-        host.request(links::remove(outer.index))?;
+    let outer = links::get_named(host, &name)?;
+    match (&outer, &inner) {
+        // The link leads to a deleted namespace.
+        (Some(outer), None) => host.request(links::remove(outer.index))?,
+        // Its other end was renamed.
+        (None, Some(inner)) => namespace.socket.request(links::remove(inner.index))?,
+        (Some(_), Some(_)) | (None, None) => {}
     }
-    if outer.is_none() || inner.is_none() {
-        host.request(links::create_veth(
-            HOST_END,
-            NAMESPACE_END,
-            namespace.file().as_fd(),
-        ))?;
+    let is_new = outer.is_none() || inner.is_none();
+    if is_new {
+        let file = namespace.file().as_fd();
+        host.request(links::create_veth(&name, NAMESPACE_END, file))?;
     }
-    let [v4, v6] = [UPLINK.v4.map(IpAddr::from), UPLINK.v6.map(IpAddr::from)];
-    configure_end(host, HOST_END, [v4[0], v6[0]])?;
-    let inner = configure_end(&mut namespace.socket, NAMESPACE_END, [v4[1], v6[1]])?;
-    for gateway in [v4[0], v6[0]] {
+    let [outer_ips, inner_ips] = ends(number, has_v6);
+    let outer = configure_end(host, &name, &outer_ips)?;
+    if !has_v6 {
+        // Release 86a5d80 has given one to each uplink.
+        let net = with_prefix(number.ends(true)[0]);
+        let mut remove = addresses::remove_address(outer.index, net);
+        remove.ignored_errors = &[Errno::ADDRNOTAVAIL, Errno::OPNOTSUPP, Errno::NXIO];
+        host.request(remove)?;
+    }
+    let inner = configure_end(&mut namespace.socket, NAMESPACE_END, &inner_ips)?;
+    for gateway in outer_ips {
         let mut route = addresses::default_route(inner.index, gateway);
         route.ignored_errors = &[Errno::EXIST, Errno::AFNOSUPPORT, Errno::OPNOTSUPP];
         namespace.socket.request(route)?;
     }
-    Ok(netns::set_sysctl(&localnet(), "1")?)
+    netns::set_sysctl(&localnet(&name), "1")?;
+    Ok(is_new)
+}
+
+fn with_prefix(ip: IpAddr) -> IpNet {
+    IpNet::new_assert(ip, if ip.is_ipv4() { 30 } else { 126 })
 }
 
 /// Brings one end of the link up and adds its addresses.
-fn configure_end(socket: &mut Socket, name: &str, ips: [IpAddr; 2]) -> Result<Link, RequestError> {
+fn configure_end(socket: &mut Socket, name: &str, ips: &[IpAddr]) -> Result<Link, RequestError> {
     let found = links::get_named(socket, name)?;
     let link = found
         .ok_or_else(|| RequestError::custom("link was removed externally while it was created"))?;
     socket.request(links::set_up(link.index, Vec::new()))?;
     for ip in ips {
-        let prefix = if ip.is_ipv4() { 30 } else { 126 };
-        let net =
-            IpNet::new(ip, prefix).map_err(|_| RequestError::custom("invalid prefix length"))?;
-        let mut add = addresses::add_address(link.index, net);
+        let mut add = addresses::add_address(link.index, with_prefix(*ip));
         add.ignored_errors = &[
             Errno::EXIST,
             Errno::AFNOSUPPORT,

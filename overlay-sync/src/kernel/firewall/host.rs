@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use parking_lot::Mutex;
 
-use super::super::balancer::HOST_END;
+use super::super::balancer::{UplinkNumber, list_uplinks};
 use super::super::socket::{RequestError, Socket};
 use super::super::{addresses, links};
 use super::{bridge, forwarding, iptables};
@@ -43,15 +43,14 @@ pub(in crate::kernel) fn mark() -> LinkAttribute {
 pub(super) fn own_links(socket: &mut Socket) -> Result<Vec<OwnLink>, RequestError> {
     let mut found = links::list(socket, InfoKind::Bridge)?;
     found.retain(|link| link.has_alias_text(MARK));
-    found.extend(links::get_named(socket, HOST_END)?);
+    found.extend(list_uplinks(socket)?);
     let mut own = Vec::new();
     for link in found {
-        let is_uplink = link.name == HOST_END;
+        let is_uplink = UplinkNumber::of_name(&link.name).is_some();
         let subnets = addresses::list(socket, Some(link.index))?.into_iter();
         let subnets = subnets.map(|(_, net)| net).filter(|net| match net {
             IpNet::V4(_) => true,
-            // The uplink has an IPv6 address on every host, so it does not show a need.
-            IpNet::V6(net) => !is_uplink && !net.addr().is_unicast_link_local(),
+            IpNet::V6(net) => !net.addr().is_unicast_link_local(),
         });
         let (is_internal, has_ports) = match is_uplink {
             true => (false, true),

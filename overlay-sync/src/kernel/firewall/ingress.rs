@@ -1,16 +1,15 @@
-//! The table `inet networkdb-ingress`, which forwards the published ports of services into the namespace of their network.
+//! The table `inet networkdb-ingress`, which forwards the published ports of services into the namespaces of their networks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::super::balancer::{HOST_END, nft};
+use super::super::balancer::{UPLINK_PREFIX, UPLINK_RANGES, UplinkNumber, nft};
 use super::super::host_bridge::ForwardedPort;
 use super::super::socket::RequestError;
 use super::{flows, host};
-use crate::service::{Published, UPLINK};
+use crate::service::Published;
 
 const TABLE: &str = "networkdb-ingress";
 
@@ -25,6 +24,9 @@ const RULES: [(&str, usize); 7] = [
     ("forward", 1),
 ];
 
+/// Published ports, with the links that they lead to.
+type Ports = BTreeMap<Published, UplinkNumber>;
+
 /// Settings of the table.
 #[derive(Debug, Default)]
 pub(in crate::kernel) struct Ingress {
@@ -34,46 +36,49 @@ pub(in crate::kernel) struct Ingress {
 }
 
 impl Ingress {
-    /// Adds the ports that the table lacks, in one transaction. The link must exist.
+    /// Adds the ports that the table lacks, in one transaction. Their links must exist. Other ports that lead to the link
+    /// `renewed` are those of its predecessor, and are removed.
     pub(in crate::kernel) fn publish(
         &self,
-        ports: &BTreeSet<Published>,
+        ports: &Ports,
+        renewed: Option<UplinkNumber>,
     ) -> Result<(), RequestError> {
         let known = self.read_ports()?;
-        let mut script = match known {
-            Some(_) => String::new(),
-            None => self.table_definition(),
-        };
         let is_new = known.is_none();
+        let definition = is_new.then(|| self.table_definition());
         let known = known.unwrap_or_default();
-        for port in ports.difference(&known) {
-            write_element(&mut script, "add", *port);
-        }
-        if !script.is_empty() {
-            nft::apply(None, &script)?;
-            follow(ports.union(&known))?;
-        }
-        match is_new {
+        let mut wanted = known.clone();
+        wanted.retain(|_, to| Some(*to) != renewed);
+        wanted.extend(ports);
+        change(definition.unwrap_or_default(), &known, &wanted)?;
+        match is_new || renewed.is_some() {
             true => host::reconcile(),
             false => host::reconcile_forwarding(),
         }
     }
 
-    /// Stops forwarding ports.
-    pub(in crate::kernel) fn withdraw(&self, ports: &[Published]) -> Result<(), RequestError> {
-        let mut known = self.read_ports()?.unwrap_or_default();
-        let mut script = String::new();
-        for port in ports.iter().filter(|port| known.remove(port)) {
-            write_element(&mut script, "delete", *port);
-        }
-        nft::apply(None, &script)?;
-        follow(&known)
+    /// Stops forwarding some ports of a link. Returns the number of those that it keeps.
+    pub(in crate::kernel) fn withdraw(
+        &self,
+        link: UplinkNumber,
+        is_withdrawn: impl Fn(&Published) -> bool,
+    ) -> Result<usize, RequestError> {
+        let known = self.read_ports()?.unwrap_or_default();
+        let mut wanted = known.clone();
+        wanted.retain(|port, to| *to != link || !is_withdrawn(port));
+        change(String::new(), &known, &wanted)?;
+        Ok(wanted.values().filter(|to| **to == link).count())
     }
 
-    /// Removes the table after its link.
+    /// Removes what a link has needed besides its ports.
+    pub(in crate::kernel) fn link_removed() -> Result<(), RequestError> {
+        host::reconcile()
+    }
+
+    /// Removes the table after the last link.
     pub(in crate::kernel) fn remove() -> Result<(), RequestError> {
         nft::remove(None, &[TABLE])?;
-        follow([])?;
+        flows::follow(&[], &UPLINK_RANGES.map(|it| it.parse().expect("a subnet")))?;
         host::reconcile()
     }
 
@@ -88,26 +93,29 @@ impl Ingress {
     }
 
     /// Reads the published ports from the table; returns `None` if the table is missing or incomplete.
-    pub(in crate::kernel) fn read_ports(
-        &self,
-    ) -> Result<Option<BTreeSet<Published>>, RequestError> {
+    pub(in crate::kernel) fn read_ports(&self) -> Result<Option<Ports>, RequestError> {
         let Some(objects) = nft::list(None, TABLE)? else {
             return Ok(None);
         };
-        let mut ports = BTreeSet::new();
-        for set in objects.iter().filter_map(|object| object.get("set")) {
-            let is_v6 = set["name"] == "ports6";
-            let found = nft::elements(set).filter_map(nft::parse_port);
-            ports.extend(found.map(|(protocol, port)| Published {
+        let maps = objects.iter().filter_map(|object| object.get("map"));
+        let ports = maps.clone().flat_map(nft::elements).filter_map(|element| {
+            let (protocol, port) = nft::parse_port(&element[0])?;
+            let to = element[1].as_str()?.parse().ok()?;
+            let link = UplinkNumber::of_inner(to)?;
+            let is_v6 = to.is_ipv6();
+            let port = Published {
                 is_v6,
                 protocol,
                 port,
-            }));
-        }
+            };
+            Some((port, link))
+        });
         let mut untracked = self.untracked_chains();
-        let is_intact = nft::has_rules(&objects, &RULES)
+        // Release 86a5d80 has sets in their place.
+        let is_intact = maps.count() == 2
+            && nft::has_rules(&objects, &RULES)
             && untracked.all(|(chain, ..)| nft::has_rules(&objects, &[(&chain, 1)]));
-        Ok(is_intact.then_some(ports))
+        Ok(is_intact.then(|| ports.collect()))
     }
 
     /// Returns commands that create the table again.
@@ -116,7 +124,6 @@ impl Ingress {
     /// link. Otherwise the replies would bypass the host. Containers cannot open connections to the host or beyond it,
     /// except to published ports. Neighbour discovery on the link is allowed, because IPv6 uses packets for it.
     fn table_definition(&self) -> String {
-        let (v4, v6) = (UPLINK.v4[1], UPLINK.v6[1]);
         let untracked: String = self
             .untracked_chains()
             .map(|(chain, hook, port)| {
@@ -128,18 +135,18 @@ impl Ingress {
             .collect();
         format!(
             "table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{
-  set ports4 {{ type inet_proto . inet_service; }}
-  set ports6 {{ type inet_proto . inet_service; }}{untracked}
+  map ports4 {{ type inet_proto . inet_service : ipv4_addr; }}
+  map ports6 {{ type inet_proto . inet_service : ipv6_addr; }}{untracked}
   chain choose {{
-    meta nfproto ipv4 meta l4proto . th dport @ports4 fib daddr type local dnat ip to {v4}
-    meta nfproto ipv6 meta l4proto . th dport @ports6 fib daddr type local dnat ip6 to {v6}
+    meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @ports4
+    meta nfproto ipv6 ip6 daddr != ::1 fib daddr type local dnat ip6 to meta l4proto . th dport map @ports6
   }}
   chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; jump choose; }}
   chain output {{ type nat hook output priority -100; policy accept; jump choose; }}
   chain postrouting {{
     type nat hook postrouting priority srcnat; policy accept;
-    oifname \"{HOST_END}\" fib saddr type local masquerade
-    oifname \"{HOST_END}\" iifname \"{HOST_END}\" masquerade
+    oifname \"{UPLINK_PREFIX}*\" fib saddr type local masquerade
+    oifname \"{UPLINK_PREFIX}*\" iifname \"{UPLINK_PREFIX}*\" masquerade
   }}
   chain begin {{
     ct state established,related accept
@@ -147,31 +154,50 @@ impl Ingress {
     icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
     drop
   }}
-  chain input {{ type filter hook input priority filter; policy accept; iifname \"{HOST_END}\" jump begin; }}
-  chain forward {{ type filter hook forward priority filter; policy accept; iifname \"{HOST_END}\" jump begin; }}
+  chain input {{ type filter hook input priority filter; policy accept; iifname \"{UPLINK_PREFIX}*\" jump begin; }}
+  chain forward {{ type filter hook forward priority filter; policy accept; iifname \"{UPLINK_PREFIX}*\" jump begin; }}
 }}\n"
         )
     }
 }
 
-/// Makes the tracked flows follow these ports, which are all that the table has.
-fn follow<'a>(ports: impl IntoIterator<Item = &'a Published>) -> Result<(), RequestError> {
-    let targets = [IpAddr::from(UPLINK.v4[1]), IpAddr::from(UPLINK.v6[1])];
-    let ports = ports.into_iter().map(|port| ForwardedPort {
+/// Runs a script, and turns the `known` ports into the `wanted` ones in the same transaction.
+fn change(mut script: String, known: &Ports, wanted: &Ports) -> Result<(), RequestError> {
+    for (verb, from, other) in [("delete", known, wanted), ("add", wanted, known)] {
+        for (port, to) in from.iter().filter(|(port, to)| other.get(port) != Some(to)) {
+            let version = if port.is_v6 { 6 } else { 4 };
+            let mut element = format!("{} . {}", port.protocol.name(), port.port);
+            if verb == "add" {
+                element = format!("{element} : {}", to.inner(port.is_v6));
+            }
+            writeln!(
+                script,
+                "{verb} element inet {TABLE} ports{version} {{ {element} }}"
+            )
+            .expect("writing to a string cannot fail");
+        }
+    }
+    if script.is_empty() {
+        return Ok(());
+    }
+    nft::apply(None, &script)?;
+    // A table that is created again lacks the ports of networks that have not been synced yet. Their flows stay.
+    let links: BTreeSet<_> = known.values().chain(wanted.values()).copied().collect();
+    follow(wanted, links)
+}
+
+/// Makes the tracked flows through some links follow these ports, which are all that those have.
+fn follow(
+    ports: &Ports,
+    links: impl IntoIterator<Item = UplinkNumber>,
+) -> Result<(), RequestError> {
+    let ports = ports.iter().map(|(port, to)| ForwardedPort {
         protocol: port.protocol,
         host_ip: None,
         host_port: port.port,
-        to: (targets[usize::from(port.is_v6)], port.port).into(),
+        to: (to.inner(port.is_v6), port.port).into(),
     });
-    flows::follow(&ports.collect::<Vec<_>>(), &targets.map(IpNet::from))
-}
-
-fn write_element(script: &mut String, verb: &str, published: Published) {
-    let version = if published.is_v6 { 6 } else { 4 };
-    let (protocol, port) = (published.protocol.name(), published.port);
-    writeln!(
-        script,
-        "{verb} element inet {TABLE} ports{version} {{ {protocol} . {port} }}"
-    )
-    .expect("writing to a string cannot fail");
+    let targets = links.into_iter();
+    let targets = targets.flat_map(|link| [false, true].map(|it| IpNet::from(link.inner(it))));
+    flows::follow(&ports.collect::<Vec<_>>(), &targets.collect::<Vec<_>>())
 }

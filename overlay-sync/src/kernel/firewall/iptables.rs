@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use tracing::warn;
 
-use super::super::balancer::HOST_END;
+use super::super::balancer::UplinkNumber;
 use super::super::socket::RequestError;
 use super::host::OwnLink;
 use super::table;
@@ -193,7 +193,7 @@ fn plan(listed: &str, links: &[&str]) -> Vec<String> {
     // Release 86a5d80 has put the rules of its bridges before those of the operator.
     let old = links
         .iter()
-        .filter(|link| **link != HOST_END)
+        .filter(|link| UplinkNumber::of_name(link).is_none())
         .flat_map(accepts);
     let old = old.filter(|rule| has(&format!("-A {DOCKER_CHAIN} {rule}")));
     commands.extend(old.map(|rule| format!("-D {DOCKER_CHAIN} {rule}")));

@@ -21,7 +21,7 @@ pub(super) mod ingress;
 mod iptables;
 mod keeper;
 mod others;
-mod table;
+pub(super) mod table;
 mod tunnels;
 
 pub use self::keeper::{Firewall, Members, clear};

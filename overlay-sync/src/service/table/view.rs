@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use networkdb::Key;
 
-use super::{FrontendRejection, Rank, Services};
+use super::{FrontendRejection, Rank, Services, Standing};
 use crate::record::PortConfig;
-use crate::service::{Forwarding, Frontend, Published, Target, VirtualService};
+use crate::service::{DefinedService, Forwarding, Frontend, Published, Target, VirtualService};
 
 /// State of a backend.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -32,7 +32,9 @@ pub struct Backend {
 /// State of a service, combined from its records.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ServiceView {
-    pub(super) rank: Rank,
+    pub(super) rank: Standing,
+    /// Active backends that this host does not reach, if it reaches others.
+    avoided: BTreeSet<IpAddr>,
     /// Name of the service.
     pub name: String,
     /// Virtual IP.
@@ -51,18 +53,57 @@ pub struct ServiceView {
     pub(super) rejected_frontends: BTreeMap<Frontend, FrontendRejection>,
 }
 
+impl ServiceView {
+    /// Returns true if it has a definition. Its frontends then exist without backends, and refuse connections.
+    pub(super) fn is_defined(&self) -> bool {
+        matches!(self.rank, Standing::Defined(_))
+    }
+}
+
 impl Services {
-    /// Combines the records of a service; returns `None` without records.
-    pub(super) fn view(&self, id: &str) -> Option<ServiceView> {
-        let keys = self.by_service.get(id)?;
+    /// Returns the settings of a service, from its definition or its newest record.
+    fn settings(&self, id: &str, keys: &BTreeSet<Key>) -> Option<(Standing, DefinedService)> {
+        if let Some(defined) = self.defined.get(id) {
+            return Some((Standing::Defined(id.to_owned()), defined.clone()));
+        }
         let rank = keys.iter().filter_map(|key| self.rank(key)).max()?;
         let newest = self.record(&rank.1)?;
-        let (backends, lost_addresses) = self.backends(id, keys);
-        let mut view = ServiceView {
+        let settings = DefinedService {
             name: newest.service_name.clone(),
             vip: newest.virtual_ip,
             ports: newest.ingress_ports.clone(),
             aliases: newest.aliases.clone(),
+        };
+        Some((Standing::Recorded(rank), settings))
+    }
+
+    /// Returns the active backends on unreachable hosts, or none if there are no others.
+    fn avoided(&self, backends: &BTreeMap<IpAddr, Backend>) -> BTreeSet<IpAddr> {
+        if self.unreachable.is_empty() {
+            return BTreeSet::new();
+        }
+        let active = backends.iter();
+        let active = active.filter(|(_, backend)| backend.state == BackendState::Active);
+        let (avoided, others): (Vec<_>, Vec<_>) = active.partition(|(_, backend)| {
+            let claim = self.claims.get(&backend.key);
+            claim.is_some_and(|claim| self.unreachable.contains(&claim.owner))
+        });
+        let avoided = avoided.into_iter().filter(|_| !others.is_empty());
+        avoided.map(|(ip, _)| *ip).collect()
+    }
+
+    /// Combines the definition and the records of a service; returns `None` without both.
+    pub(super) fn view(&self, id: &str) -> Option<ServiceView> {
+        let none = BTreeSet::new();
+        let keys = self.by_service.get(id).unwrap_or(&none);
+        let (rank, settings) = self.settings(id, keys)?;
+        let (backends, lost_addresses) = self.backends(id, keys);
+        let mut view = ServiceView {
+            name: settings.name,
+            vip: settings.vip,
+            ports: settings.ports,
+            aliases: settings.aliases,
+            avoided: self.avoided(&backends),
             rank,
             backends,
             lost_addresses,
@@ -76,7 +117,7 @@ impl Services {
                 None => self.add_vip(&mut view, vip),
             }
         }
-        if self.config.ingress {
+        if self.publishes(&view) {
             self.add_ports(&mut view);
         }
         Some(view)
@@ -145,7 +186,7 @@ impl Services {
 
     /// Returns the weight of a backend. Returns `None` if it must not get connections, or if the balancer has no source
     /// address for it yet.
-    fn weight(&self, ip: IpAddr, backend: &Backend, forwarding: Forwarding) -> Option<u32> {
+    fn weight(&self, view: &ServiceView, ip: IpAddr, forwarding: Forwarding) -> Option<u32> {
         let has_source = || {
             let subnet = self.subnet_of(ip).map(|(subnet, _)| subnet);
             subnet.is_some_and(|subnet| self.sources.contains_key(&subnet))
@@ -153,8 +194,8 @@ impl Services {
         if forwarding == Forwarding::Nat && !has_source() {
             return None;
         }
-        match backend.state {
-            BackendState::Active => Some(1),
+        match view.backends.get(&ip)?.state {
+            BackendState::Active => Some((!view.avoided.contains(&ip)).into()),
             BackendState::Draining => Some(0),
             BackendState::Drained => None,
         }
@@ -166,12 +207,12 @@ impl Services {
             .backends
             .iter()
             .filter(|(ip, _)| ip.is_ipv4() == vip.is_ipv4());
-        let targets = same.filter_map(|(ip, backend)| {
-            let weight = self.weight(*ip, backend, forwarding)?;
+        let targets = same.filter_map(|(ip, _)| {
+            let weight = self.weight(view, *ip, forwarding)?;
             Some((Target { ip: *ip, port: 0 }, weight))
         });
         let service = self.service(forwarding, targets.collect());
-        if !service.targets.is_empty() {
+        if !service.targets.is_empty() || view.is_defined() {
             view.frontends.insert(Frontend::Address(vip), service);
         }
     }
@@ -179,20 +220,28 @@ impl Services {
     fn add_ports(&self, view: &mut ServiceView) {
         let mut found: BTreeMap<Frontend, BTreeMap<Target, u32>> = BTreeMap::new();
         for port in view.ports.iter().filter(|port| port.published_port != 0) {
-            for (ip, backend) in &view.backends {
-                let Some(weight) = self.weight(*ip, backend, Forwarding::Nat) else {
-                    continue;
-                };
-                let frontend = Frontend::Published(Published {
+            let frontend = |ip: IpAddr| {
+                Frontend::Published(Published {
                     is_v6: ip.is_ipv6(),
                     protocol: port.protocol,
                     port: port.published_port,
-                });
+                })
+            };
+            for subnet in self.config.subnets().filter(|_| view.is_defined()) {
+                found.entry(frontend(subnet.addr())).or_default();
+            }
+            for (ip, backend) in &view.backends {
+                let Some(weight) = self.weight(view, *ip, Forwarding::Nat) else {
+                    continue;
+                };
                 let target = Target {
                     ip: *ip,
-                    port: self.target_port(&backend.key, port),
+                    port: self.target_port((!view.is_defined()).then_some(&backend.key), port),
                 };
-                found.entry(frontend).or_default().insert(target, weight);
+                found
+                    .entry(frontend(*ip))
+                    .or_default()
+                    .insert(target, weight);
             }
         }
         let services = found.into_iter();
@@ -201,10 +250,10 @@ impl Services {
         view.frontends.extend(services);
     }
 
-    /// Returns the port of a backend behind a published port. Its own record takes precedence over the newest one. As
+    /// Returns the port of a backend behind a published port. The record with the key takes precedence over the newest one. As
     /// in Docker, 0 means the published port.
-    fn target_port(&self, key: &Key, port: &PortConfig) -> u16 {
-        let own = self.record(key).and_then(|record| {
+    fn target_port(&self, key: Option<&Key>, port: &PortConfig) -> u16 {
+        let own = key.and_then(|key| self.record(key)).and_then(|record| {
             let mut ports = record.ingress_ports.iter();
             ports.find(|own| {
                 (own.protocol, own.published_port) == (port.protocol, port.published_port)

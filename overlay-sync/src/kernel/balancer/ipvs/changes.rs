@@ -7,16 +7,25 @@ use std::net::IpAddr;
 use rustix::io::Errno;
 
 use super::super::genl::{Family, Message};
+use super::super::{Place, UplinkNumber};
 use super::marks::Marks;
 use super::message::{self, Command, Destination, Key, ServiceSettings};
-use super::{FreeIndices, IpvsSocket, is_ours, key_of, mark_key, mark_of, port_indices, request};
+use super::{
+    FreeIndices, IpvsSocket, is_ours, key_of, mark_key, mark_of, port_indices, published, request,
+};
 use crate::kernel::socket::{Request, RequestError, Socket};
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Target, VirtualService};
 
 /// Applies operations in a namespace. Returns the positions and errors of those that failed.
-pub(super) fn apply(namespace: &File, ops: &[ServiceOp]) -> Vec<(usize, RequestError)> {
-    let mut changes = Changes::new(ops);
+pub(super) fn apply(
+    (namespace, uplink): Place<'_>,
+    ops: &[ServiceOp],
+) -> Vec<(usize, RequestError)> {
+    let mut changes = Changes {
+        uplink,
+        ..Changes::new(ops)
+    };
     if changes.ops.is_empty() {
         return Vec::new();
     }
@@ -36,6 +45,7 @@ pub(super) struct Changes<'a> {
     pub(super) ops: BTreeMap<Frontend, (usize, Option<&'a VirtualService>)>,
     /// Requests to the kernel, with the position of the operation that caused them.
     requests: Vec<(Option<usize>, Request<Message>)>,
+    uplink: UplinkNumber,
     /// Failed operations.
     refused: BTreeMap<usize, RequestError>,
 }
@@ -55,6 +65,7 @@ impl<'a> Changes<'a> {
         });
         Self {
             ops: selected.collect(),
+            uplink: UplinkNumber::default(),
             requests: Vec::new(),
             refused: BTreeMap::new(),
         }
@@ -64,12 +75,13 @@ impl<'a> Changes<'a> {
         let marks = Marks::read(namespace)?;
         let services = ipvs.services()?;
         let mut orphans = Orphans::find(&marks, &services, ipvs)?;
-        let numbers = port_indices(&marks, &services);
+        let numbers = port_indices(&marks, &services, self.uplink);
         let taken = services.keys().filter_map(|key| mark_of(*key));
         let taken = taken.chain(marks.by_ip.values().copied());
         let mut free = FreeIndices::new(taken.chain(numbers.values().copied()));
         let mut wanted = marks.by_ip.clone();
         wanted.retain(|ip, mark| services.contains_key(&mark_key(*ip, *mark)));
+        self.push_request(None, message::idle_timeout(ipvs.family));
         for (frontend, (at, service)) in self.ops.clone() {
             let index = match frontend {
                 Frontend::Address(ip) => marks.by_ip.get(&ip).copied(),
@@ -86,7 +98,11 @@ impl<'a> Changes<'a> {
             }
             self.set(at, (frontend, index), service, &services, ipvs)?;
         }
-        for key in orphans.0.into_keys() {
+        // The namespace had another uplink before.
+        let (uplink, keys) = (self.uplink, services.keys().copied());
+        let ports = keys.filter(|key| mark_of(*key).is_none() && is_ours(*key));
+        let earlier = ports.filter(|key| published(*key, uplink).is_none());
+        for key in orphans.0.into_keys().chain(earlier) {
             let message = message::for_service(ipvs.family, Command::DeleteService, key);
             self.push_request(None, message);
         }
@@ -97,7 +113,7 @@ impl<'a> Changes<'a> {
 
     fn remove(&mut self, at: usize, frontend: Frontend, index: Option<u32>, family: Family) {
         if let Some(index) = index {
-            let key = key_of(frontend, index);
+            let key = key_of(frontend, index, self.uplink);
             self.push_request(
                 Some(at),
                 message::for_service(family, Command::DeleteService, key),
@@ -115,7 +131,7 @@ impl<'a> Changes<'a> {
         services: &BTreeMap<Key, ServiceSettings>,
         ipvs: &mut IpvsSocket,
     ) -> Result<(), RequestError> {
-        let (key, family) = (key_of(frontend, index), ipvs.family);
+        let (key, family) = (key_of(frontend, index, self.uplink), ipvs.family);
         let settings = ServiceSettings {
             scheduler: Some(service.scheduler),
             forwarding: service.forwarding,

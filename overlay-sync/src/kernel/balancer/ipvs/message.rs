@@ -79,6 +79,8 @@ pub(super) enum Command {
     DeleteDestination = 7,
     /// `IPVS_CMD_GET_DEST`.
     GetDestination = 8,
+    /// `IPVS_CMD_SET_CONFIG`.
+    SetConfig = 12,
 }
 
 /// Identifies a service by the packets that it applies to.
@@ -126,6 +128,15 @@ pub(super) struct Destination {
     pub(super) active: u32,
     /// Connections that are being opened or have ended, and all UDP exchanges.
     pub(super) inactive: u32,
+}
+
+/// Creates the message that lets idle TCP connections last as long as in connection tracking. The default is 15 minutes.
+pub(super) fn idle_timeout(family: Family) -> Message {
+    /// `IPVS_CMD_ATTR_TIMEOUT_TCP`.
+    const TIMEOUT_TCP: u16 = 4;
+    const SECONDS: u32 = 5 * 24 * 3_600;
+    let timeout = (TIMEOUT_TCP, SECONDS.to_ne_bytes().to_vec());
+    build_message(family, Command::SetConfig, &[timeout])
 }
 
 /// Creates a message that identifies a service.

@@ -30,7 +30,7 @@ use rustix::io::Errno;
 use self::marks::Marks;
 use self::message::{Command, Destination, Key, ServiceSettings};
 use super::genl::{Family, Message};
-use super::{INDEX_MIN, TargetSelector, nft};
+use super::{INDEX_MIN, Place, TargetSelector, UplinkNumber, nft};
 use crate::kernel::netns;
 use crate::kernel::socket::{Request, RequestError, Socket};
 use crate::record::Protocol;
@@ -88,10 +88,10 @@ impl TargetSelector for Ipvs {
 
     fn read(
         &mut self,
-        namespace: &File,
+        (namespace, uplink): Place<'_>,
     ) -> Result<BTreeMap<Frontend, (u32, VirtualService)>, RequestError> {
         let mut ipvs = IpvsSocket::open(namespace)?;
-        let known = ipvs.frontends(namespace)?;
+        let known = ipvs.frontends((namespace, uplink))?;
         let read = known.into_iter().map(|(frontend, (key, settings))| {
             let service = to_virtual_service(&settings, &ipvs.destinations(key)?);
             Ok((frontend, (settings.index, service)))
@@ -101,12 +101,12 @@ impl TargetSelector for Ipvs {
 
     fn apply(
         &mut self,
-        namespace: &File,
+        (namespace, uplink): Place<'_>,
         script: &str,
         ops: &[ServiceOp],
     ) -> Result<Vec<(usize, RequestError)>, RequestError> {
         nft::apply(Some(namespace), script)?;
-        Ok(changes::apply(namespace, ops))
+        Ok(changes::apply((namespace, uplink), ops))
     }
 
     /// Counts established connections. UDP has no such state. For published UDP ports, all exchanges that the kernel
@@ -114,10 +114,10 @@ impl TargetSelector for Ipvs {
     /// because they cannot be distinguished from ended TCP connections.
     fn connections(
         &mut self,
-        namespace: &File,
+        (namespace, uplink): Place<'_>,
     ) -> Result<BTreeMap<(Frontend, Target), u64>, RequestError> {
         let mut ipvs = IpvsSocket::open(namespace)?;
-        let known = ipvs.frontends(namespace)?;
+        let known = ipvs.frontends((namespace, uplink))?;
         let mut counts = BTreeMap::new();
         for (frontend, (key, _)) in known {
             let is_of_datagrams = matches!(
@@ -200,7 +200,7 @@ impl IpvsSocket {
     /// Reads our complete frontends, with their service keys and settings.
     fn frontends(
         &mut self,
-        namespace: &File,
+        (namespace, uplink): Place<'_>,
     ) -> Result<BTreeMap<Frontend, (Key, ServiceSettings)>, RequestError> {
         let services = self.services()?;
         let is_marked = |key: &Key| matches!(key, Key::Mark { .. });
@@ -209,7 +209,7 @@ impl IpvsSocket {
             // Reading the marks takes longer than everything else.
             false => Marks::default(),
         };
-        Ok(marked_and_published(&marks, &services))
+        Ok(marked_and_published(&marks, &services, uplink))
     }
 }
 
@@ -217,6 +217,7 @@ impl IpvsSocket {
 fn marked_and_published(
     marks: &Marks,
     services: &BTreeMap<Key, ServiceSettings>,
+    uplink: UplinkNumber,
 ) -> BTreeMap<Frontend, (Key, ServiceSettings)> {
     let mut known = BTreeMap::new();
     let marked = marks.by_ip.iter().filter(|_| marks.is_intact);
@@ -230,8 +231,8 @@ fn marked_and_published(
             known.insert(Frontend::Address(*ip), (key, settings));
         }
     }
-    for (published, index) in port_indices(marks, services) {
-        let key = port_key(published);
+    for (published, index) in port_indices(marks, services, uplink) {
+        let key = port_key(published, uplink);
         let settings = ServiceSettings {
             index,
             ..services[&key]
@@ -245,9 +246,11 @@ fn marked_and_published(
 fn port_indices(
     marks: &Marks,
     services: &BTreeMap<Key, ServiceSettings>,
+    uplink: UplinkNumber,
 ) -> BTreeMap<Published, u32> {
     let ports = services.iter();
-    let ports = ports.filter_map(|(key, settings)| Some((published(*key)?, settings.index)));
+    let ports =
+        ports.filter_map(|(key, settings)| Some((published(*key, uplink)?, settings.index)));
     let mut free = FreeIndices::new(marks.by_ip.values().copied());
     let (kept, missing): (Vec<_>, Vec<_>) =
         ports.partition(|(_, index)| *index >= INDEX_MIN && free.taken.insert(*index));
@@ -292,10 +295,10 @@ fn to_virtual_service(settings: &ServiceSettings, destinations: &[Destination]) 
     }
 }
 
-fn key_of(frontend: Frontend, index: u32) -> Key {
+fn key_of(frontend: Frontend, index: u32, uplink: UplinkNumber) -> Key {
     match frontend {
         Frontend::Address(ip) => mark_key(ip, index),
-        Frontend::Published(published) => port_key(published),
+        Frontend::Published(published) => port_key(published, uplink),
     }
 }
 
@@ -313,16 +316,16 @@ fn mark_of(key: Key) -> Option<u32> {
     }
 }
 
-fn port_key(published: Published) -> Key {
+fn port_key(published: Published, uplink: UplinkNumber) -> Key {
     Key::Port {
         protocol: published.protocol.number(),
-        ip: Frontend::Published(published).ip(),
+        ip: uplink.inner(published.is_v6),
         port: published.port,
     }
 }
 
-/// Returns the published port of a service; `None` if the service is not ours.
-fn published(key: Key) -> Option<Published> {
+/// Returns the published port of a service; `None` if the service is not one of this uplink.
+fn published(key: Key, uplink: UplinkNumber) -> Option<Published> {
     let Key::Port { protocol, ip, port } = key else {
         return None;
     };
@@ -332,14 +335,14 @@ fn published(key: Key) -> Option<Published> {
         protocol: all.into_iter().find(|known| known.number() == protocol)?,
         port,
     };
-    (port_key(published) == key).then_some(published)
+    (port_key(published, uplink) == key).then_some(published)
 }
 
 /// Returns true if the service has one of our marks or belongs to a published port.
 fn is_ours(key: Key) -> bool {
     match key {
         Key::Mark { mark, .. } => mark >= INDEX_MIN,
-        Key::Port { .. } => published(key).is_some(),
+        Key::Port { ip, .. } => UplinkNumber::of_inner(ip).is_some(),
     }
 }
 

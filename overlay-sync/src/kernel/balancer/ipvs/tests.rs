@@ -47,11 +47,11 @@ fn only_complete_frontends_are_returned() {
         (mark_key(ip("10.0.0.1"), 300), settings(300)),
     ];
     let services = services.into();
-    let found = marked_and_published(&marks, &services);
+    let found = marked_and_published(&marks, &services, UplinkNumber::default());
     let frontends: Vec<_> = found.keys().copied().collect();
     assert_eq!(frontends, [Frontend::Address(ip("10.0.0.1"))]);
     marks.is_intact = false;
-    assert!(marked_and_published(&marks, &services).is_empty());
+    assert!(marked_and_published(&marks, &services, UplinkNumber::default()).is_empty());
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn port_numbers_are_stable_and_unique() {
     ];
     let mut services: BTreeMap<_, _> = ports
         .iter()
-        .map(|(port, index)| (port_key(*port), settings(*index)))
+        .map(|(port, index)| (port_key(*port, UplinkNumber::default()), settings(*index)))
         .collect();
     let foreign = Key::Port {
         protocol: 6,
@@ -77,7 +77,9 @@ fn port_numbers_are_stable_and_unique() {
         port: 80,
     };
     services.insert(foreign, settings(0));
-    let numbers: Vec<_> = port_indices(&marks, &services).into_values().collect();
+    let numbers: Vec<_> = port_indices(&marks, &services, UplinkNumber::default())
+        .into_values()
+        .collect();
     assert_eq!(numbers, [258, 257, 260, 261]);
 }
 

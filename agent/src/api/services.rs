@@ -1,0 +1,193 @@
+//! Services of `/v1/definitions` with their checks and containers, and the requests for them.
+//!
+//! The types of [`definitions`](super::definitions) read and write the same resources without those.
+
+use std::net::IpAddr;
+
+use diagnostic::{Call, Method};
+use libnetwork::Name;
+use libnetwork::services::Check;
+use overlay_sync::record::PortConfig;
+use serde::{Deserialize, Deserializer, Serialize};
+use utoipa::ToSchema;
+
+use super::definitions::{EndpointMode, ServiceDefinition};
+
+/// The services of the cluster.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[schema(as = ServiceDefinitions)]
+#[non_exhaustive]
+pub struct ServiceList {
+    /// The services, sorted by the id of their network and their name.
+    pub services: Vec<ServiceDetails>,
+}
+
+/// A service with its options and containers.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct ServiceDetails {
+    /// The service.
+    #[serde(flatten)]
+    pub definition: ServiceDefinition,
+    /// Check of its containers, as `tcp:PORT` or `http:PORT/PATH`; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, required = false, nullable = false)]
+    pub check: Option<Check>,
+    /// True if the labels of a container have defined it. It then ends with its last container.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub from_labels: bool,
+    /// Its containers on live hosts, sorted by host and name; absent if this host is not in its network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub containers: Option<Vec<ServiceContainer>>,
+    /// Problems of a service that was just created or changed; absent if there are none, and in other answers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
+}
+
+/// A container of a service.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct ServiceContainer {
+    /// Its name.
+    pub name: String,
+    /// The node of its host.
+    pub node: String,
+    /// Its addresses.
+    #[schema(value_type = Vec<String>)]
+    pub addresses: Vec<IpAddr>,
+    /// True if it gets new connections.
+    pub ready: bool,
+}
+
+/// A service to create.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[schema(as = NewService)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ServiceRequest {
+    /// Id or name of the network.
+    pub network: String,
+    /// The name.
+    #[schema(value_type = String, pattern = r"^[A-Za-z0-9][A-Za-z0-9_.\-]{0,127}$(?!\n)")]
+    pub name: Name,
+    /// Meaning of the names of the service.
+    #[serde(default)]
+    pub endpoint_mode: EndpointMode,
+    /// Virtual IP. The agent chooses it if it is absent. Not allowed with the endpoint mode `dnsrr`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub vip: Option<IpAddr>,
+    /// Additional names.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub aliases: Vec<Name>,
+    /// Published ports. Each belongs to one service of the cluster.
+    #[serde(default)]
+    pub ports: Vec<PortConfig>,
+    /// Check of its containers, as `tcp:PORT` or `http:PORT/PATH`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub check: Option<Check>,
+}
+
+/// The settings of a service that can change. Absent aliases and ports are removed.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[schema(as = ServiceSettings)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ServiceChange {
+    /// Additional names.
+    #[schema(value_type = Vec<String>)]
+    pub aliases: Vec<Name>,
+    /// Published ports.
+    pub ports: Vec<PortConfig>,
+    /// Check of its containers. `null` removes it; if it is absent, it stays.
+    #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub check: Option<Option<Check>>,
+}
+
+/// The service of an endpoint.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Membership {
+    /// Name of a service in the network of the endpoint.
+    #[schema(value_type = String)]
+    pub service: Name,
+}
+
+impl ServiceList {
+    /// Requests all services.
+    #[must_use]
+    pub fn get() -> Call<Self> {
+        Call::get(&["definitions", "services"])
+    }
+}
+
+impl ServiceDetails {
+    /// Requests a service of a network, which is given by id or name.
+    #[must_use]
+    pub fn get(network: &str, service: &str) -> Call<Self> {
+        Call::get(&["definitions", "services", network, service])
+    }
+}
+
+impl From<libnetwork::ServiceDefinition> for ServiceDetails {
+    fn from(service: libnetwork::ServiceDefinition) -> Self {
+        let options = service.options();
+        Self {
+            definition: service.into(),
+            check: options.check,
+            from_labels: options.is_from_labels,
+            containers: None,
+            warnings: Vec::new(),
+        }
+    }
+}
+
+impl ServiceRequest {
+    /// Returns a service with a free VIP and no other settings.
+    #[must_use]
+    pub fn new(network: String, name: Name) -> Self {
+        Self {
+            network,
+            name,
+            endpoint_mode: EndpointMode::Vip,
+            vip: None,
+            aliases: Vec::new(),
+            ports: Vec::new(),
+            check: None,
+        }
+    }
+
+    /// Requests to create this service.
+    #[must_use]
+    pub fn create(&self) -> Call<ServiceDetails> {
+        Call::new(Method::POST, &["definitions", "services"]).with_body(self)
+    }
+}
+
+impl ServiceChange {
+    /// Requests to replace the settings of a service.
+    #[must_use]
+    pub fn put(&self, network: &str, service: &str) -> Call<ServiceDetails> {
+        let path = ["definitions", "services", network, service];
+        Call::new(Method::PUT, &path).with_body(self)
+    }
+}
+
+/// Requests to add an endpoint of this host to a service.
+#[must_use]
+pub fn join(network: &str, endpoint: &Name, service: Name) -> Call<()> {
+    let path = ["endpoints", network, endpoint.as_str(), "service"];
+    Call::new(Method::PUT, &path).with_body(&Membership { service })
+}
+
+/// Tells `null` from an absent member.
+fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<Check>>, D::Error> {
+    Option::deserialize(from).map(Some)
+}

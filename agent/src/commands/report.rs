@@ -1,0 +1,63 @@
+//! Output and exit codes that the commands for definitions share.
+
+use std::fmt;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result};
+use diagnostic::{Client, ClientError};
+use serde::Serialize;
+
+use crate::{print_error, print_line};
+
+/// Exit code if the agent did not answer.
+const EXIT_NO_ANSWER: u8 = 3;
+
+/// A request that the agent would accept without doing what the user wants. Nothing has changed.
+#[derive(Debug)]
+pub(super) struct Refused(pub(super) String);
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Refused {}
+
+/// Prints why a command has failed, if so, and returns its exit code.
+pub(super) fn exit_code(client: &Client, done: Result<()>) -> ExitCode {
+    let Err(error) = done else {
+        return ExitCode::SUCCESS;
+    };
+    if let Some(Refused(reason)) = error.downcast_ref() {
+        print_error(reason);
+        return ExitCode::FAILURE;
+    }
+    if let Some(ClientError::Refused(problem)) = error.downcast_ref() {
+        print_error(&problem.to_string());
+        return ExitCode::FAILURE;
+    }
+    print_error(&agent::describe(client, &error));
+    ExitCode::from(EXIT_NO_ANSWER)
+}
+
+/// Prints rows in columns.
+pub(super) fn print_table<const N: usize>(
+    head: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) {
+    let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or_default());
+    for row in &rows {
+        let cells = row.iter().zip(widths);
+        let cells = cells.map(|(cell, width)| format!("{cell:width$}  "));
+        print_line(cells.collect::<String>().trim_end());
+    }
+}
+
+pub(super) fn print_json(value: &impl Serialize) -> Result<()> {
+    let text = serde_json::to_string_pretty(value).context("cannot format the result")?;
+    print_line(&text);
+    Ok(())
+}

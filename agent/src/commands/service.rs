@@ -1,0 +1,298 @@
+//! `networkdb service`: creates, changes, lists, shows and removes services.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+
+use agent::api::definitions::{EndpointMode, NetworkDefinition, ServiceDefinition};
+use agent::api::networks::NetworkList;
+use agent::api::services::{ServiceChange, ServiceDetails, ServiceList, ServiceRequest};
+use anyhow::Result;
+use diagnostic::Client;
+use libnetwork::services::ports_text;
+use networkdb::NetworkId;
+use overlay_sync::record::PortConfig;
+
+use super::args::{
+    CreateServiceArgs, Mode, OutputFormat, Ports, Scope, ServiceAction, UpdateServiceArgs,
+};
+use super::report::{Refused, exit_code, print_json, print_table};
+use crate::names::{line, shown};
+use crate::{print_error, print_line};
+
+/// The services in a scope.
+struct Found {
+    services: Vec<ServiceDetails>,
+    /// Names of the networks.
+    networks: BTreeMap<NetworkId, String>,
+}
+
+/// Runs the command.
+pub(crate) async fn run(action: &ServiceAction) -> Result<ExitCode> {
+    let server = match action {
+        ServiceAction::Create(args) => &args.server,
+        ServiceAction::Update(args) => &args.scope.server,
+        ServiceAction::Ls(scope) => &scope.server,
+        ServiceAction::Inspect(args) | ServiceAction::Rm(args) => &args.scope.server,
+    };
+    let client = server.client()?;
+    let done = match action {
+        ServiceAction::Create(args) => create(&client, args).await,
+        ServiceAction::Update(args) => update(&client, args).await,
+        ServiceAction::Ls(scope) => list(&client, scope).await,
+        ServiceAction::Inspect(args) => inspect(&client, &args.services, &args.scope).await,
+        ServiceAction::Rm(args) => remove(&client, &args.services, &args.scope).await,
+    };
+    Ok(exit_code(&client, done))
+}
+
+impl Found {
+    async fn read(client: &Client, scope: &Scope) -> Result<Self> {
+        let mut services = agent::call(client, &ServiceList::get()).await?.services;
+        if let Some(network) = &scope.network {
+            // A service can outlive its network.
+            let is_id = services
+                .iter()
+                .any(|it| it.definition.network.as_str() == network);
+            let id = match is_id {
+                true => network.clone(),
+                false => agent::call(client, &NetworkDefinition::get(network))
+                    .await?
+                    .id
+                    .to_string(),
+            };
+            services.retain(|it| it.definition.network.as_str() == id);
+        }
+        let networks = agent::call(client, &NetworkList::get())
+            .await?
+            .networks
+            .into_iter();
+        let networks = networks.map(|it| (it.definition.id, it.definition.name.to_string()));
+        Ok(Self {
+            services,
+            networks: networks.collect(),
+        })
+    }
+
+    fn network(&self, service: &ServiceDetails) -> String {
+        let id = &service.definition.network;
+        self.networks
+            .get(id)
+            .cloned()
+            .unwrap_or_else(|| line(id.as_str()))
+    }
+
+    /// Returns the only service with a name.
+    fn named(&self, name: &str) -> Result<&ServiceDetails, Refused> {
+        let found = self
+            .services
+            .iter()
+            .filter(|it| it.definition.name.as_str() == name);
+        match found.collect::<Vec<_>>().as_slice() {
+            [only] => Ok(only),
+            [] => Err(Refused(format!("service {} is not defined", shown(name)))),
+            several => {
+                let networks: Vec<String> = several.iter().map(|it| self.network(it)).collect();
+                let networks = networks.join(", ");
+                Err(Refused(format!(
+                    "several networks have a service {name}: {networks}; add --network"
+                )))
+            }
+        }
+    }
+}
+
+fn all(flags: &[Ports]) -> Vec<PortConfig> {
+    flags.iter().flat_map(|it| it.0.iter().cloned()).collect()
+}
+
+async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
+    let mut new = ServiceRequest::new(args.network.clone(), args.name.clone());
+    (new.vip, new.check) = (args.vip, args.check.clone());
+    (new.ports, new.aliases) = (all(&args.publish), args.aliases.clone());
+    if args.endpoint_mode == Mode::Dnsrr {
+        new.endpoint_mode = EndpointMode::Dnsrr;
+    }
+    let mut service = agent::call(client, &new.create()).await?;
+    if service.from_labels {
+        let mut change = ServiceChange::default();
+        (change.ports, change.aliases) = (new.ports.clone(), new.aliases.clone());
+        change.check = Some(new.check.clone());
+        service = agent::call(client, &change.put(&args.network, args.name.as_str())).await?;
+    }
+    let held = &service.definition;
+    if BTreeSet::from_iter(&held.ports) != BTreeSet::from_iter(&new.ports)
+        || BTreeSet::from_iter(&held.aliases) != BTreeSet::from_iter(&new.aliases)
+        || service.check != new.check
+    {
+        let name = &args.name;
+        let reason = format!(
+            "service {name} exists with other settings; `networkdb service update` changes them"
+        );
+        return Err(Refused(reason).into());
+    }
+    print_written(&service, args.output)
+}
+
+async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
+    let found = Found::read(client, &args.scope).await?;
+    let held = &found.named(&args.name)?.definition;
+    let mut change = ServiceChange::default();
+    change.ports = match args.publish.is_empty() {
+        true => held.ports.clone(),
+        false => all(&args.publish),
+    };
+    let number = |port: &PortConfig| (port.published_port, port.protocol);
+    for port in all(&args.publish_rm) {
+        if !change.ports.iter().any(|it| number(it) == number(&port)) {
+            let (name, (port, protocol)) = (&held.name, number(&port));
+            let reason = format!(
+                "service {name} does not publish port {port}/{}",
+                protocol.name()
+            );
+            return Err(Refused(reason).into());
+        }
+    }
+    let replaced = all(&args.publish_rm)
+        .into_iter()
+        .chain(all(&args.publish_add));
+    let replaced: BTreeSet<_> = replaced.map(|port| number(&port)).collect();
+    change
+        .ports
+        .retain(|port| !replaced.contains(&number(port)));
+    change.ports.extend(all(&args.publish_add));
+    if let Some(alias) = args.alias_rm.iter().find(|it| !held.aliases.contains(it)) {
+        return Err(Refused(format!("service {} has no alias {alias}", held.name)).into());
+    }
+    let aliases = held.aliases.iter().filter(|it| !args.alias_rm.contains(it));
+    let aliases: BTreeSet<_> = aliases.chain(&args.alias_add).cloned().collect();
+    change.aliases = aliases.into_iter().collect();
+    change.check = (args.no_check || args.check.is_some()).then(|| args.check.clone());
+    let changed = change.put(held.network.as_str(), held.name.as_str());
+    print_written(&agent::call(client, &changed).await?, args.scope.output)
+}
+
+/// Prints a service that was created or changed, and its warnings.
+fn print_written(service: &ServiceDetails, output: OutputFormat) -> Result<()> {
+    for warning in &service.warnings {
+        print_error(&format!("warning: {}", line(warning)));
+    }
+    let ServiceDefinition { vip, name, .. } = &service.definition;
+    match output {
+        OutputFormat::Text => print_line(&vip.map_or(name.to_string(), |vip| vip.to_string())),
+        OutputFormat::Json => print_json(service)?,
+    }
+    Ok(())
+}
+
+async fn list(client: &Client, scope: &Scope) -> Result<()> {
+    let found = Found::read(client, scope).await?;
+    if scope.output == OutputFormat::Json {
+        return print_json(&found.services);
+    }
+    let rows = found.services.iter().map(|service| {
+        let ServiceDefinition {
+            name, vip, ports, ..
+        } = &service.definition;
+        let ready = service
+            .containers
+            .as_ref()
+            .map(|all| format!("{}/{}", all.iter().filter(|it| it.ready).count(), all.len()));
+        let vip = vip.map_or("-".to_owned(), |vip| vip.to_string());
+        let ready = ready.unwrap_or("?".to_owned());
+        [
+            name.to_string(),
+            found.network(service),
+            vip,
+            ready,
+            ports_text(ports),
+        ]
+    });
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort();
+    print_table(
+        ["NAME", "NETWORK", "VIP", "READY", "PORTS"],
+        rows.into_iter(),
+    );
+    Ok(())
+}
+
+async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()> {
+    let found = Found::read(client, scope).await?;
+    let services = names.iter().map(|name| found.named(name));
+    let services = services.collect::<Result<Vec<_>, _>>()?;
+    if scope.output == OutputFormat::Json {
+        return print_json(&services);
+    }
+    let print = |label: &str, value: &str| print_line(&format!("  {label:11}{value}"));
+    for service in services {
+        let definition = &service.definition;
+        print_line(&format!("{}:", definition.name));
+        print("network:", &found.network(service));
+        if let Some(vip) = definition.vip {
+            print("VIP:", &vip.to_string());
+        }
+        for alias in &definition.aliases {
+            print("alias:", alias.as_str());
+        }
+        for port in definition.ports.chunks(1) {
+            print("port:", &ports_text(port));
+        }
+        if let Some(check) = &service.check {
+            print("check:", &check.to_string());
+        }
+        if service.from_labels {
+            print("defined:", "by labels; it ends with its last container");
+        }
+        if service.containers.is_none() {
+            print(
+                "container:",
+                "unknown, because this host is not in the network",
+            );
+        }
+        for container in service.containers.iter().flatten() {
+            let (name, node) = (line(&container.name), line(&container.node));
+            let addresses = container.addresses.iter().map(|ip| format!("{ip}, "));
+            let state = if container.ready {
+                "ready"
+            } else {
+                "not ready"
+            };
+            print(
+                "container:",
+                &format!("{name} on {node}, {}{state}", addresses.collect::<String>()),
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> {
+    let found = Found::read(client, scope).await?;
+    let services = BTreeSet::from_iter(names)
+        .into_iter()
+        .map(|name| found.named(name));
+    for service in services.collect::<Result<Vec<_>, _>>()? {
+        let ServiceDefinition { network, name, .. } = &service.definition;
+        agent::call(
+            client,
+            &ServiceDefinition::remove(network.as_str(), name.as_str()),
+        )
+        .await?;
+        if service
+            .containers
+            .as_ref()
+            .is_some_and(|all| !all.is_empty())
+        {
+            print_error(&format!(
+                "warning: service {name} has containers; those with the label networkdb.service define it again"
+            ));
+        }
+        if scope.output == OutputFormat::Text {
+            print_line(name.as_str());
+        }
+    }
+    match scope.output {
+        OutputFormat::Text => Ok(()),
+        OutputFormat::Json => print_json(&names),
+    }
+}

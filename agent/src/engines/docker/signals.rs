@@ -1,0 +1,53 @@
+//! Tells a signal that stops a container from one that only notifies it.
+
+/// Names of the signals from 1 on, as in signal(7).
+const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU \
+    URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+
+const KILL: u32 = 9;
+const TERM: u32 = 15;
+
+/// The first and the last real-time signal, as Docker counts them.
+const RTMIN: u32 = 34;
+const RTMAX: u32 = 64;
+
+/// Returns true if a signal ends a container. `own` is the stop signal of its configuration.
+pub(super) fn stops(signal: u32, own: Option<&str>) -> bool {
+    [KILL, TERM].contains(&signal) || own.and_then(number) == Some(signal)
+}
+
+fn number(text: &str) -> Option<u32> {
+    let text = text.to_ascii_uppercase();
+    let name = text.strip_prefix("SIG").unwrap_or(&text);
+    let offset = |rest: &str, sign| match rest {
+        "" => Some(0),
+        rest => rest.strip_prefix(sign)?.parse::<u32>().ok(),
+    };
+    if let Some(rest) = name.strip_prefix("RTMIN") {
+        return RTMIN.checked_add(offset(rest, '+')?);
+    }
+    if let Some(rest) = name.strip_prefix("RTMAX") {
+        return RTMAX.checked_sub(offset(rest, '-')?);
+    }
+    let mut names = NAMES.split_whitespace().zip(1..);
+    let named = names.find(|(known, _)| *known == name);
+    named.map(|(_, number)| number).or(name.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stop_signal_of_the_image_counts() {
+        for (own, signal) in [
+            ("SIGQUIT", 3),
+            ("winch", 28),
+            ("10", 10),
+            ("SIGRTMIN+3", 37),
+        ] {
+            assert!(stops(signal, Some(own)) && !stops(signal, None), "{own}");
+            assert!(stops(KILL, Some(own)) && !stops(1, Some(own)), "{own}");
+        }
+    }
+}

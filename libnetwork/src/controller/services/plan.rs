@@ -1,0 +1,184 @@
+//! Decides which services the labels of this host's containers define, and when those end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use networkdb::NetworkId;
+use overlay_sync::record::PortConfig;
+
+use crate::definitions::{Name, Networks};
+use crate::endpoint::Endpoint;
+use crate::fault::{Fault, Subject};
+use crate::services::{
+    HostPort, ServiceDefinition, host_port, host_port_text, port_owners, ports_text,
+};
+
+/// The services of the cluster.
+#[derive(Debug, Default)]
+pub(super) struct Known {
+    pub(super) by_key: BTreeMap<String, ServiceDefinition>,
+    /// Keys of the services that labels have defined.
+    pub(super) of_labels: Vec<String>,
+    /// Keys of the services with published ports.
+    pub(super) published: BTreeSet<String>,
+    owners: BTreeMap<HostPort, String>,
+}
+
+/// The ports in the records of all containers, by the key of their service. A network is missing unless all are known.
+pub(super) type Census = BTreeMap<NetworkId, BTreeMap<String, Vec<Vec<PortConfig>>>>;
+
+/// A change of a service that labels define.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Step {
+    Define(NetworkId, Name, Vec<PortConfig>),
+    SetPorts(Vec<PortConfig>),
+    /// It has no containers.
+    End,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// At most one step for each key of a service.
+    pub(super) steps: BTreeMap<String, Step>,
+    pub(super) faults: Vec<Fault>,
+}
+
+impl Known {
+    pub(super) fn new(services: Vec<ServiceDefinition>) -> Self {
+        let keys = |is_wanted: fn(&ServiceDefinition) -> bool| {
+            let wanted = services.iter().filter(move |it| is_wanted(it));
+            wanted.map(ServiceDefinition::key)
+        };
+        let owners = port_owners(&services).into_iter();
+        Self {
+            owners: owners.map(|(port, it)| (port, it.key())).collect(),
+            of_labels: keys(|it| it.options().is_from_labels).collect(),
+            published: keys(|it| it.published().next().is_some()).collect(),
+            by_key: services.into_iter().map(|it| (it.key(), it)).collect(),
+        }
+    }
+
+    /// Returns the other service that has a port.
+    fn rival(&self, key: &str, port: &PortConfig) -> Option<&ServiceDefinition> {
+        let owner = self.owners.get(&host_port(port))?;
+        self.by_key.get(owner).filter(|_| owner != key)
+    }
+}
+
+/// Returns the name of a network, or its id.
+pub(super) fn network_name(networks: &Networks, id: &NetworkId) -> String {
+    let found = networks.find(id.as_str());
+    found.map_or_else(|| id.to_string(), |it| it.name.to_string())
+}
+
+/// Compares the services with the labels of this host's `members`.
+pub(super) fn plan(
+    known: &Known,
+    networks: &Networks,
+    members: &[Endpoint],
+    census: &Census,
+) -> Plan {
+    let mut plan = Plan::default();
+    for endpoint in members {
+        plan.follow_labels(known, networks, endpoint, census);
+    }
+    let local: BTreeSet<String> = members.iter().filter_map(Endpoint::service_key).collect();
+    for key in known.of_labels.iter().filter(|key| !local.contains(*key)) {
+        let records = census.get(&known.by_key[key].network);
+        if records.is_some_and(|records| !records.contains_key(key)) {
+            plan.steps.insert(key.clone(), Step::End);
+        }
+    }
+    for (key, service) in known.published.iter().map(|key| (key, &known.by_key[key])) {
+        let mut ports = service.published();
+        if let Some((port, rival)) = ports.find_map(|it| Some((it, known.rival(key, it)?))) {
+            let (name, network) = (&service.name, network_name(networks, &service.network));
+            let taken = taken(networks, port, rival);
+            let text = format!("service {name} of network {network} lacks a port: {taken}");
+            let port = host_port_text(host_port(port));
+            let remedy = format!(
+                "run: networkdb service update --network {network} --publish-rm {port} {name}"
+            );
+            let subject = Subject::Service(key.clone());
+            plan.faults.push(Fault::new(subject, text, remedy));
+        }
+    }
+    plan
+}
+
+impl Plan {
+    fn follow_labels(
+        &mut self,
+        known: &Known,
+        networks: &Networks,
+        endpoint: &Endpoint,
+        census: &Census,
+    ) {
+        let Some((member, key)) = endpoint.member.as_ref().zip(endpoint.service_key()) else {
+            return;
+        };
+        let Some(labels) = &member.labels else {
+            return;
+        };
+        let (container, name) = (&endpoint.name, &member.service);
+        let network = network_name(networks, &endpoint.network);
+        let mut report = |cause: String, remedy: String| {
+            let text = format!(
+                "service {name} of network {network} lacks a port of container {container}: {cause}"
+            );
+            let subject = Subject::Service(key.clone());
+            self.faults.push(Fault::new(subject, text, remedy));
+        };
+        let mut ports = labels.ports.iter();
+        if let Some((port, rival)) = ports.find_map(|it| Some((it, known.rival(&key, it)?))) {
+            let remedy = "correct its label networkdb.publish, or remove the other service";
+            report(taken(networks, port, rival), remedy.to_owned());
+        }
+        let mut wanted = labels.ports.clone();
+        wanted.retain(|port| known.rival(&key, port).is_none());
+        let Some(service) = known.by_key.get(&key) else {
+            let define = Step::Define(endpoint.network.clone(), name.clone(), wanted);
+            self.steps.entry(key).or_insert(define);
+            return;
+        };
+        let (held, is_from_labels) = (numbers(&service.ports), service.options().is_from_labels);
+        let records = census.get(&endpoint.network).and_then(|it| it.get(&key));
+        // The ports follow the labels as soon as no container asks for the old ones.
+        let is_outdated = records.is_some_and(|records| match wanted.is_empty() {
+            true => records.iter().all(Vec::is_empty),
+            false => held.is_empty() || records.iter().all(|ports| numbers(ports) != held),
+        });
+        if is_from_labels && is_outdated && numbers(&wanted) != held {
+            self.steps.entry(key).or_insert(Step::SetPorts(wanted));
+        } else if !numbers(&wanted).is_subset(&held) {
+            let (own, others) = (ports_text(&wanted), ports_text(&service.ports));
+            let others = if held.is_empty() { "none" } else { &others };
+            let by = if is_from_labels {
+                "other containers"
+            } else {
+                "the service"
+            };
+            let remedy = format!(
+                "correct the labels, or run: networkdb service update --network {network} --publish-add {own} {name}"
+            );
+            report(
+                format!("its label asks for {own}, {by} for {others}"),
+                remedy,
+            );
+        }
+    }
+}
+
+fn taken(networks: &Networks, port: &PortConfig, rival: &ServiceDefinition) -> String {
+    let (port, network) = (host_port(port), network_name(networks, &rival.network));
+    let (port, name) = (host_port_text(port), &rival.name);
+    format!("port {port} belongs to service {name} of network {network}")
+}
+
+/// Returns ports without their names and order.
+fn numbers(ports: &[PortConfig]) -> BTreeSet<(HostPort, u16)> {
+    let numbers = ports.iter().map(|it| (host_port(it), it.target_port));
+    numbers.collect()
+}
+
+#[cfg(test)]
+mod tests;

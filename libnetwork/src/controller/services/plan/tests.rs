@@ -1,0 +1,110 @@
+use serde_json::json;
+
+use super::*;
+use crate::services::{ServiceOptions, parse_ports};
+
+fn ports(text: &str) -> Vec<PortConfig> {
+    parse_ports(text).unwrap_or_default()
+}
+
+fn service(name: &str, published: &str, is_from_labels: bool) -> ServiceDefinition {
+    let service = json!({"network": "app", "name": name, "ports": ports(published)});
+    let options = ServiceOptions {
+        is_from_labels,
+        check: None,
+    };
+    let service: ServiceDefinition = serde_json::from_value(service).unwrap();
+    service.with_options(&options)
+}
+
+/// Returns a container of this host with the labels of service `web`.
+fn member(published: &str) -> Endpoint {
+    let member = json!({"service": "web", "is_ready": true, "labels": {"ports": ports(published), "check": null}});
+    let endpoint = json!({
+        "id": "1", "network": "app", "name": "c1", "aliases": [], "addresses": [], "interface": "eth0", "namespace": "c1",
+        "namespace_id": {"device": 1, "inode": 1}, "member": member,
+    });
+    serde_json::from_value(endpoint).unwrap()
+}
+
+/// Returns the step for `web` and the faults. `records` has the ports of all its containers, if this host knows them.
+fn planned(
+    services: &[ServiceDefinition],
+    members: &[Endpoint],
+    records: Option<&[&str]>,
+) -> (Option<Step>, String) {
+    let census = records.map(|records| {
+        let records = records.iter().map(|it| ports(it)).collect::<Vec<_>>();
+        let of_web = (!records.is_empty()).then(|| ("app/web".to_owned(), records));
+        (NetworkId::new("app").unwrap(), of_web.into_iter().collect())
+    });
+    let (known, census) = (Known::new(services.to_vec()), census.into_iter().collect());
+    let mut plan = plan(&known, &Networks::default(), members, &census);
+    let faults: Vec<String> = plan.faults.into_iter().map(|it| it.text).collect();
+    (plan.steps.remove("app/web"), faults.join("\n"))
+}
+
+#[test]
+fn labels_define_a_service_with_the_ports_that_are_free() {
+    let (step, faults) = planned(
+        &[service("db", "81:1", false)],
+        &[member("80:8,81:9")],
+        None,
+    );
+    assert!(matches!(step, Some(Step::Define(_, _, free)) if free == ports("80:8")));
+    assert!(
+        faults.ends_with("c1: port 81/tcp belongs to service db of network app"),
+        "{faults}"
+    );
+}
+
+#[test]
+fn ports_follow_the_labels_when_no_container_has_the_old_ones() {
+    let (web, new) = ([service("web", "80:8", true)], [member("90:8")]);
+    let (step, faults) = planned(&web, &new, Some(&["80:8", "90:8"]));
+    assert_eq!(step, None);
+    assert!(
+        faults.ends_with("asks for 90:8/tcp, other containers for 80:8/tcp"),
+        "{faults}"
+    );
+    let followed = (Some(Step::SetPorts(ports("90:8"))), String::new());
+    assert_eq!(planned(&web, &new, Some(&["", "90:8"])), followed);
+    assert_eq!(planned(&web, &new, None).0, None);
+    let (quiet, silent) = ([member("")], (None, String::new()));
+    assert_eq!(planned(&web, &quiet, Some(&["", "80:8"])), silent);
+    assert_eq!(
+        planned(&web, &quiet, Some(&[""])).0,
+        Some(Step::SetPorts(Vec::new()))
+    );
+}
+
+#[test]
+fn labels_never_change_a_service_of_a_command() {
+    let web = [service("web", "80:8,81:9", false)];
+    assert_eq!(
+        planned(&web, &[member("80:8")], Some(&["80:8"])),
+        (None, String::new())
+    );
+    let (step, faults) = planned(&web, &[member("90:8")], Some(&["90:8"]));
+    assert!(
+        step.is_none() && faults.contains("the service for 80:8/tcp"),
+        "{faults}"
+    );
+    assert_eq!(planned(&web, &[], Some(&[])).0, None);
+}
+
+#[test]
+fn service_of_labels_ends_when_no_host_has_a_container() {
+    let web = [service("web", "", true)];
+    assert_eq!(planned(&web, &[], Some(&[])).0, Some(Step::End));
+    assert_eq!(planned(&web, &[], Some(&[""])).0, None);
+    assert_eq!(planned(&web, &[], None).0, None);
+    assert_eq!(planned(&web, &[member("")], Some(&[])).0, None);
+}
+
+#[test]
+fn port_of_two_services_stays_with_one() {
+    let both = [service("web", "80:8", false), service("api", "80:9", true)];
+    let expected = "service api of network app lacks a port: port 80/tcp belongs to service web of network app";
+    assert_eq!(planned(&both, &[], None).1, expected);
+}

@@ -1,0 +1,48 @@
+//! Decides the service of a container by its labels.
+
+use super::{Facts, Plan, SHORTLY};
+use crate::engine::{Attachment, Container};
+use crate::fault::{Fault, Subject};
+use crate::services::{Member, read_labels};
+
+/// Returns the place of a container in a service of one of its networks. It has one in each, but publishes ports only in the
+/// first: a port belongs to one service.
+pub(super) fn member(
+    facts: Facts<'_>,
+    container: &Container,
+    attachment: &Attachment,
+) -> Option<Member> {
+    let (service, mut labels) = read_labels(&container.labels).0?;
+    if first_network(facts, container) != Some(attachment) {
+        labels.ports.clear();
+    }
+    Some(Member {
+        service,
+        is_ready: container.is_ready,
+        labels: Some(labels),
+    })
+}
+
+/// Reports the labels of a running container that have no effect.
+pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
+    let (member, mut errors) = read_labels(&container.labels);
+    if member.is_some() && first_network(facts, container).is_none() {
+        errors.push("it is in no network of the cluster, so it is in no service".to_owned());
+    }
+    if !errors.is_empty() {
+        let text = format!("container {}: {}", container.name, errors.join("; "));
+        let remedy = "correct its labels, and create it again";
+        let fault = Fault::new(Subject::Service(container.name.clone()), text, remedy);
+        plan.report(format!("labels/{}", container.id), fault, SHORTLY);
+    }
+}
+
+/// Returns the first of a container's networks that have our driver, by name. Internal ones are the last.
+fn first_network<'a>(facts: Facts<'_>, container: &'a Container) -> Option<&'a Attachment> {
+    let ours = container.attachments.iter().filter_map(|attachment| {
+        let network = facts.snapshot.network_of(attachment)?;
+        let order = (network.settings.internal, &network.name);
+        network.is_ours.then_some((order, attachment))
+    });
+    Some(ours.min_by_key(|(order, _)| *order)?.1)
+}

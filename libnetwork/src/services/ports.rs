@@ -1,0 +1,156 @@
+//! Published ports of services: their spellings, and the rule that each belongs to one service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_sync::record::{PortConfig, Protocol};
+
+use super::{ServiceDefinition, excerpt};
+use crate::controller::PortRange;
+
+/// Limit on the published ports of a service.
+const PORTS_MAX: usize = 256;
+
+/// A port of every host.
+pub(crate) type HostPort = (Protocol, u16);
+
+/// Ports cannot be published.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("{0}")]
+pub struct PortsError(String);
+
+/// Parses ports as `docker run -p` or `docker service create -p` takes them. Commas or spaces separate several.
+pub fn parse_ports(text: &str) -> Result<Vec<PortConfig>, PortsError> {
+    let refusal = |reason: &str| PortsError(format!("{:?} {reason}", excerpt(text)));
+    let short = match text.contains('=') {
+        true => shorten(text).map_err(refusal)?,
+        false => text.to_owned(),
+    };
+    let mut ports = Vec::new();
+    for part in short
+        .split([',', ' ', '\t', '\n'])
+        .filter(|it| !it.is_empty())
+    {
+        let range = excerpt(part).parse::<PortRange>();
+        let range = range.map_err(|error| PortsError(error.to_string()))?;
+        if range.leaves_choice() {
+            return Err(refusal("needs one port of the hosts, as in 8080:80"));
+        }
+        for port in range.ports() {
+            if port.host_ip.is_some_and(|ip| !ip.is_unspecified()) {
+                return Err(refusal(
+                    "has an address, but a service takes its ports on all",
+                ));
+            }
+            ports.push(PortConfig {
+                name: String::new(),
+                protocol: port.protocol,
+                target_port: port.port,
+                published_port: port.host_port,
+            });
+        }
+        ports = checked_ports(ports)?;
+    }
+    match ports.is_empty() {
+        true => Err(refusal("has no port; write for example 8080:80")),
+        false => Ok(ports),
+    }
+}
+
+/// Converts `published=8080,target=80,protocol=udp` to `8080:80/udp`.
+fn shorten(text: &str) -> Result<String, &'static str> {
+    let (mut published, mut target, mut protocol) = ("", "", "tcp");
+    for field in text.split(',') {
+        match field.trim().split_once('=') {
+            Some(("published", value)) => published = value,
+            Some(("target", value)) => target = value,
+            Some(("protocol", value)) => protocol = value,
+            Some(("mode", "ingress")) => {}
+            Some(_) | None => return Err("has other fields than published, target and protocol"),
+        }
+    }
+    Ok(format!("{published}:{target}/{protocol}"))
+}
+
+/// Removes repetitions. Refuses too many ports, and a port of the hosts with two targets.
+pub fn checked_ports(mut ports: Vec<PortConfig>) -> Result<Vec<PortConfig>, PortsError> {
+    let mut seen = BTreeSet::new();
+    ports.retain(|port| seen.insert(port.clone()));
+    let mut targets = BTreeMap::new();
+    for port in ports.iter().filter(|port| port.published_port != 0) {
+        if *targets.entry(host_port(port)).or_insert(port.target_port) != port.target_port {
+            let port = host_port_text(host_port(port));
+            return Err(PortsError(format!("port {port} has two targets")));
+        }
+    }
+    match ports.len() <= PORTS_MAX {
+        true => Ok(ports),
+        false => Err(PortsError(format!(
+            "a service has at most {PORTS_MAX} ports"
+        ))),
+    }
+}
+
+/// Returns ports as [`parse_ports`] takes them.
+#[must_use]
+pub fn ports_text(ports: &[PortConfig]) -> String {
+    let each = ports.iter().map(|port| {
+        let (published, target) = (port.published_port, port.target_port);
+        format!("{published}:{target}/{}", port.protocol.name())
+    });
+    each.collect::<Vec<_>>().join(",")
+}
+
+pub(crate) fn host_port(port: &PortConfig) -> HostPort {
+    (port.protocol, port.published_port)
+}
+
+pub(crate) fn host_port_text((protocol, port): HostPort) -> String {
+    format!("{port}/{}", protocol.name())
+}
+
+/// Returns the service that has each port. Several want one only after a partition; then one of a command wins over one of
+/// labels, and else the lower key.
+pub(crate) fn port_owners<'a>(
+    services: impl IntoIterator<Item = &'a ServiceDefinition>,
+) -> BTreeMap<HostPort, &'a ServiceDefinition> {
+    let services = services.into_iter().filter(|it| !it.ports.is_empty());
+    let mut services: Vec<_> = services.collect();
+    services.sort_by_cached_key(|it| (it.options().is_from_labels, it.key()));
+    let mut owners = BTreeMap::new();
+    for service in services {
+        for port in service.published() {
+            owners.entry(host_port(port)).or_insert(service);
+        }
+    }
+    owners
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_are_read_as_docker_writes_them() {
+        for (text, expected) in [
+            ("8080:80", "8080:80/tcp"),
+            (" 53:53/UDP, 53:53 53:53/tcp", "53:53/udp,53:53/tcp"),
+            ("0.0.0.0:80-81:90-91", "80:90/tcp,81:91/tcp"),
+            ("target=80,published=8080,protocol=udp", "8080:80/udp"),
+        ] {
+            assert_eq!(ports_text(&parse_ports(text).unwrap()), expected);
+        }
+        for (text, reason) in [
+            ("80", "needs one port of the hosts"),
+            ("target=80", "needs one port of the hosts"),
+            ("", "has no port"),
+            ("127.0.0.1:80:80", "has an address"),
+            ("80:80,80:81", "port 80/tcp has two targets"),
+            ("1-300:1-300", "at most 256"),
+            ("published=80,target=80,mode=host", "other fields"),
+            ("80:http", "is no published port"),
+        ] {
+            let error = parse_ports(text).unwrap_err().to_string();
+            assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The loop of the data path's thread.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+
+use networkdb::NetworkId;
+use networkdb::internal::NetworkDb;
+use networkdb::internal::node::Closed;
+use tokio::sync::{mpsc, watch};
+use tracing::{debug, error, warn};
+
+use super::probes::{ProbeTargets, SharedTargets};
+use super::watcher::TableWatcher;
+use super::{Request, peers};
+use crate::kernel::{Kernel, Notification};
+use crate::reconcile::Reconciler;
+use crate::service::source::SourceNeeds;
+
+/// Limit on the events that are handled before a request is answered.
+const EVENTS_MAX: usize = 1_000;
+
+/// State of the thread.
+#[derive(Debug)]
+pub(super) struct Driver<K> {
+    pub(super) db: NetworkDb,
+    pub(super) watcher: TableWatcher,
+    pub(super) reconciler: Reconciler<K>,
+    pub(super) targets: SharedTargets,
+    /// The targets that were passed to the probes last.
+    pub(super) passed_targets: BTreeMap<NetworkId, ProbeTargets>,
+    /// Counts the changes of containers' interfaces.
+    pub(super) changed: watch::Sender<u64>,
+    pub(super) needs: watch::Sender<SourceNeeds>,
+}
+
+impl<K: Kernel> Driver<K> {
+    /// Handles events and requests until the data path or the node stops.
+    pub(super) async fn run(
+        mut self,
+        mut requests: mpsc::Receiver<Request>,
+        mut notices: mpsc::Receiver<Notification>,
+    ) {
+        if self.watcher.open().await.is_err() {
+            return;
+        }
+        loop {
+            let next = self.reconciler.poll();
+            self.publish_pending().await;
+            if self.watcher.take_tick() && self.reconciler.take_changed() {
+                self.pass_targets();
+            }
+            tokio::select! {
+                event = self.watcher.next(next) => match event {
+                    Ok(event) => {
+                        self.watcher.handle_event(event, &mut self.reconciler).await;
+                    }
+                    Err(error) => {
+                        warn!(%error, "node stopped, kernel state left as it is");
+                        return;
+                    }
+                },
+                notice = notices.recv() => match notice {
+                    Some(notice) => {
+                        if matches!(notice, Notification::Interfaces(_) | Notification::Network(_)) {
+                            self.changed.send_modify(|count| *count += 1);
+                        }
+                        self.reconciler.handle_notification(&notice);
+                        self.watcher.load_started(&mut self.reconciler);
+                    }
+                    None => {
+                        error!("kernel notifications ended, data path stopped; kernel state left as it is");
+                        return;
+                    }
+                },
+                request = requests.recv() => match request {
+                    Some(Request::Stop) | None => return,
+                    Some(request) => {
+                        if self.catch_up().await.is_err() {
+                            return;
+                        }
+                        self.handle_request(request).await;
+                    }
+                },
+            }
+        }
+    }
+
+    /// Passes the targets to the probes if they have changed.
+    fn pass_targets(&mut self) {
+        let targets = self.reconciler.probe_targets();
+        if targets != self.passed_targets {
+            *self.targets.lock() = Some(targets.clone());
+            self.passed_targets = targets;
+        }
+    }
+
+    /// Writes the records that the reconciler returns. It returns them again if the write fails.
+    async fn publish_pending(&mut self) {
+        let needs = self.reconciler.source_needs();
+        if *self.needs.borrow() != needs {
+            self.needs.send_replace(needs);
+        }
+        for (network, key, record) in self.reconciler.pending_records() {
+            let peers = peers(&self.db, &network);
+            let written = match &record {
+                Some(record) => peers.put(key.as_str(), &record.encode()).await,
+                None => peers.delete(key.as_str()).await,
+            };
+            if let Err(error) = written {
+                debug!(%network, %key, %error, "could not publish address of the balancer");
+            }
+        }
+    }
+
+    /// Handles the events that have already arrived, so that an answer is current and frequent requests cannot delay
+    /// events.
+    async fn catch_up(&mut self) -> Result<(), Closed> {
+        for _ in 0..EVENTS_MAX {
+            let event = tokio::select! {
+                biased;
+                event = self.watcher.next(None) => event?,
+                () = ready(()) => break,
+            };
+            self.watcher.handle_event(event, &mut self.reconciler).await;
+        }
+        self.reconciler.poll();
+        Ok(())
+    }
+
+    async fn handle_request(&mut self, request: Request) {
+        // A send fails if the caller has given up.
+        match request {
+            Request::Reports(to) => {
+                let mut reports = self.reconciler.reports();
+                for report in &mut reports {
+                    report.is_overridden = self.watcher.is_overridden(&report.network);
+                }
+                drop(to.send(reports));
+            }
+            Request::Plan(network, to) => drop(to.send(self.reconciler.plan(&network))),
+            Request::Rows(network, (after, limit), to) => {
+                drop(to.send(self.reconciler.rows(&network, &after, limit)));
+            }
+            Request::Repair(network, to) => drop(to.send(self.reconciler.repair(&network))),
+            #[expect(deprecated, reason = "only a deprecated method sends this request")]
+            Request::Vteps(to) => drop(to.send(self.reconciler.vteps())),
+            Request::Services(to) => drop(to.send(self.reconciler.services())),
+            Request::PlanServices(network, to) => {
+                let balanced = self.reconciler.plan_services(&network);
+                drop(to.send(balanced.map(Box::new)));
+            }
+            Request::RepairServices(network, to) => {
+                drop(to.send(self.reconciler.repair_services(&network)));
+            }
+            Request::Leftovers(to) => drop(to.send(self.reconciler.leftovers())),
+            Request::Namespace(network, to) => {
+                self.watcher.follow(&network, &mut self.reconciler).await;
+                drop(to.send(self.reconciler.namespace(&network)));
+            }
+            Request::ForgetHost(network, host) => self.reconciler.forget_host(&network, host),
+            Request::SetConfigs(configs, to) => {
+                let (watcher, reconciler) = (&mut self.watcher, &mut self.reconciler);
+                watcher.set_configs(configs, reconciler).await;
+                drop(to.send(reconciler.refused_configs()));
+            }
+            Request::SetDefinitions(configs) => {
+                self.watcher.set_definitions(configs, &mut self.reconciler);
+            }
+            Request::DefineServices(defined) => self.reconciler.define_services(defined),
+            Request::SetUnreachable(network, nodes) => {
+                self.reconciler.set_unreachable(&network, nodes)
+            }
+            Request::IncompleteServices(to) => drop(to.send(self.reconciler.incomplete_services())),
+            Request::RetryLayouts => {
+                self.reconciler.handle_notification(&Notification::Underlay);
+                self.watcher.load_started(&mut self.reconciler);
+            }
+            Request::SetSourceLeases(leases) => self.reconciler.set_source_leases(leases),
+            Request::Register(registration, to) => {
+                drop(to.send(self.register(*registration).await));
+            }
+            Request::Stop => {}
+        }
+    }
+}

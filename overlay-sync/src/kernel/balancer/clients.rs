@@ -1,0 +1,175 @@
+//! Lets backends see the address of a client that connects to a published port.
+//!
+//! The host that the client has chosen translates only the destination, so replies must return through it. The backend's
+//! host tells it by the MAC address of its bridge. It routes such frames instead of bridging them, and keeps a mark for
+//! that host in the tracked connection. The backend replies to its gateway, and the mark selects a route to the balancer
+//! of the first host.
+//!
+//! Clients on the host itself and in the subnets of the network get the address of the balancer, as for a VIP.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use super::super::devices::OpenNamespace;
+use super::super::firewall::table::{self, BRIDGE, Chain, INET, Table, header, set_of};
+use super::super::links::{self, bridge_name, vxlan_name};
+use super::super::netns;
+use super::super::policy::{self, Rule, Selector};
+use super::super::socket::RequestError;
+use super::{NAMESPACE_END, UPLINK_RANGES};
+use crate::mac::Mac;
+use crate::service::ReturnPaths;
+
+/// Name of the table, in the families `inet` and `bridge`.
+const TABLE: &str = "networkdb-clients";
+
+/// Priority of the routing rules.
+const PRIORITY: u32 = 100;
+
+/// Set in each mark, so that it is no slot, no mark of IPVS and no table of the kernel.
+const MARK_FLAG: u32 = 1 << 30;
+
+/// Sets the rules and routes of a namespace, or removes them. If the paths are `partial`, none is removed.
+pub(super) fn set(
+    namespace: &mut OpenNamespace,
+    paths: Option<&ReturnPaths>,
+    partial: bool,
+) -> Result<(), RequestError> {
+    let mut held = policy::rules(&mut namespace.socket)?;
+    held.retain(|rule| rule.priority == PRIORITY);
+    let marks = paths.map(marks).unwrap_or_default();
+    let (mut wanted, mut requests) = (BTreeSet::new(), Vec::new());
+    if let Some(paths) = paths {
+        let bridge = links::get_named(&mut namespace.socket, &bridge_name(paths.vni))?;
+        let bridge = bridge.ok_or_else(|| RequestError::custom("the segment has no bridge"))?;
+        for (ips, &mark) in paths.balancers.values().zip(marks.values()) {
+            for ip in ips {
+                let is_v6 = ip.is_ipv6();
+                wanted.insert(Rule {
+                    priority: PRIORITY,
+                    selector: Selector::Mark { mark, is_v6 },
+                    table: mark,
+                });
+                requests.push(policy::set_default_route(bridge.index, *ip, mark, 1));
+            }
+        }
+    }
+    if partial && (paths.is_none() || !held.is_subset(&wanted)) {
+        return Ok(());
+    }
+    requests.extend(wanted.difference(&held).map(|rule| rule.add()));
+    requests.extend(held.difference(&wanted).map(|rule| rule.remove()));
+    policy::send(&mut namespace.socket, requests)?;
+    let set_tables = || match paths {
+        Some(paths) => {
+            accept_any_source(&bridge_name(paths.vni))?;
+            bridge_table(paths).set_in(BRIDGE)?;
+            routing_table(paths, &marks).set_in(INET)
+        }
+        None => table::remove_in(INET, TABLE).and(table::remove_in(BRIDGE, TABLE)),
+    };
+    netns::inside(namespace.file(), || Ok(set_tables()))?
+}
+
+/// Returns the mark of each other host, which is also the number of its routing table. It follows from the MAC address, so
+/// connections keep it when hosts come and go.
+fn marks(paths: &ReturnPaths) -> BTreeMap<Mac, u32> {
+    let mut taken = BTreeSet::new();
+    let marks = paths.balancers.keys().map(|mac| {
+        let [_, _, a, b, c, d] = mac.bytes();
+        let mut mark = u32::from_be_bytes([a, b, c, d]) % MARK_FLAG + MARK_FLAG;
+        while !taken.insert(mark) {
+            mark += 1;
+        }
+        (*mac, mark)
+    });
+    marks.collect()
+}
+
+/// Turns the reverse path filter off. The route to a client leads through the uplink, not through the bridge.
+fn accept_any_source(bridge: &str) -> Result<(), RequestError> {
+    for link in ["all", bridge] {
+        let key = format!("ipv4/conf/{link}/rp_filter");
+        let is_on = || fs::read(format!("/proc/sys/net/{key}")).is_ok_and(|it| it != b"0\n");
+        if is_on() && netns::set_sysctl(&key, "0").map(|()| is_on())? {
+            let text = format!("{key} is not 0, and the agent cannot change it");
+            return Err(RequestError::custom(&text));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a match for the packets of clients outside the network and the host, for each IP version of the network.
+fn from_outside(paths: &ReturnPaths) -> impl Iterator<Item = (&'static str, String)> {
+    paths.subnets.iter().map(|subnet| {
+        let (ip, uplinks) = (header(subnet.addr()), UPLINK_RANGES);
+        let inside = match subnet.addr().is_ipv6() {
+            false => vec![uplinks[0]],
+            true => vec![uplinks[1], "fe80::/10", "::"],
+        };
+        let inside = inside.into_iter().map(|it| format!(" {ip} saddr != {it}"));
+        (
+            ip,
+            format!("{ip} saddr != {subnet}{}", inside.collect::<String>()),
+        )
+    })
+}
+
+/// Returns the table that passes frames of clients to the IP layer.
+fn bridge_table(paths: &ReturnPaths) -> Table {
+    let (vxlan, own) = (vxlan_name(paths.vni), paths.local);
+    let balancers = set_of(paths.balancers.keys());
+    let outside = from_outside(paths).filter(|_| !paths.balancers.is_empty());
+    let rules = outside.map(|(ip, outside)| {
+        format!(
+            "iifname \"{vxlan}\" ether type {ip} {outside} ether saddr {balancers} meta pkttype set host ether daddr set {own}"
+        )
+    });
+    let hook = "type filter hook prerouting priority -300";
+    Table {
+        name: TABLE.to_owned(),
+        objects: "",
+        chains: vec![Chain::new("prerouting", hook, rules.collect())],
+    }
+}
+
+/// Returns the table that marks connections, and keeps the addresses of clients.
+fn routing_table(paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
+    let bridge = bridge_name(paths.vni);
+    let by_mac = set_of(marks.iter().map(|(mac, mark)| format!("{mac} : {mark}")));
+    let outside = from_outside(paths).filter(|_| !marks.is_empty());
+    let marking = outside.map(|(_, outside)| {
+        format!("iifname \"{bridge}\" ct direction original {outside} ct mark set ether saddr map {by_mac}")
+    });
+    let restoring = "ct direction reply ct mark != 0 meta mark set ct mark".to_owned();
+    // The first translation of a connection counts.
+    let keeping = from_outside(paths).map(|(ip, outside)| {
+        let uplinks = UPLINK_RANGES[usize::from(ip == "ip6")];
+        format!("ct original {ip} daddr {uplinks} {outside} snat {ip} to {ip} saddr")
+    });
+    let refusal =
+        format!("oifname \"{NAMESPACE_END}\" ct state new reject with icmpx type no-route");
+    let chains = vec![
+        Chain::new(
+            "prerouting",
+            "type filter hook prerouting priority mangle",
+            marking.chain([restoring]).collect(),
+        ),
+        Chain::new(
+            "forward",
+            "type filter hook forward priority filter",
+            // The mark would also select the route of the tunnel.
+            vec!["meta mark set 0".to_owned(), refusal],
+        ),
+        Chain::new(
+            "postrouting",
+            "type nat hook postrouting priority 99",
+            keeping.collect(),
+        ),
+    ];
+    Table {
+        name: TABLE.to_owned(),
+        objects: "",
+        chains,
+    }
+}

@@ -1,0 +1,109 @@
+//! Reads the table over netlink. The program `nft` would take many seconds for a large one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::super::super::firewall::table::{INET, chains, count_rules, elements};
+use super::super::super::links::parse_ip;
+use super::super::super::socket::{RequestError, parse_text};
+use super::super::{INDEX_MIN, nft};
+use super::compat;
+use super::table::{Entry, OWN_CHAINS, RULES, ServicesTable, TABLE};
+use crate::record::Protocol;
+use crate::service::{Frontend, Published, Scheduler, Target};
+
+/// The verdict maps, each with true if it has ports, and true for IPv6.
+const MAPS: [(&str, bool, bool); 4] = [
+    ("vips4", false, false),
+    ("vips6", false, true),
+    ("ports4", true, false),
+    ("ports6", true, true),
+];
+
+/// Reads the table of the calling thread's namespace. Incomplete frontends are left out.
+pub(super) fn table() -> Result<ServicesTable, RequestError> {
+    let counts = count_rules(TABLE)?;
+    let has = |rules: &[(&str, usize)]| rules.iter().all(|(at, it)| counts.get(*at) == Some(it));
+    if has(&compat::RULES) && !counts.contains_key("to-vips4") {
+        let services = compat::parse(&nft::list(None, TABLE)?.unwrap_or_default()).into_iter();
+        let entries = services.map(|(at, (index, service))| (at, Entry::new(index, &service, &[])));
+        return Ok(ServicesTable {
+            is_intact: false,
+            entries: entries.collect(),
+        });
+    }
+    if !has(&RULES) {
+        return Ok(ServicesTable::default());
+    }
+    let (mut verdicts, mut slots) = (BTreeMap::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
+    for (map, has_ports, is_v6) in MAPS {
+        let frontend = |key: &[u8]| parse_frontend(key, has_ports, is_v6);
+        let verdict = |key: &[u8], chain: &[u8]| frontend(key).zip(parse_text(chain));
+        verdicts.extend(elements((TABLE, map), verdict)?);
+        let slot = |key: &[u8], value: &[u8]| {
+            let (key, slot) = key.split_last_chunk()?;
+            let target = parse_target(value, has_ports)?;
+            Some((frontend(key)?, u32::from_ne_bytes(*slot), target))
+        };
+        for (frontend, slot, target) in elements((TABLE, &format!("slots-{map}")), slot)? {
+            slots.entry(frontend).or_default().insert(slot, target);
+        }
+    }
+    let (mut table, mut shared) = (ServicesTable::default(), INDEX_MIN + OWN_CHAINS..);
+    let mut used = BTreeSet::new();
+    for (frontend, chain) in &verdicts {
+        let held = slots.remove(frontend).unwrap_or_default();
+        let entry = parse_entry(chain, held, &mut shared);
+        let entry =
+            entry.filter(|it| it.chain(frontend) == *chain && counts.get(chain) == Some(&1));
+        table.entries.extend(entry.map(|entry| (*frontend, entry)));
+        used.insert(chain);
+    }
+    table.is_intact = table.entries.len() == verdicts.len()
+        && slots.is_empty()
+        && chains(INET, TABLE)?.len() == RULES.len() + used.len();
+    Ok(table)
+}
+
+/// Combines the name of a chain with the slots of a frontend. One without a chain of its own gets a `shared` number.
+fn parse_entry(
+    chain: &str,
+    slots: BTreeMap<u32, Target>,
+    shared: &mut impl Iterator<Item = u32>,
+) -> Option<Entry> {
+    let mut parts = chain.split('-');
+    let scheduler = Scheduler::from_name(parts.next()?)?;
+    let index = match parts.nth(2) {
+        Some(index) => index.parse().ok()?,
+        None => shared.next()?,
+    };
+    let has_all = slots.keys().zip(0..).all(|(slot, wanted)| *slot == wanted);
+    has_all.then(|| Entry {
+        index,
+        scheduler,
+        slots: slots.into_values().collect(),
+    })
+}
+
+/// Parses a key. Each part of a concatenation takes a multiple of four bytes.
+fn parse_frontend(key: &[u8], has_ports: bool, is_v6: bool) -> Option<Frontend> {
+    if !has_ports {
+        return parse_ip(key).map(Frontend::Address);
+    }
+    let [protocol, _, _, _, high, low, _, _] = *key.first_chunk()?;
+    Some(Frontend::Published(Published {
+        is_v6,
+        protocol: Protocol::from_number(protocol)?,
+        port: u16::from_be_bytes([high, low]),
+    }))
+}
+
+fn parse_target(value: &[u8], has_ports: bool) -> Option<Target> {
+    let (ip, [high, low, _, _]) = match has_ports {
+        true => value.split_last_chunk().map(|(ip, port)| (ip, *port))?,
+        false => (value, [0; 4]),
+    };
+    let ip: IpAddr = parse_ip(ip)?;
+    let port = u16::from_be_bytes([high, low]);
+    Some(Target { ip, port })
+}

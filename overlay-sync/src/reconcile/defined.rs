@@ -1,0 +1,91 @@
+//! Passes defined services to the networks, and finds the hosts through which their replies return.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use networkdb::{NetworkId, NodeId};
+
+use super::network::Network;
+use super::services::ServicesReport;
+use super::{AttachedNetwork, Reconciler};
+use crate::kernel::Kernel;
+use crate::mac::Mac;
+use crate::service::source::record_key;
+use crate::service::{DefinedService, DefinedServices, ReturnPaths};
+
+impl<K: Kernel> Reconciler<K> {
+    /// Replaces the defined services, also those of networks that this node attaches to later.
+    pub(crate) fn define_services(&mut self, defined: DefinedServices) {
+        let now = self.clock.now();
+        for (id, entry) in &mut self.networks {
+            if let AttachedNetwork::Running(network) = entry
+                && defined.get(id) != self.defined.get(id)
+            {
+                network.define_services(defined.get(id), now);
+            }
+        }
+        self.defined = defined;
+    }
+
+    /// Sets the nodes whose containers this host does not reach, although they are not known to have failed.
+    pub(crate) fn set_unreachable(&mut self, network: &NetworkId, nodes: BTreeSet<NodeId>) {
+        let now = self.clock.now();
+        let network = self.running_network(network);
+        if let Some(sync) = network.and_then(|network| network.service_sync.as_mut()) {
+            sync.change(now, |services| services.set_unreachable(nodes, now));
+        }
+    }
+
+    /// Returns the reports of all networks, with only the services that lack something.
+    pub(crate) fn incomplete_services(&self) -> Vec<ServicesReport> {
+        let now = self.clock.now();
+        let reports = self.running_networks().filter_map(|(id, network)| {
+            let sync = network.service_sync.as_ref()?;
+            let incomplete = |service: &str| sync.is_incomplete(service);
+            Some(ServicesReport::of_some(id, network, sync, incomplete, now))
+        });
+        reports.collect()
+    }
+}
+
+impl Network {
+    /// Replaces the defined services.
+    pub(super) fn define_services(
+        &mut self,
+        defined: Option<&BTreeMap<String, DefinedService>>,
+        now: Instant,
+    ) {
+        if let Some(sync) = &mut self.service_sync {
+            let defined = defined.cloned().unwrap_or_default();
+            sync.change(now, |services| services.define(defined, now));
+            self.schedule_address_selection(now);
+        }
+    }
+
+    /// Returns the ways of replies, `None` unless a defined service has published ports. Its network has one segment.
+    pub(super) fn return_paths(&self) -> Option<ReturnPaths> {
+        let services = &self.service_sync.as_ref()?.services;
+        let segment = self.config.segments.first();
+        let segment = segment.filter(|_| services.has_defined_ports())?;
+        let subnets: Vec<_> = segment.subnets.iter().map(|it| it.trunc()).collect();
+        let mut balancers: BTreeMap<Mac, BTreeSet<_>> = BTreeMap::new();
+        let owners = self.overlay.hosts().values().flat_map(BTreeMap::keys);
+        for owner in owners.filter(|owner| *owner.name() != self.node) {
+            for subnet in &subnets {
+                let claim = self.overlay.claim(&record_key(owner.name(), subnet));
+                if let Some(record) = claim.and_then(|claim| claim.record.as_ref().ok())
+                    && subnet.contains(&record.endpoint.addr())
+                {
+                    let of_host = balancers.entry(record.mac).or_default();
+                    of_host.insert(record.endpoint.addr());
+                }
+            }
+        }
+        Some(ReturnPaths {
+            local: Mac::of_bridge(segment.vni, self.underlay.local),
+            vni: segment.vni,
+            subnets,
+            balancers,
+        })
+    }
+}

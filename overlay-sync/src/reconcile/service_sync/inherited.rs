@@ -1,0 +1,44 @@
+//! Services that an earlier run has left in the kernel. They stay until all records are known.
+
+use std::collections::BTreeMap;
+
+use crate::service::{BalancerConfig, Frontend, VirtualService};
+
+/// The part of an earlier run's state that this run has never wanted itself. What it has wanted ends with its records.
+#[derive(Debug, Default)]
+pub(super) struct Inherited(pub(super) BalancerConfig);
+
+impl Inherited {
+    /// Adds the inherited state of some frontends to the desired one.
+    pub(super) fn keep(
+        &mut self,
+        desired: &mut BalancerConfig,
+        is_selected: impl Fn(&Frontend) -> bool,
+    ) {
+        for (vni, ips) in &mut self.0.addresses {
+            let wanted = desired.addresses.entry(*vni).or_default();
+            let has_frontend = |ip| self.0.services.contains_key(&Frontend::Address(ip));
+            let is_source = |ip| self.0.sources.values().any(|it| *it == ip);
+            ips.retain(|ip| !wanted.contains(ip) || has_frontend(*ip) || is_source(*ip));
+            wanted.extend(ips.iter());
+        }
+        for (subnet, ip) in &self.0.sources {
+            desired.sources.entry(*subnet).or_insert(*ip);
+        }
+        self.0.services.retain(|frontend, held| {
+            if !is_selected(frontend) {
+                return true;
+            }
+            let is_wanted = desired.services.contains_key(frontend);
+            let wanted = desired.services.entry(*frontend);
+            let wanted = wanted.or_insert_with(|| VirtualService {
+                targets: BTreeMap::new(),
+                ..*held
+            });
+            held.targets
+                .retain(|it, _| !wanted.targets.contains_key(it));
+            wanted.targets.extend(&held.targets);
+            !is_wanted || !held.targets.is_empty()
+        });
+    }
+}

@@ -1,0 +1,49 @@
+//! Inputs besides single records: definitions, all records at once, and hosts that are out of reach.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use networkdb::{Key, NodeId};
+
+use super::{ServiceClaim, Services};
+use crate::service::{DefinedService, Frontend};
+
+impl Services {
+    /// Adds or replaces many records, and computes each service once. Returns true if the desired state changed.
+    pub fn set_all(
+        &mut self,
+        claims: impl IntoIterator<Item = (Key, ServiceClaim)>,
+        now: Instant,
+    ) -> bool {
+        let mut touched = BTreeSet::new();
+        for (key, claim) in claims {
+            touched.extend(self.insert_claim(key, claim));
+        }
+        self.update_services(&touched, now)
+    }
+
+    /// Replaces the defined services, by id. Returns true if the desired state changed.
+    pub(crate) fn define(&mut self, all: BTreeMap<String, DefinedService>, now: Instant) -> bool {
+        let before = std::mem::replace(&mut self.defined, all);
+        let ids = before.keys().chain(self.defined.keys());
+        let touched = ids.filter(|id| before.get(*id) != self.defined.get(*id));
+        self.update_services(&touched.cloned().collect(), now)
+    }
+
+    /// Returns true if a defined service has published ports.
+    pub(crate) fn has_defined_ports(&self) -> bool {
+        self.defined.values().any(|it| !it.ports.is_empty())
+    }
+
+    /// Sets the nodes whose backends get new connections only if a service has no others. Returns true if the desired state
+    /// changed.
+    pub(crate) fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, now: Instant) -> bool {
+        self.unreachable = nodes;
+        self.update_services(&self.views.keys().cloned().collect(), now)
+    }
+
+    /// Returns the frontends that have changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<Frontend> {
+        std::mem::take(&mut self.changed)
+    }
+}
