@@ -1,9 +1,9 @@
 # Three services that find each other by name, on one host or on many:
 #
-#   docker compose up -d            # all on this host
-#   docker compose up -d web        # or one on each host, with `api` and `db` on others
+#   host1$ docker compose up -d --scale web=2    # all three, and two replicas of `web`
+#   host2$ docker compose up -d web              # a third replica
 #
-#   $ curl http://HOST:8080         # the host of `web`
+#   $ curl http://ANY-HOST:8080
 #   web api db
 #
 # Each host needs `networkdb up`, and this file in a directory of the same name.
@@ -26,7 +26,9 @@ services:
   web:
     <<: *service
     environment: {NAME: web, NEXT: api}
-    ports: ["8080:80"]
+    labels:
+      networkdb.service: web
+      networkdb.publish: "8080:80"
   api:
     <<: *service
     environment: {NAME: api, NEXT: db}

@@ -161,6 +161,9 @@ serves() {
         wait "$process"
     done
     eventually serves 1
+    compose 2 up -d web
+    eventually at 3 sh -c 'networkdb service ls | grep "^web .* 2/2 "'
+    eventually serves 3
     for host in 1 2 3; do
         compose $host down -t 0
     done

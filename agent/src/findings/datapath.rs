@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use agent::api::Kind;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, NetworkReport};
-use overlay_sync::reconcile::services::ServicesReport;
-use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE, Protocol};
+use overlay_sync::record::{PEER_TABLE, Protocol};
 
 use super::facts::{DataPathFacts, Facts, is_silent};
 use super::firewall;
@@ -17,10 +16,10 @@ use crate::names::{argument, line, shown};
 use crate::shim::Trouble;
 
 /// Seconds for which a change may take to reach the kernel, or a record of a moved endpoint may remain.
-const CHANGE_SECONDS: u64 = 5;
+pub(super) const CHANGE_SECONDS: u64 = 5;
 
 /// Largest number of findings about the records of one network.
-const RECORDS_MAX: usize = 20;
+pub(super) const RECORDS_MAX: usize = 20;
 
 const RESTART: &str = super::RESTART;
 
@@ -42,7 +41,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     }
     causes.extend(path.wrong_checksums.map(super::checksums::cause));
     for report in &path.services {
-        services(report, causes);
+        super::services::causes(report, facts, causes);
     }
     if let Some(reason) = path
         .no_balancer
@@ -53,7 +52,13 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         let remedy = "run: apt-get install nftables && networkdb down && networkdb up";
         causes.push(Cause::new(Kind::Balancer, "", text, remedy));
     }
-    for difference in &path.differences {
+    // The error of the kernel is the cause then.
+    let has_error = |network: &str| {
+        let mut reports = path.services.iter();
+        reports.any(|it| it.network == network && it.syncs.last_error.is_some())
+    };
+    let differences = path.differences.iter();
+    for difference in differences.filter(|it| !it.is_service || !has_error(&it.network)) {
         let name = shown(&difference.network);
         let (what, remedy) = match difference.is_service {
             true => ("services", "run: ssd --repair"),
@@ -298,57 +303,5 @@ fn records(report: &NetworkReport, causes: &mut Vec<Cause>) {
         let remedy = format!("delete the wrong one, for example {remedy}");
         let cause = Cause::new(Kind::Address, format!("{id}/{address}"), text, remedy);
         causes.push(cause.after(CHANGE_SECONDS).with_value(address));
-    }
-}
-
-fn services(report: &ServicesReport, causes: &mut Vec<Cause>) {
-    let (id, name) = (&report.network, shown(&report.network));
-    if let Some(reason) = &report.reason {
-        let text = format!(
-            "network {name}: services are not balanced: {}",
-            line(reason)
-        );
-        let remedy = "correct its layout in the config file, then run: systemctl reload networkdb";
-        let cause = Cause::new(Kind::Balancer, id, text, remedy);
-        causes.push(cause.after(CHANGE_SECONDS));
-    }
-    if let Some(error) = &report.syncs.last_error {
-        let text = format!(
-            "network {name}: the kernel refuses a service: {}",
-            line(error)
-        );
-        let cause = Cause::new(Kind::Service, id, text, "run: ssd --repair");
-        causes.push(cause.after(3));
-    }
-    for service in &report.services {
-        let refused = service.refused.iter();
-        let refused = refused.map(|refused| (refused.frontend.clone(), refused.reason.clone()));
-        let lost = service.lost.iter().map(|address| {
-            let reason = "another service has the address of one of its endpoints";
-            (address.clone(), reason.to_owned())
-        });
-        for (address, reason) in refused.chain(lost).take(RECORDS_MAX) {
-            let text = format!(
-                "network {name}: service {} is not complete: {}",
-                shown(&service.name),
-                line(&reason)
-            );
-            let subject = format!("{id}/{}/{address}", service.id);
-            let remedy = format!("correct its records, run: ssd {}", argument(id));
-            let cause = Cause::new(Kind::Service, subject, text, remedy);
-            causes.push(cause.after(CHANGE_SECONDS));
-        }
-    }
-    for rejected in report.rejected.iter().take(RECORDS_MAX) {
-        let text = format!(
-            "network {name}: record {} of {} is in no service: {}",
-            shown(&rejected.key),
-            shown(&rejected.owner),
-            line(&rejected.reason)
-        );
-        let remedy = delete_entry(id, ENDPOINT_TABLE, &rejected.key);
-        let subject = format!("{id}/service/{}", rejected.key);
-        let cause = Cause::new(Kind::Endpoint, subject, text, remedy);
-        causes.push(cause.after(CHANGE_SECONDS));
     }
 }

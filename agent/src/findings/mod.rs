@@ -17,6 +17,7 @@ mod flapping;
 mod history;
 mod overlap;
 mod records;
+mod services;
 mod tables;
 mod tcp;
 #[cfg(test)]

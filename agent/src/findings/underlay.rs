@@ -34,7 +34,7 @@ pub(super) struct UnderlayFacts {
 #[derive(Clone, Debug)]
 pub(super) struct Defined {
     /// The name, or the id if the name means another network.
-    argument: String,
+    pub(super) argument: String,
     mtu_min: u32,
 }
 

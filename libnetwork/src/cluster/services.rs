@@ -288,7 +288,7 @@ impl Definitions {
     }
 
     /// Returns the services of a network, in no particular order.
-    pub(super) fn services_of(&self, network: &NetworkId) -> Vec<ServiceDefinition> {
+    pub(crate) fn services_of(&self, network: &NetworkId) -> Vec<ServiceDefinition> {
         let records = self.services.prefix(&format!("{network}/"));
         records.filter_map(|record| service_in(&record)).collect()
     }

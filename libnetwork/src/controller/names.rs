@@ -514,14 +514,9 @@ async fn follow(
     }
 }
 
-/// Returns the lines of VIPs. They resolve also while their services have no containers.
 fn lines_of_services(services: Option<&Mirror<Vec<u8>>>) -> Lines {
     let services = services.into_iter().flat_map(cluster::services_of);
-    let lines = services.filter_map(|service| {
-        let names = [service.name].into_iter().chain(service.aliases);
-        dns::line_of(service.vip?, names.map(String::from))
-    });
-    lines.collect()
+    services.flat_map(dns::lines_of_service).collect()
 }
 
 fn names_in(records: &Mirror<EndpointRecord>) -> Lines {

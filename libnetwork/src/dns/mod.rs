@@ -36,8 +36,8 @@ use networkdb::NetworkId;
 pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
-pub(crate) use self::zone::line_of;
 pub use self::zone::{Zone, lines_of};
+pub(crate) use self::zone::{line_of, lines_of_service};
 
 /// Address of the name server in each container.
 pub const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

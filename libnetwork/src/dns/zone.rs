@@ -6,9 +6,13 @@ use std::net::IpAddr;
 use overlay_sync::record::{EndpointRecord, Protocol};
 
 use crate::definitions::Name;
+use crate::services::ServiceDefinition;
 
 /// Limit on the length of a name that a query can have, with its escapes.
 const NAME_MAX: usize = 512;
+
+/// Takes the place of the address in a line with names that exist even without one.
+const NO_ADDRESS: &str = "-";
 
 /// Names and addresses of a network.
 ///
@@ -35,6 +39,10 @@ impl Zone {
             if let Ok(address) = first.parse() {
                 for name in rest.split(' ') {
                     zone.add(name, address);
+                }
+            } else if first == NO_ADDRESS {
+                for name in rest.split(' ') {
+                    zone.addresses.entry(name.to_ascii_lowercase()).or_default();
                 }
             } else if let Ok(port) = rest.parse() {
                 zone.ports.insert(first.to_ascii_lowercase(), port);
@@ -114,6 +122,16 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     }
     lines.extend(line_of(*endpoint_ip, own));
     lines
+}
+
+/// Returns the lines of a service. Its names exist also while it has no containers, so no query for them leaves the host.
+pub(crate) fn lines_of_service(service: ServiceDefinition) -> impl Iterator<Item = String> {
+    let names = [service.name].into_iter().chain(service.aliases);
+    let names: Vec<String> = names.map(String::from).collect();
+    let all = names.iter().map(|name| format!(" {name} tasks.{name}"));
+    let known = format!("{NO_ADDRESS}{}", all.collect::<String>());
+    let vip = service.vip.and_then(|vip| line_of(vip, names));
+    vip.into_iter().chain([known])
 }
 
 /// Returns the line of an address. Queries are compared in a form that has only visible ASCII characters.

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch};
-use overlay_sync::driver::{DataPathError, RegisterError};
+use overlay_sync::driver::{Balancing, DataPathError, RegisterError};
 use overlay_sync::kernel::bridge_name;
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
@@ -33,6 +33,10 @@ const BRIDGE_WAIT: Duration = Duration::from_secs(5);
 
 /// Pause between two attempts to find the bridge.
 const BRIDGE_PAUSE: Duration = Duration::from_millis(5);
+
+/// Longest wait for the virtual IPs of a network that this host has just joined, and the pause between two looks.
+const BALANCER_WAIT: Duration = Duration::from_secs(1);
+const BALANCER_PAUSE: Duration = Duration::from_millis(20);
 
 /// Start of the names of interfaces for container engines.
 const ENGINE_PREFIX: &str = "dk";
@@ -94,6 +98,21 @@ impl Overlay {
             Err(_) => self.path.namespace(network).await,
         };
         Ok((found?, bridge))
+    }
+
+    /// Waits until the virtual IPs of a network work on this host, so that the first request of a container does.
+    async fn await_balancer(&self, network: &NetworkId) {
+        let mut services = self.definitions.services_of(network).into_iter();
+        if *self.path.balancing() != Balancing::On || services.all(|it| it.vip.is_none()) {
+            return;
+        }
+        while self.bridge(network).await.is_ok()
+            && let Ok(found) = self.path.plan_services(network).await
+            && found.wanted.syncs.last_error.is_none()
+            && (found.wanted.sources.is_empty() || found.operations > 0)
+        {
+            sleep(BALANCER_PAUSE).await;
+        }
     }
 
     /// Waits until the data path has removed the namespace of a network that this host has left.
@@ -196,6 +215,8 @@ impl Driver for Overlay {
             let joined = self.joined.unsynced();
             joined.put(network.id.as_str(), &()).await?;
             self.definitions.join(&definition).await?;
+            // A fault of the balancer is a finding, and must not keep containers from starting.
+            drop(timeout(BALANCER_WAIT, self.await_balancer(&network.id)).await);
         }
         Ok(Vec::new())
     }

@@ -41,8 +41,12 @@ impl Host {
         open: impl FnOnce(&Path) -> io::Result<T> + Send,
     ) -> Result<T> {
         let dir = self.dir.join("networks");
-        let namespace = self.outside.namespace_path(&self.name);
-        Ok(hosts::enter_file(&namespace, || open(&dir))??)
+        Ok(hosts::enter_file(&self.namespace(), || open(&dir))??)
+    }
+
+    /// Returns the file of the host's namespace.
+    pub(super) fn namespace(&self) -> PathBuf {
+        self.outside.namespace_path(&self.name)
     }
 
     /// Creates the network with a device.

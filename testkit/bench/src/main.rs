@@ -49,6 +49,7 @@ mod crowd;
 mod datapath;
 mod detect;
 mod docker;
+mod engine;
 mod fdb;
 mod figure;
 mod floor;
@@ -56,6 +57,7 @@ mod host;
 mod idle;
 mod join;
 mod load;
+mod many_services;
 mod memory;
 mod names;
 mod ops;
@@ -67,6 +69,7 @@ mod repair;
 mod rows;
 mod scale;
 mod services;
+mod traffic;
 
 #[cfg(feature = "peers")]
 const PEER_ROWS: &[Row] = peers::ROWS;

@@ -6,8 +6,8 @@ use anyhow::Result;
 
 use crate::figure::Report;
 use crate::{
-    addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, idle, join, memory,
-    names, ops, propagate, rate, repair, scale, services,
+    addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, idle, join,
+    many_services, memory, names, ops, propagate, rate, repair, scale, services, traffic,
 };
 
 /// Amount of work of a row.
@@ -87,6 +87,12 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("roster", "many nodes form a cluster", scale::roster),
     Row::new("fdb", "peers in the kernel (root)", fdb::run),
     Row::new("services", "services in the kernel (root)", services::run),
+    Row::new(
+        "many-services",
+        "5,000 services of 50 (root)",
+        many_services::run,
+    ),
+    Row::new("traffic", "speed between containers (root)", traffic::run),
     Row::new("datapath", "from host to host (root)", datapath::run),
     Row::new("attach", "containers on a network (root)", attach::run),
     Row::new("docker", "docker run on three drivers (root)", docker::run),
@@ -105,9 +111,11 @@ pub(crate) const ROWS: &[Row] = &[
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 8] = [
+pub(crate) const ROOT_ROWS: [&str; 10] = [
     "fdb",
     "services",
+    "many-services",
+    "traffic",
     "datapath",
     "attach",
     "docker",

@@ -97,7 +97,7 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "NAME")]
     #[serde(deserialize_with = "text_list")]
     pub(crate) diagnostic_host: Vec<String>,
-    /// Who may change data at the diagnostic port without a token or client certificate: root on loopback, which includes
+    /// Clients that may change data at the diagnostic port without a token or client certificate: root on loopback, which includes
     /// containers with the host's network (root), or no one, which leaves the Unix socket (socket) [default: root]
     #[arg(long, value_name = "WHO")]
     pub(crate) diagnostic_changes: Option<DiagnosticChanges>,

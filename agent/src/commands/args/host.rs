@@ -17,7 +17,7 @@ pub(crate) struct UpArgs {
     /// address [default: the present one, at first the source address of the route to the cluster]
     #[arg(long, value_name = "IP|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
-    /// Who may change the cluster without a token. Hosts that join later inherit it [default: root]
+    /// Clients that may change the cluster without a token. Hosts that join later inherit it [default: root]
     #[arg(long, value_name = "WHO")]
     pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
     /// UDP port of VXLAN, the same on all hosts. Hosts that join later inherit it [default: 4789]

@@ -23,6 +23,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use super::now;
 use crate::commands::args::{DemoArgs, LogFormat, LogLevel};
@@ -45,6 +46,10 @@ const DIAGNOSTIC_PORT: u16 = 2_000;
 
 /// Pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Longest wait for the replicas of the service, and the pause between two looks.
+const READY_MAX: Duration = Duration::from_secs(30);
+const READY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A host.
 #[derive(Debug)]
@@ -157,19 +162,49 @@ async fn show(hosts: &[Host]) -> Result<()> {
     first.show(&format!("networkdb {}", create.join(" ")));
     first.run(&create).await?;
 
-    let server = others.first().unwrap_or(first);
-    server.show("networkdb run --network app --name web -- networkdb hello &");
+    show_service(first, others).await
+}
+
+/// Starts a service with two replicas, and shows that a client reaches both.
+async fn show_service(first: &Host, others: &[Host]) -> Result<()> {
+    // Without this program, the name has the addresses of the containers.
+    let mode = program::find("nft")
+        .is_none()
+        .then_some("--endpoint-mode=dnsrr");
+    let mut create = vec!["service", "create", "--network", "app"];
+    create.extend(mode.into_iter().chain(["web"]));
+    first.show(&format!("networkdb {}", create.join(" ")));
+    first.run(&create).await?;
     let run = ["run", "--network", "app", "--name"];
-    let web = [&run[..], &["web", "--", "/proc/self/exe", "hello"]].concat();
-    server.serve(web).await?;
+    for (host, name) in [(first, "web1"), (others.first().unwrap_or(first), "web2")] {
+        let server = [&run[..], &[name, "--service", "web", "--"]].concat();
+        host.show(&format!("networkdb {} networkdb hello &", server.join(" ")));
+        host.serve([&server[..], &["/proc/self/exe", "hello"]].concat())
+            .await?;
+    }
+    let ready = async {
+        while !first.run(&["service", "ls"]).await?.contains(" 2/2") {
+            tokio::time::sleep(READY_PAUSE).await;
+        }
+        anyhow::Ok(())
+    };
+    timeout(READY_MAX, ready)
+        .await
+        .context("the servers do not become ready")??;
 
     let client = others.last().unwrap_or(first);
     let (shown, fetch) = match program::find("curl") {
-        Some(_) => ("curl", &["curl", "-sS"][..]),
-        None => ("networkdb hello", &["/proc/self/exe", "hello"][..]),
+        Some(_) => (
+            "curl http://web http://web",
+            &["curl", "-sS", "http://web"][..],
+        ),
+        None => (
+            "networkdb hello http://web",
+            &["/proc/self/exe", "hello"][..],
+        ),
     };
     client.show(&format!(
-        "networkdb run --network app --name client -- {shown} http://web"
+        "networkdb run --network app --name client -- {shown}"
     ));
     let fetch = [&run[..], &["client", "--"], fetch, &["http://web"]].concat();
     print_line(client.run(&fetch).await?.trim_end());

@@ -152,7 +152,7 @@ impl Observer {
         let signal = actor
             .attributes
             .as_ref()
-            .and_then(|it| it.get("signal")?.parse().ok());
+            .and_then(|it| it.get("signal")?.parse::<u32>().ok());
         let signals = &mut self.state.lock().signals;
         match (event.action.as_deref(), signal) {
             (Some("kill"), Some(signal)) => signals.entry(id.clone()).or_default().extend([signal]),

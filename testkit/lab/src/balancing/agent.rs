@@ -77,7 +77,7 @@ pub fn run(program: &Path, kind: BalancerKind) -> Result<()> {
     agent.repair()?;
     let line = match kind {
         BalancerKind::Ipvs => "ipvsadm -d -f 256 -r 10.8.0.12:0",
-        BalancerKind::Nftables => "nft flush chain inet networkdb-services s256",
+        BalancerKind::Nftables => "nft flush chain inet networkdb-services rr-vips4-2-256",
     };
     run_in(&file, line)?;
     ensure!(agent.services()?.operations != 0, "not found");

@@ -107,13 +107,6 @@ fn repeat(mut wrapper: Command, change: &str) -> Result<Process> {
     Process::start_command(wrapper)
 }
 
-/// Returns the index of a frontend in the kernel of the first host.
-fn index(bed: &Overlay, network: &str, frontend: &str) -> Result<u32> {
-    let held = bed.call(1, &agent::api::balanced(network))?.held;
-    let found = held.iter().find(|held| held.frontend == frontend);
-    found.and_then(|held| held.index).context("an index")
-}
-
 #[test]
 fn ssd_reports_and_repairs_external_changes() -> Result<()> {
     let binary = ssd_binary()?;
@@ -128,13 +121,10 @@ fn ssd_reports_and_repairs_external_changes() -> Result<()> {
     ensure!(ssd(&bed, &binary, &[])? == (RIGHT.to_owned(), Some(0)));
 
     // Replaces one backend by a wrong one. Another program does this all the time, because the agent repairs it at once.
-    let chain = format!(
-        "inet networkdb-services s{}",
-        index(&bed, "ov2", "10.0.2.202")?
-    );
+    let slots = "element inet networkdb-services slots-vips4";
     let wrong = format!(
-        "flush chain {chain}; add rule {chain} dnat ip to numgen inc mod 2 map \
-         {{ 0 : 10.0.2.21, 1 : 10.0.2.99 }} comment \"rr\""
+        "delete {slots} {{ 10.0.2.202 . 0, 10.0.2.202 . 1 }}; \
+         add {slots} {{ 10.0.2.202 . 0 : 10.0.2.21, 10.0.2.202 . 1 : 10.0.2.99 }}"
     );
     let mut nsenter = Command::new("nsenter");
     nsenter.arg(format!("--net={}", bed.namespace(1, "ov2")?.display()));

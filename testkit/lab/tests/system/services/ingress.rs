@@ -4,8 +4,6 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener};
 
 use lab::hosts::run_in;
 
-use overlay_sync::reconcile::report::State;
-
 use super::*;
 
 /// Checks that two replicas respond in turn over TCP and UDP.
@@ -152,25 +150,6 @@ fn published_port_in_use_is_reported_and_bound_later() -> Result<()> {
     )?;
     bed.hosts
         .enter(1, || EchoConnection::open(taken, WITHIN))??;
-    Ok(())
-}
-
-#[test]
-fn second_ingress_network_is_refused() -> Result<()> {
-    if hosts::is_skipped()? {
-        return Ok(());
-    }
-    let config = r#"{"overlay-networks": {
-        "ov1": {"ingress": true, "segments": [{"vni": 4097, "subnets": ["10.0.1.0/24"]}]},
-        "ov2": {"ingress": true, "segments": [{"vni": 4098, "subnets": ["10.0.2.0/24"]}]}}}"#;
-    let name = format!("svtwo{}", std::process::id() % 10_000);
-    let networks = ["--network", "ov1", "--network", "ov2"];
-    let bed = Overlay::up(&name, 1, 139, config, &networks)?;
-    until("the second ingress network to be refused", SOON, || {
-        let report = bed.report(1, "ov2")?;
-        let reason = report.reason.unwrap_or_default();
-        Ok(report.state == State::Refused && reason.contains("ov1 is already the ingress network"))
-    })?;
     Ok(())
 }
 

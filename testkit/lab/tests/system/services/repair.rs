@@ -32,7 +32,11 @@ fn external_changes_are_repaired() -> Result<()> {
         format!("nft delete element {services} vips4 {{ 10.0.1.201 }}"),
         format!("nft flush chain {services} choose"),
         // Replaces one backend by a wrong one.
-        format!("nft -f {}", wrong_backend_script(&bed)?.display()),
+        format!(
+            "nft 'delete element {services} slots-vips4 {{ 10.0.1.201 . 1 }}
+            add element {services} slots-vips4 {{ 10.0.1.201 . 1 : 10.0.1.99 }}'"
+        ),
+        format!("nft delete element {services} slots-vips4 {{ 10.0.1.201 . 0 }}"),
         "nft delete table inet networkdb-sources".to_owned(),
         "nft delete element inet networkdb-sources frontends4 { 10.0.1.201 }".to_owned(),
         "nft delete element inet networkdb-sources sources4 { 10.0.1.0/24 }".to_owned(),
@@ -69,25 +73,6 @@ fn external_changes_are_repaired() -> Result<()> {
     })?;
     client.enter(|| count_tcp(vip, 2, WITHIN))??;
     Ok(())
-}
-
-/// Writes a script that replaces the address of a replica.
-fn wrong_backend_script(bed: &Overlay) -> Result<std::path::PathBuf> {
-    let rules = bed.run_in_network(1, "ov1", "nft list table inet networkdb-services")?;
-    let held = bed.call(1, &balanced("ov1"))?.held;
-    let vip = held.iter().find(|one| one.frontend == "10.0.1.201");
-    let index = vip.and_then(|one| one.index).context("an index")?;
-    ensure!(rules.contains(&format!("chain s{index} ")), "{rules}");
-    let path = std::env::temp_dir().join(format!("wrong-{}.nft", std::process::id()));
-    let chain = format!("inet networkdb-services s{index}");
-    std::fs::write(
-        &path,
-        format!(
-            "flush chain {chain}\nadd rule {chain} dnat ip to numgen inc mod 2 \
-             map {{ 0 : 10.0.1.11, 1 : 10.0.1.99 }} comment \"rr\"\n"
-        ),
-    )?;
-    Ok(path)
 }
 
 #[test]

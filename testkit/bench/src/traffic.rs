@@ -1,0 +1,187 @@
+//! Throughput, round trips and new connections over TCP, from one host to another in five ways.
+//!
+//! Hosts 1 and 2 run Docker, in a swarm and in a cluster. Host 3 is the client of a published port of host 1, whose container is
+//! on host 2. The ways take turns, and each ratio is the median of those of the rounds.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use lab::e2e::process::{SOON, now, until};
+use lab::hosts::{Hosts, enter_file};
+
+use super::engine::{Engine, is_skipped};
+use super::figure::{Report, Unit};
+use super::rows::Mode;
+
+const PORT: u16 = 80;
+const PUBLISHED: u16 = 8_080;
+
+/// Bytes of one write of a stream.
+const CHUNK: usize = 128 << 10;
+
+/// First byte of a connection: the server discards the rest, echoes it, or closes.
+const STREAM: u8 = b's';
+const ECHO: u8 = b'e';
+const CLOSE: u8 = b'c';
+
+/// Measures for some time, and returns a rate.
+type Load = fn(SocketAddr, Duration) -> io::Result<f64>;
+
+/// The namespace of a client, and the address of its server.
+struct Way {
+    name: &'static str,
+    from: PathBuf,
+    to: SocketAddr,
+}
+
+pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
+    if is_skipped(mode)? {
+        return Ok(());
+    }
+    let hosts = Hosts::up(&format!("benchtr{}", std::process::id() % 10_000), 3, 135)?;
+    let engines = [Engine::start(&hosts, 1)?, Engine::start(&hosts, 2)?];
+    let ways = connect(&hosts, &engines)?;
+    let loads: [(&str, Unit, Load); 3] = [
+        ("throughput", Unit::BytesPerSecond, stream),
+        ("round trips", Unit::PerSecond, round_trips),
+        ("new connections", Unit::PerSecond, connections),
+    ];
+    let (time, mut all) = (Duration::from_millis(mode.pick(20, 300, 500)), Vec::new());
+    for (what, unit, load) in loads {
+        let mut rates = vec![Vec::new(); ways.len()];
+        for round in 0..mode.pick(1, 9, 25) {
+            for index in (round..round + ways.len()).map(|turn| turn % ways.len()) {
+                let Way { name, from, to } = &ways[index];
+                rates[index].push(enter_file(from, || load(*to, time))?.context(*name)?);
+            }
+        }
+        for (way, rates) in ways.iter().zip(&rates) {
+            report.add(format!("{what}: {}", way.name), unit, rates);
+        }
+        all.push(rates);
+    }
+    for (what, load, [one, other]) in [
+        ("time per byte, relative to Docker's overlay", 0, [1, 2]),
+        ("round trip, relative to Docker's overlay", 1, [1, 2]),
+        ("round trip to a VIP, relative to a container", 1, [2, 3]),
+    ] {
+        let pairs = all[load][one].iter().zip(&all[load][other]);
+        let ratios: Vec<f64> = pairs.map(|(one, other)| one / other).collect();
+        report.add(what, Unit::Number, &ratios);
+    }
+    Ok(())
+}
+
+/// Creates the networks, containers and servers, and waits until all ways work.
+fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
+    let address = hosts.address(1);
+    first.run(&format!("docker swarm init --advertise-addr {address}"))?;
+    let token = first.run("docker swarm join-token --quiet worker")?;
+    second.run(&format!("docker swarm join --token {token} {address}"))?;
+    first.run("docker network create --driver overlay --attachable swarmed")?;
+    first.run("networkdb up")?;
+    second.run(&first.run("networkdb token")?)?;
+    first.run("networkdb network create ours --subnet 10.60.0.0/24")?;
+    let create =
+        format!("networkdb service create --network ours --publish {PUBLISHED}:{PORT} web");
+    let vip: Ipv4Addr = first.run(&create)?.parse()?;
+    first.wait_for("docker network inspect ours")?;
+    second.wait_for("docker network inspect ours")?;
+    let (of_swarm, _) = container(first, "--network swarmed")?;
+    let (own, _) = container(first, "--network ours")?;
+    let in_swarm = container(second, "--network swarmed")?;
+    let plain = container(second, "--network ours")?;
+    let member = container(second, "--network ours --label networkdb.service=web")?;
+    for namespace in [&hosts.namespace(2), &in_swarm.0, &plain.0, &member.0] {
+        let listener = enter_file(namespace, || TcpListener::bind(("0.0.0.0", PORT)))??;
+        // An error ends one connection. The threads end with the process of the row.
+        thread::spawn(move || listener.incoming().flatten().for_each(|it| drop(serve(it))));
+    }
+    let ways = [
+        (
+            "the hosts' network",
+            hosts.namespace(1),
+            (hosts.address(2), PORT),
+        ),
+        ("Docker's overlay", of_swarm, (in_swarm.1, PORT)),
+        ("our overlay", own.clone(), (plain.1, PORT)),
+        ("virtual IP", own, (vip, PORT)),
+        ("published port", hosts.namespace(3), (address, PUBLISHED)),
+    ];
+    let ways = ways.into_iter().map(|(name, from, to)| {
+        let to = to.into();
+        until(name, SOON, || {
+            Ok(enter_file(&from, || connections(to, Duration::ZERO))?.is_ok())
+        })?;
+        Ok(Way { name, from, to })
+    });
+    ways.collect()
+}
+
+/// Starts a container, and returns its network namespace and its address.
+fn container(engine: &Engine, options: &str) -> Result<(PathBuf, Ipv4Addr)> {
+    let id = engine.start_container(options)?;
+    let inspect = |format: &str| engine.run(&format!("docker inspect --format {format} {id}"));
+    let namespace = format!("/proc/{}/ns/net", inspect("{{.State.Pid}}")?);
+    let address = inspect("{{range(.NetworkSettings.Networks)}}{{.IPAddress}}{{end}}")?;
+    Ok((namespace.into(), address.parse()?))
+}
+
+fn serve(mut client: TcpStream) -> io::Result<()> {
+    let mut byte = [0];
+    client.set_nodelay(true)?;
+    client.set_read_timeout(Some(SOON))?;
+    client.read_exact(&mut byte)?;
+    if byte == [STREAM] {
+        let mut buffer = vec![0; CHUNK];
+        while client.read(&mut buffer)? > 0 {}
+    }
+    client.write_all(&byte)?;
+    while byte == [ECHO] {
+        client.read_exact(&mut byte)?;
+        client.write_all(&byte)?;
+    }
+    Ok(())
+}
+
+fn open(to: SocketAddr, kind: u8) -> io::Result<TcpStream> {
+    let mut server = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
+    server.set_nodelay(true)?;
+    server.set_read_timeout(Some(SOON))?;
+    server.write_all(&[kind])?;
+    Ok(server)
+}
+
+/// Repeats a step at least once, and returns the steps per second.
+fn rate(time: Duration, mut step: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
+    let (start, mut count) = (now(), 0_u32);
+    while count == 0 || start.elapsed() < time {
+        step()?;
+        count += 1;
+    }
+    Ok(f64::from(count) / start.elapsed().as_secs_f64())
+}
+
+fn stream(to: SocketAddr, time: Duration) -> io::Result<f64> {
+    let (mut server, chunk) = (open(to, STREAM)?, vec![0; CHUNK]);
+    Ok(rate(time, || server.write_all(&chunk))? * CHUNK as f64)
+}
+
+fn round_trips(to: SocketAddr, time: Duration) -> io::Result<f64> {
+    let mut server = open(to, ECHO)?;
+    server.read_exact(&mut [0])?;
+    rate(time, || {
+        server.write_all(&[ECHO])?;
+        server.read_exact(&mut [0])
+    })
+}
+
+fn connections(to: SocketAddr, time: Duration) -> io::Result<f64> {
+    rate(time, || {
+        open(to, CLOSE)?.read_to_end(&mut Vec::new()).map(drop)
+    })
+}

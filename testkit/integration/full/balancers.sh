@@ -1,0 +1,93 @@
+#!/bin/sh
+# Serves two networks on two hosts with a load balancer, and asks from a third one: balancers.sh ipvs|nftables
+# It runs in a virtual machine that has only BusyBox.
+set -eu
+balancer=$1
+
+on() {
+    host=$1
+    shift
+    ip netns exec "h$host" "$@"
+}
+
+call() {
+    host=$1
+    shift
+    nsenter --net="/run/netns/h$host" /networkdb "$@" --agent 127.0.0.1:2000
+}
+
+eventually() {
+    for _ in $(seq 200); do
+        "$@" >/dev/null 2>&1 && return
+        sleep 0.5
+    done
+    echo "still failing: $*"
+    "$@" || { tail -n 20 /tmp/*.log; exit 1; }
+}
+
+# Succeeds if four requests get exactly some answers: gets ANSWERS URL NAMESPACE
+gets() {
+    found=$(for _ in 1 2 3 4; do ip netns exec "$3" timeout 20 wget -qO- "$2" 2>&1; done | sort -u | tr '\n' ,)
+    echo "$2: $found"
+    [ "$found" = "$1," ]
+}
+
+start_agent() {
+    nsenter --net="/run/netns/h$1" /networkdb agent --node-id "n$1" --insecure-gossip --preset wan --network-diagnostic-port 2000 \
+        --data-path on --load-balancer "$balancer" --state-dir "/tmp/state$1" --data-path-dir "/tmp/netns$1" \
+        --advertise-addr "10.77.0.$1" --join 10.77.0.1 >>"/tmp/agent$1.log" 2>&1 &
+    echo $! >"/tmp/pid$1"
+    eventually call "$1" network ls
+}
+
+# Attaches a server that answers with its name and the client's address: replica HOST NETWORK SERVICE NAME
+replica() {
+    ip netns add "$4"
+    eventually call "$1" attach --network "$2" --service "$3" --netns "/run/netns/$4"
+    mkdir -p "/tmp/$4/cgi-bin"
+    # shellcheck disable=SC2016 # The script expands it.
+    printf '#!/bin/sh\necho; echo %s $REMOTE_ADDR | sed "s/::ffff://; s/[][]//g"' "$4" >"/tmp/$4/cgi-bin/index.cgi"
+    chmod +x "/tmp/$4/cgi-bin/index.cgi"
+    ip netns exec "$4" httpd -h "/tmp/$4"
+}
+
+ip link add switch up type bridge
+for host in 1 2 3; do
+    ip netns add h$host
+    ip link add p$host master switch up type veth peer name eth0 netns h$host
+    on $host sh -c "ip link set lo up; ip link set eth0 up; ip address add 10.77.0.$host/24 dev eth0; ip address add fd77::$host/64 dev eth0 nodad"
+done
+start_agent 1
+start_agent 2
+eventually call 1 network create app --subnet 10.50.0.0/24 --subnet fd50::/64
+eventually call 1 network create other --subnet 10.51.0.0/24
+vip=$(call 1 service create --network app --publish 8080:80 web)
+call 1 service create --network other --publish 9090:80 api
+eventually gets "wget: can't connect to remote host (10.77.0.2): Connection refused" http://10.77.0.2:8080 h3
+replica 1 app web a
+replica 2 app web b
+replica 2 other api c
+
+check() {
+    for host in 1 2; do
+        eventually gets 'a 10.77.0.3,b 10.77.0.3' "http://10.77.0.$host:8080" h3
+        eventually gets 'a fd77::3,b fd77::3' "http://[fd77::$host]:8080" h3
+        eventually gets 'c 10.77.0.3' "http://10.77.0.$host:9090" h3
+        eventually call $host status
+    done
+    ip netns exec a wget -qO- "http://$vip"
+    on 1 wget -qO- http://127.0.0.1:9090
+}
+check
+kill -KILL "$(cat /tmp/pid1)"
+gets 'a 10.77.0.3,b 10.77.0.3' http://10.77.0.1:8080 h3
+start_agent 1
+check
+call 2 detach --network app b
+eventually gets 'a 10.77.0.3' http://10.77.0.2:8080 h3
+if [ "$balancer" = ipvs ]; then
+    for namespace in /tmp/netns2/*-????????????; do
+        nsenter --net="$namespace" ipvsadm -L --timeout | grep ': 432000 '
+    done
+fi
+echo "all passed with $balancer"

@@ -1,0 +1,149 @@
+# Services of `networkdb service`, on three hosts with a router and a client outside.
+
+load helpers
+load profiles
+load cluster
+load services
+
+# Forms a cluster with the network `app`. Reverse path filters are strict, as on many servers.
+start() {
+    local host
+    for host in 1 2 3; do
+        in_network $host 'ip -6 route add default via fd77::1; sysctl -qw net.ipv4.conf.all.rp_filter=1'
+    done
+    on 1 networkdb up
+    join 2
+    join 3
+    on 1 networkdb network create app --subnet 10.50.0.0/24 "$@"
+}
+
+agent_on() {
+    ip netns pids "tk-$HOSTS-$1" | while read -r pid; do
+        ! grep -qzx agent "/proc/$pid/cmdline" || echo "$pid"
+    done
+}
+
+pid_in() {
+    ip netns pids "$HOSTS-$1" | head -n 1
+}
+
+traces() {
+    in_network 3 'nft list tables | sed /tunnels/d; ip -br link; sysctl -n net.ipv4.ip_forward'
+}
+
+is_as() {
+    diff <(echo "$1") <(traces)
+}
+
+all_are_good() {
+    local host
+    for host in 1 2 3; do
+        eventually on $host networkdb status
+    done
+}
+
+@test "containers see the client behind a port of any host" {
+    start --subnet fd50::/64
+    vip=$(on 3 networkdb service create --network app --publish 8080:80 -p 8053:80/udp --alias www web)
+    eventually outside_gets ConnectionRefusedError tcp 10.77.0.4 8080
+    replica 1 app web a
+    replica 2 app web b
+    eventually is_listed web 2/2 on 3
+    for host in 1 2 3; do
+        for target in "$OUTSIDE 10.77.0.$((host + 1))" "$OUTSIDE_V6 fd77::$((host + 1))"; do
+            read -r client address <<<"$target"
+            eventually outside_gets "a $client,b $client" tcp "$address" 8080
+            outside_gets "a $client,b $client" tcp "$address" 8080 /large
+            outside_gets "a $client,b $client" udp "$address" 8053
+        done
+        served_by a,b 127.0.0.1 8080 on $host
+        served_by a,b 10.77.0.2 8080 on $host
+        served_by a,b "10.77.0.$((host + 1))" 8080 inside a
+    done
+    served_by a,b "$vip" 80 inside a
+    resolves "$vip" web "$(pid_in a)"
+    resolves "$vip" www "$(pid_in a)"
+    addresses=$(on 1 networkdb service inspect web | grep -o ', 10\.50[0-9.]*' | cut -c 3- | sort | xargs)
+    resolves "$addresses" tasks.web "$(pid_in b)"
+    resolves "$addresses" tasks.www "$(pid_in b)"
+    all_are_good
+    on 3 ssd app | grep -x 'service web... OK'
+
+    start_load 8080 10.77.0.2 10.77.0.3 10.77.0.4 fd77::4
+    for host in 1 2 3; do
+        on $host sh -c 'networkdb down && networkdb up' >/dev/null
+    done
+    all_are_good
+    no_request_failed
+
+    in_network 3 'nft flush ruleset'
+    # shellcheck disable=SC2016 # The host expands it.
+    nsenter --mount --target "$(agent_on 1)" sh -c 'nsenter --net="$(echo /run/networkdb/netns/*-????????????)" nft flush ruleset'
+    eventually outside_gets "a $OUTSIDE,b $OUTSIDE" tcp 10.77.0.4 8080
+}
+
+@test "only containers that pass the check get requests" {
+    start
+    vip=$(on 1 networkdb service create --network app -p 8080:80 --check http:80/health web)
+    replica 1 app web a
+    replica 2 app web b
+    replica 3 app web hidden 127.0.0.1
+    eventually is_listed web 2/3 on 1
+    eventually served_by a,b 10.77.0.4 8080 on 1
+    touch "$BATS_TEST_TMPDIR/b.sick"
+    eventually served_by a 10.77.0.4 8080 on 1
+    on 3 networkdb service inspect web | grep 'b on .*not ready'
+    touch "$BATS_TEST_TMPDIR/a.sick"
+    eventually served_by ConnectionRefusedError "$vip" 80 inside a
+    resolves "$vip" web "$(pid_in a)"
+    resolves '' tasks.web "$(pid_in a)"
+    on 2 networkdb service update --check tcp:80 web
+    eventually served_by a,b "$vip" 80 inside a
+}
+
+@test "networks publish ports side by side, and leave nothing behind" {
+    start
+    before=$(traces)
+    on 1 networkdb network create other --subnet 10.51.0.0/24
+    on 1 networkdb service create --network app -p 8080:80 web
+    fails_with 'service web publishes port 8080/tcp' on 2 networkdb service create --network other -p 8080:81 api
+    fails_with 'exists with other settings' on 2 networkdb service create --network app web
+    in_network 3 "exec python3 $CLIENTS serve squatter 0.0.0.0 9090" >/dev/null 2>&1 3>&- &
+    eventually served_by squatter 10.77.0.4 9090 on 3
+    on 2 networkdb service create --network other -p 9090:80 api
+    replica 1 app web a
+    replica 2 other api b
+    for address in 10.77.0.2 10.77.0.3; do
+        eventually outside_gets "a $OUTSIDE" tcp $address 8080
+        eventually outside_gets "b $OUTSIDE" tcp $address 9090
+    done
+    eventually reports 'service "api" of network other lacks a port on this host: port 9090/tcp' on 3
+    outside_gets "a $OUTSIDE" tcp 10.77.0.4 8080
+    run_remedies on 3
+    all_are_good
+    fails_with 'service web publishes port 8080/tcp' on 2 networkdb service update --publish-add 8080:80 api
+    on 2 networkdb service update --publish-add 9091:80 api
+    eventually outside_gets "b $OUTSIDE" tcp 10.77.0.4 9091
+
+    fails_with 'service db is not defined' on 1 networkdb run --network app --name c --service db -- true
+    on 1 networkdb detach --network app a
+    on 2 networkdb detach --network other b
+    on 1 networkdb service rm web api
+    on 1 networkdb network rm app other
+    eventually is_as "$before"
+}
+
+@test "a host that is cut off serves with its own containers" {
+    start
+    on 1 networkdb service create --network app -p 8080:80 web
+    replica 1 app web a
+    replica 2 app web b
+    eventually served_by a,b 127.0.0.1 8080 on 1
+    eventually served_by a,b 127.0.0.1 8080 on 3
+    on_switch 'ip link set p1 nomaster'
+    eventually has_targets 1 1
+    served_by a 127.0.0.1 8080 on 1
+    eventually served_by b 127.0.0.1 8080 on 3
+    on_switch 'ip link set p1 master br0'
+    eventually served_by a,b 127.0.0.1 8080 on 1
+}
