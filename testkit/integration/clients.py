@@ -5,6 +5,7 @@ import os
 import selectors
 import socket
 import sys
+import time
 
 
 def serve(name, address="::", port=80):
@@ -59,11 +60,12 @@ def ask(count, *target):
     print(*sorted({request(*target) for _ in range(int(count))}), sep="\n")
 
 
-def hold(address, port):
-    """Opens a connection, and sends its request at the end of the input."""
+def hold(go, address, port):
+    """Opens a connection, and sends its request when a file exists."""
     with socket.create_connection((address, int(port)), 5) as client:
         print("open", flush=True)
-        sys.stdin.read()
+        while not os.path.exists(go):
+            time.sleep(0.05)
         client.sendall(b"GET / HTTP/1.0\r\n\r\n")
         print(client.makefile().readlines()[-1])
 
@@ -73,7 +75,7 @@ def load(stop, source, port, *addresses):
     answers = collections.Counter()
     while not os.path.exists(stop):
         answers.update(request("tcp", source, address, port) for address in addresses)
-        selectors.DefaultSelector().select(0.01)
+        time.sleep(0.01)
     for answer, count in sorted(answers.items()):
         print(count, answer)
 

@@ -133,6 +133,20 @@ all_are_good() {
     eventually is_as "$before"
 }
 
+@test "a UDP client that keeps its socket follows the containers" {
+    local answers=$BATS_TEST_TMPDIR/answers
+    start
+    on 1 networkdb service create --network app -p 8053:80/udp web
+    eventually outside_gets ConnectionRefusedError udp 10.77.0.4 8053
+    on_switch "exec python3 $BATS_TEST_DIRNAME/packets.py ask 10.77.0.4 8053" >"$answers" 2>&1 3>&- &
+    grows "$answers" 3
+    replica 1 app web a
+    eventually grep '^a ' "$answers"
+    replica 2 app web b
+    on 1 networkdb detach --network app a
+    eventually grep '^b ' "$answers"
+}
+
 @test "a host that is cut off serves with its own containers" {
     start
     on 1 networkdb service create --network app -p 8080:80 web

@@ -45,7 +45,7 @@ start() {
     on 1 networkdb service create --network app --publish 8080:80 web
     replica 1 app web a
     eventually outside_gets "a $OUTSIDE" tcp 10.77.0.4 8080
-    exec {held}> >(on_switch "exec python3 $CLIENTS hold 10.77.0.4 8080" >"$BATS_TEST_TMPDIR/held" 3>&-)
+    on_switch "exec python3 $CLIENTS hold $BATS_TEST_TMPDIR/go 10.77.0.4 8080" >"$BATS_TEST_TMPDIR/held" 3>&- &
     eventually grep open "$BATS_TEST_TMPDIR/held"
     replica 2 app web b
     eventually outside_gets "a $OUTSIDE,b $OUTSIDE" tcp 10.77.0.4 8080
@@ -56,7 +56,7 @@ start() {
     eventually has_targets 1 3
     echo "# the container was out $(awk "BEGIN { print $EPOCHREALTIME - $known }") s after the failure was known" >&3
     outside_gets "a $OUTSIDE" tcp 10.77.0.4 8080
-    exec {held}>&-
+    touch "$BATS_TEST_TMPDIR/go"
     eventually grep '^a ' "$BATS_TEST_TMPDIR/held"
 }
 
@@ -81,7 +81,7 @@ start() {
 in_machine() {
     strip -o "$BATS_TEST_TMPDIR/networkdb" "$(command -v networkdb)"
     testkit vm --tools --ram 1500 --time 900 --file "$BATS_TEST_TMPDIR/networkdb:/networkdb" \
-        --file "$BATS_TEST_DIRNAME/balancers.sh:/balancers.sh" -- dash /balancers.sh "$1"
+        --file "$BATS_TEST_DIRNAME/balancers.sh:/balancers.sh" -- "$(command -v dash)" /balancers.sh "$1"
 }
 
 @test "IPVS serves the ports of two networks with the address of the client" {
