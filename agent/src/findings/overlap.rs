@@ -1,6 +1,6 @@
 //! Addresses that several endpoints have, in the tables of Docker's overlay networks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use agent::api::Kind;
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
@@ -51,11 +51,11 @@ pub(super) fn find(network: &str, records: &Records, is_running: bool, found: &m
             claims.entry(&peer.tunnel_endpoint_ip).or_insert(key);
         }
     }
+    let reachable = reachable(records, is_running);
     let mut add = |table: &str, text: String, address: &str, key: &str| {
         let text = format!("network {}: {table}: {text}", shown(network));
         let subject = format!("{network}/{table}/{address}");
-        let remedy = delete_entry(network, table, key);
-        let cause = Cause::new(Kind::Address, subject, text, remedy);
+        let cause = Cause::new(Kind::Address, subject, text, remedy(network, table, key));
         found.push(cause.after(MOVE_SECONDS).with_value(shown(address)));
     };
     for (table, claims, what) in [
@@ -73,8 +73,11 @@ pub(super) fn find(network: &str, records: &Records, is_running: bool, found: &m
         ),
     ] {
         for (address, keys) in claims.iter().filter(|(_, keys)| keys.len() > 1) {
-            let last = keys.values().next_back().copied().unwrap_or_default();
-            add(table, format!("keys {} {what}", list(keys)), address, last);
+            // A container has a record in both tables. If several have one address, the data path knows which one loses.
+            let is_stray = |key: &&&str| !reachable.contains(&(**key, address.clone()));
+            if let Some(wrong) = keys.values().rfind(is_stray) {
+                add(table, format!("keys {} {what}", list(keys)), address, wrong);
+            }
         }
     }
     for (vip, keys) in &vips {
@@ -88,6 +91,20 @@ pub(super) fn find(network: &str, records: &Records, is_running: bool, found: &m
             );
         }
     }
+}
+
+/// Returns the remedy that suggests a record to delete.
+fn remedy(network: &str, table: &str, key: &str) -> String {
+    let command = delete_entry(network, table, key);
+    format!("delete the wrong one, for example {command}")
+}
+
+/// Returns key and address of each endpoint that the data path has a record of.
+fn reachable(records: &Records, is_running: bool) -> BTreeSet<(&str, String)> {
+    let peers = records.peers.iter().filter(|_| is_running);
+    peers
+        .filter_map(|(key, peer)| Some((key.as_str(), normal(&peer.endpoint_ip)?)))
+        .collect()
 }
 
 /// Returns an address in the form that all spellings share; `None` if it is empty.
