@@ -34,6 +34,9 @@ const DIFFERING_TIME: Duration = Duration::from_secs(60);
 /// Time for which the first sync of a network may take.
 const SYNC_TIME: Duration = Duration::from_secs(10);
 
+/// Command that lists the programs that use most CPU time. It needs no terminal.
+pub(super) const TOP: &str = "top -b -n 1 | head -n 15";
+
 /// Finds causes in the state of the members.
 pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     if facts.node.has_left {
@@ -173,9 +176,8 @@ fn shared_ids(others: &[&MemberStatus], facts: &Facts, causes: &mut Vec<Cause>) 
             shown(name),
             addrs.join(" and ")
         );
-        let remedy = format!(
-            "give one of them another --node-id and a new --state-dir, then there {RESTART}"
-        );
+        let remedy = "on one of them, stop the containers, change \"node-id\" if agent.json has it, and \
+            run: networkdb down && rm /var/lib/networkdb/key /var/lib/networkdb/node.json && networkdb up";
         causes.push(Cause::new(Kind::NodeId, name, text, remedy).after(8));
     }
 }
@@ -223,9 +225,11 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
     let node = &facts.node;
     if node.health_score > 0 {
         let score = node.health_score;
-        let text =
-            format!("this node runs late (score {score} of 8): the machine is short of CPU time");
-        causes.push(Cause::new(Kind::Late, "", text, "run: top").after(15));
+        let text = format!(
+            "this node runs late (score {score} of 8): its timers are delayed, as when it gets too little CPU time"
+        );
+        let remedy = format!("check the load and the limits of its cgroup, run: {TOP}");
+        causes.push(Cause::new(Kind::Late, "", text, remedy).after(15));
     }
     if let Some(error) = &node.store_error {
         let text = format!("the state of this node is not stored: {}", line(error));
@@ -239,12 +243,17 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
             used >> 20,
             limit >> 20
         );
-        let remedy = format!("delete entries, or raise --memory-max on all hosts and {RESTART}");
+        let remedy = format!(
+            "delete entries, or on all hosts raise \"memory-max\" in /var/lib/networkdb/agent.json and {RESTART}"
+        );
         causes.push(Cause::new(Kind::Memory, "", text, remedy));
     }
     for limit in &facts.limits {
         let text = format!("writes are refused, because a limit is reached: {limit}");
-        let remedy = "find the program that writes so much, run: curl localhost:2000/metrics";
+        let remedy = format!(
+            "find the network that grows, {}",
+            request("-s http://localhost/metrics | grep -E '^networkdb_(entries|table_memory)'")
+        );
         causes.push(Cause::new(Kind::Limit, limit, text, remedy));
     }
     for (network, sync) in facts.syncs.iter().filter(|(_, it)| it.elapsed >= SYNC_TIME) {

@@ -1,8 +1,10 @@
 //! Findings about the data path and the load balancing of this host.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use agent::api::Kind;
+use overlay_sync::kernel::netns;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, NetworkReport};
 use overlay_sync::reconcile::services::ServicesReport;
@@ -70,12 +72,27 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     for leftover in &path.leftovers {
         let name = shown(leftover.as_str());
         let text = format!("network {name} has a namespace on this host and no data path");
-        let remedy = format!(
-            "run: networkdb datapath cleanup --network {}",
-            argument(leftover.as_str())
-        );
+        let remedy = cleanup(leftover.as_str(), path);
         causes.push(Cause::new(Kind::Leftover, leftover, text, remedy).after(10));
     }
+}
+
+/// Returns the command that removes the namespace of a network.
+fn cleanup(network: &str, path: &DataPathFacts) -> String {
+    // The log lies beside the namespaces. The shim of systemd has none, and serves the default directory.
+    let dir = path.shim_log.as_deref().and_then(Path::parent);
+    let dir = dir.filter(|dir| *dir != Path::new(netns::DIR));
+    let flag = dir.map(|dir| format!(" --data-path-dir {}", argument(&dir.to_string_lossy())));
+    format!(
+        "run: networkdb datapath cleanup --network {}{}",
+        argument(network),
+        flag.unwrap_or_default()
+    )
+}
+
+/// Returns the command that makes this agent read its config file again, with or without systemd.
+fn reload() -> String {
+    format!("run: kill -HUP {}", std::process::id())
 }
 
 /// Finds faults of the shim.
@@ -143,7 +160,7 @@ fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>
             "network {name}: its layout is refused on this host: {}",
             line(reason)
         );
-        let remedy = "correct its layout in the config file, then run: systemctl reload networkdb";
+        let remedy = format!("correct its layout in the config file, then {}", reload());
         // A larger MTU is refused until the containers have followed.
         let seconds = if report.syncs.is_some() { 2 } else { 0 };
         causes.push(Cause::new(Kind::Layout, id, text, remedy).after(seconds));
@@ -152,7 +169,7 @@ fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>
         let text = format!(
             "network {name}: the config file of this host has another layout than the cluster, whose layout takes precedence"
         );
-        let remedy = "remove its layout from the config file, then run: systemctl reload networkdb";
+        let remedy = format!("remove its layout from the config file, then {}", reload());
         causes.push(Cause::new(Kind::Layout, format!("{id}/file"), text, remedy));
     }
     let error = report.syncs.as_ref();
@@ -166,7 +183,7 @@ fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>
             Kind::Kernel,
             subject,
             text,
-            "run: networkdb datapath repair",
+            "remove the cause, then run: networkdb datapath repair",
         );
         causes.push(cause.after(3));
     }
@@ -246,7 +263,8 @@ fn mtu_mismatch(tunnel: &TunnelReport, host: &str, defined: Option<&Defined>) ->
     let remedy = match defined {
         Some(network) => network.lower_mtu(fits),
         None => format!(
-            "set \"mtu\": {fits} in its layout on all hosts, then run: systemctl reload networkdb"
+            "on all hosts, set \"mtu\": {fits} in its layout and send SIGHUP to the agent; here {}",
+            reload()
         ),
     };
     (text, remedy)

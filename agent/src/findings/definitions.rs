@@ -74,7 +74,10 @@ pub(super) fn lost_addresses(networks: &Networks, lost: &[Disconnected], causes:
             "endpoint {endpoint} in network {name} was disconnected: {keeper} has given out its address {addresses}, too, during a partition"
         );
         let path = ["addresses", lost.network.as_str(), lost.endpoint.as_str()];
-        let remedy = format!("connect its container again, or {}", delete(&path));
+        let remedy = format!(
+            "follow the finding about its container; if a program has reserved the address through the API, {}",
+            delete(&path)
+        );
         let subject = format!("{}/{}", lost.network, lost.endpoint);
         causes.push(Cause::new(Kind::Address, subject, text, remedy));
     }

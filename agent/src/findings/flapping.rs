@@ -12,6 +12,7 @@ use networkdb::NodeId;
 use networkdb::internal::Epoch;
 use networkdb::internal::node::{MemberState, MemberStatus};
 
+use super::cluster::TOP;
 use super::facts::{Facts, is_silent};
 use super::tracker::Cause;
 use crate::names::shown;
@@ -91,7 +92,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         let text = format!(
             "{host} was declared down {count} times within five minutes and came back: it stalls, or the network to it loses packets"
         );
-        let remedy = format!("{place} run: top; netstat -su");
+        let remedy = format!("{place} run: {TOP}; nstat -asz 'Udp*Errors'");
         let subject = format!("{:?}", member.id);
         causes.push(Cause::new(Kind::Flapping, subject, text, remedy));
     }

@@ -31,6 +31,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Remedy of a fault whose text has the cause.
 const RETRIED: &str = "remove the cause; the agent tries again";
 
+/// Remedy for a container that is not connected. A restart keeps a fixed address, which another container may have.
+const RESTART: &str =
+    "if this lasts, restart the container, or create it again if it has a fixed address";
+
 /// Next action on an endpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Step {
@@ -199,6 +203,7 @@ impl Host {
                 continue;
             };
             let action = format!("connect/{}", stored.id());
+            let is_attached = matches!(&stored, Stored::Attached(it) if !it.is_of_engine);
             let checked = match stored {
                 Stored::Incomplete(id) => {
                     let removed = self.clear(driver, &network.id, &key, &id).await;
@@ -215,7 +220,13 @@ impl Host {
                     "container {name} is not connected to network {}: {error}",
                     network.name
                 );
-                let remedy = "restart the container if this lasts";
+                let remedy = match is_attached && network.name.as_str() != GATEWAY {
+                    true => format!(
+                        "if this lasts, attach it again after you run: networkdb detach --network {} {name}",
+                        network.name
+                    ),
+                    false => RESTART.to_owned(),
+                };
                 Fault::new(Subject::Container(name.to_owned()), text, remedy)
             });
             self.faults.set(&action, fault);
