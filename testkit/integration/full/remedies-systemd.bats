@@ -1,0 +1,50 @@
+# The remedies that differ on a host with systemd.
+
+load ../helpers
+load ../system
+load ../profiles
+load ../journey
+load ../remedies
+
+# Boots a host, with an agent and the container `web`.
+start() {
+    routed_hosts 1
+    prepare_system 1
+    BOOTED+=(1)
+    boot 1
+    install_program 1 plain
+    in_system 1 sh -ec 'networkdb up; networkdb network create app
+        systemd-run networkdb run --network app --name web -- sleep infinity'
+    eventually finds_web
+}
+
+# Succeeds if a new container reaches `web` by its name.
+finds_web() {
+    in_system 1 networkdb run --network app --name client -- ping -c 1 -W 1 web
+}
+
+# Suspends the shim.
+hang() {
+    in_system 1 systemctl kill --signal STOP networkdb-shim
+}
+
+@test "the shim hangs" {
+    start
+    hang
+    await_remedy 'the agent starts another one' in_system 1
+    shows 'shim started' in_system 1
+    eventually in_system 1 networkdb status
+    eventually finds_web
+}
+
+@test "the shim hangs, and the agent may not end it" {
+    start
+    in_system 1 sh -ec 'sed -i /=CAP_KILL/d /etc/systemd/system/networkdb.service
+        systemctl daemon-reload
+        systemctl restart networkdb'
+    eventually finds_web
+    hang
+    follow 'the agent cannot end it' in_system 1
+    eventually in_system 1 networkdb status
+    eventually finds_web
+}

@@ -1,0 +1,110 @@
+# shellcheck shell=bash
+# Functions that read the remedies of `networkdb status`. A runner is `on`, `at` or `in_system`.
+
+# Repeats a command for up to PATIENCE seconds, by default 120, until it succeeds: patiently COMMAND...
+patiently() {
+    local end=$((SECONDS + ${PATIENCE:-120}))
+    until "$@" >/dev/null 2>&1; do
+        if ((SECONDS >= end)); then
+            echo "still failing after ${PATIENCE:-120} s: $*"
+            "$@"
+            return
+        fi
+        sleep 0.5
+    done
+}
+
+# Succeeds if a host has a finding with a text, and sets FINDING to its line: read_finding TEXT RUNNER HOST
+read_finding() {
+    local printed
+    printed=$("$2" "$3" networkdb status) || true
+    echo "$printed"
+    FINDING=$(grep -m 1 -F -- "$1" <<<"$printed")
+}
+
+# Succeeds if host 1 or 2 has a finding with a text, and sets FOUND to that host: find_host TEXT RUNNER
+find_host() {
+    for FOUND in 1 2; do
+        read_finding "$1" "$2" "$FOUND" && return
+    done
+}
+
+# Waits for a finding. Sets REMEDY to its command: what follows `run: `, else the one in backquotes with a number, by default the
+# first: await_remedy TEXT RUNNER HOST [NUMBER]
+await_remedy() {
+    patiently read_finding "$1" "$2" "$3" || return
+    echo "$FINDING"
+    if [[ $FINDING == *'run: '* ]]; then
+        REMEDY=${FINDING##*run: }
+    else
+        REMEDY=$(cut -s -d '`' -f $((2 * ${4:-1})) <<<"${FINDING#*; }")
+    fi
+    [ -n "$REMEDY" ]
+}
+
+# Waits for a finding, and runs its command on the same host: follow TEXT RUNNER HOST [NUMBER]
+follow() {
+    await_remedy "$@" || return
+    "$2" "$3" sh -ec "$REMEDY" 3>&-
+}
+
+# Succeeds if the last command that was read runs without an error, and prints a pattern of `grep -E`: shows PATTERN RUNNER HOST
+shows() {
+    local printed
+    printed=$("$2" "$3" sh -ec "$REMEDY" 2>"$BATS_TEST_TMPDIR/errors" </dev/null) || return
+    prints_no . cat "$BATS_TEST_TMPDIR/errors" || return
+    grep -E -- "$1" <<<"$printed" || { echo "'$REMEDY' does not print '$1', but: $printed"; return 1; }
+}
+
+# Sets keys in the config file of a host. The value null removes one: configure HOST JSON
+configure() {
+    on "$1" python3 -c 'import json, sys
+config = json.load(open(sys.argv[1])) | json.loads(sys.argv[2])
+json.dump({key: value for key, value in config.items() if value is not None}, open(sys.argv[1], "w"))' /var/lib/networkdb/agent.json "$2"
+}
+
+# Stops the agent of a host, and starts it with some environment variables: restart HOST [NAME=VALUE...]
+restart() {
+    on "$1" networkdb down
+    on "$1" env "${@:2}" networkdb up >/dev/null 3>&-
+}
+
+# Prints the process of a host's agent: agent_on HOST
+agent_on() {
+    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/'
+}
+
+# Sends a request to `/v1/` of a host: api HOST METHOD PATH [OPTION-OF-CURL...]
+api() {
+    on "$1" curl -sS --fail-with-body -X "$2" "${@:4}" "localhost:2000/v1/$3"
+}
+
+# Writes a shell script from standard input as a program in $BATS_TEST_TMPDIR/bin: stand_in NAME
+stand_in() {
+    mkdir -p "$BATS_TEST_TMPDIR/bin"
+    { echo '#!/bin/sh -e'; cat; } >"$BATS_TEST_TMPDIR/bin/$1"
+    chmod +x "$BATS_TEST_TMPDIR/bin/$1"
+}
+
+# Runs a command on a host that has those programs in place of the real ones: with_stand_ins HOST COMMAND...
+with_stand_ins() {
+    on "$1" env "PATH=$BATS_TEST_TMPDIR/bin:$PATH" "${@:2}"
+}
+
+# Gives host 2 mounts that last, and runs a script there: own_mounts SCRIPT
+own_mounts() {
+    on 2 sh -ec "$1; echo \$\$ >$BATS_TEST_TMPDIR/pid; exec sleep infinity" >/dev/null 2>&1 3>&- &
+    eventually test -s "$BATS_TEST_TMPDIR/pid"
+}
+
+# Runs a command on that host with these mounts, and with the stand-ins: mounted HOST COMMAND...
+mounted() {
+    nsenter --target "$(cat "$BATS_TEST_TMPDIR/pid")" --mount --net -- env "PATH=$BATS_TEST_TMPDIR/bin:$PATH" "${@:2}"
+}
+
+# Forms a cluster of hosts 1 and 2.
+pair() {
+    on 1 networkdb up
+    join 2
+    containers 1 2
+}
