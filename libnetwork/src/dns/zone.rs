@@ -97,7 +97,7 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     // Compose gives a container the name of its service as an alias.
     own.retain(|name| !names().any(|it| it.eq_ignore_ascii_case(name)));
     if !endpoint.is_service_disabled {
-        let aliases = endpoint.task_aliases.iter();
+        let aliases = endpoint.task_aliases.iter().filter(|it| !it.is_empty());
         own.extend(aliases.map(|name| format!("tasks.{name}")));
     }
     let mut lines = BTreeSet::new();
@@ -239,6 +239,7 @@ mod tests {
             record.task_aliases.push(alias.clone());
             let mut with = zone(&[record]);
             with.addresses.remove(&alias);
+            with.addresses.remove(&format!("tasks.{alias}"));
             prop_assert_eq!(with, without);
         }
     }
