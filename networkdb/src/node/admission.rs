@@ -24,7 +24,7 @@ const IN_USE: Duration = Duration::from_secs(1);
 
 /// Incoming connections. `Task` is what the caller needs to end one without a proof.
 #[derive(Debug)]
-pub(super) struct Admission<Task> {
+pub(crate) struct Admission<Task> {
     streams_max: usize,
     /// Connections without a proof by source, the oldest of each first.
     unproven: BTreeMap<(IpAddr, StreamId), Task>,
@@ -106,11 +106,10 @@ impl<Task> Admission<Task> {
         (idle >= IN_USE).then_some(stream.id)
     }
 
-    /// Notes that a stream has sent or received a frame.
-    pub(super) fn frame(&mut self, id: StreamId, now: Instant) {
-        if let Some(stream) = self.streams.iter_mut().find(|stream| stream.id == id) {
-            stream.active = now;
-        }
+    /// Notes that a stream has sent or received a frame. Returns false if it was displaced.
+    pub(super) fn frame(&mut self, id: StreamId, now: Instant) -> bool {
+        let stream = self.streams.iter_mut().find(|stream| stream.id == id);
+        stream.map(|stream| stream.active = now).is_some()
     }
 
     /// Removes a connection that has ended.

@@ -121,6 +121,7 @@ pub(crate) enum Command {
     AttachedNodes(NetworkId, oneshot::Sender<Vec<NodeId>>),
     HostsToProbe(oneshot::Sender<Vec<(NetworkId, NodeId)>>),
     HostAnswered(NetworkId, NodeId, oneshot::Sender<()>),
+    Context(oneshot::Sender<Arc<tcp::Context>>),
     Stop(Stop),
 }
 
@@ -346,12 +347,7 @@ impl Driver {
                 self.state.watchers.push(watcher);
                 reply(to, ());
             }
-            Command::QueueSnapshots => {
-                let position = self.history.position();
-                for watcher in &self.state.watchers {
-                    watcher.queue_snapshot((engine.store(), engine.roster()), position);
-                }
-            }
+            Command::QueueSnapshots => self.queue_snapshots(&engine),
             Command::SetKeyring(keyring, to) => {
                 self.socket.seal().set_keyring(keyring.clone());
                 *self.context.keyring.write() = Some(keyring);
@@ -381,7 +377,15 @@ impl Driver {
                 engine.host_answered(&network, &node, now);
                 reply(to, ());
             }
+            Command::Context(to) => reply(to, Arc::clone(&self.context)),
             Command::Stop(stop) => reply(stop.done, ()),
+        }
+    }
+
+    fn queue_snapshots(&self, engine: &Engine) {
+        let position = self.history.position();
+        for watcher in &self.state.watchers {
+            watcher.queue_snapshot((engine.store(), engine.roster()), position);
         }
     }
 

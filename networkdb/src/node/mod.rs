@@ -23,6 +23,7 @@ use crate::stats::Stats;
 mod address;
 mod admission;
 mod callers;
+mod channel;
 mod check;
 mod consent;
 mod disk;
@@ -55,6 +56,7 @@ pub use crate::engine::{
     WriteAction,
 };
 pub use address::{AdvertiseError, GOSSIP_PORT, resolve};
+pub use channel::{Channel, ChannelError, ChannelRequest};
 pub use check::{CheckError, CheckOutcome, PeerCheck};
 pub(crate) use consent::SeenRequests;
 pub use history::{HISTORY_BYTES, HISTORY_EVENTS, Position, PositionError};

@@ -258,6 +258,7 @@ fn spawn(
         refusals: Arc::clone(&refusals),
         admission: Mutex::new(Admission::new(config.protocol.streams_max)),
         receive_budget: tcp::receive_budget(),
+        requests: RwLock::new(None),
     });
     let mut socket_tasks = JoinSet::new();
     socket_tasks.spawn(Arc::clone(&socket).receive(events));

@@ -18,6 +18,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::admission::Admission;
+use super::channel::{self, ChannelRequest};
 use super::driver::{Event, now};
 use super::host::{Host, Listener, Stream};
 use super::refusals::{Limit, Refusals};
@@ -53,6 +54,8 @@ pub(crate) struct Context {
     pub refusals: Arc<Refusals>,
     pub admission: Mutex<Admission<AbortHandle>>,
     pub receive_budget: Arc<Semaphore>,
+    /// Takes the requests of channels.
+    pub requests: RwLock<Option<mpsc::Sender<ChannelRequest>>>,
 }
 
 /// Returns the budget of received frames.
@@ -88,7 +91,7 @@ pub(crate) fn frame_queue() -> (StreamHandle, FrameQueue) {
 
 /// Failure of a connection. Appears in the log and in the result of a join.
 #[derive(Debug, thiserror::Error)]
-enum ConnectionError {
+pub(super) enum ConnectionError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -98,7 +101,15 @@ enum ConnectionError {
 }
 
 /// Seals for sending and receiving.
-type Seals = (StreamSeal, StreamSeal);
+pub(super) type Seals = (StreamSeal, StreamSeal);
+
+/// Why the driver gets no more frames of a connection.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum End {
+    Closed,
+    /// The other node has opened a [`channel`].
+    Channel,
+}
 
 /// Accepts connections until the driver ends.
 pub(crate) async fn accept(mut listener: impl Listener, context: Arc<Context>) {
@@ -157,7 +168,7 @@ async fn run_incoming(
         peer: peer.ip(),
         context: &context,
     };
-    let seals = match timeout(PROOF_TIMEOUT, accept_hello(&mut socket, &context)).await {
+    let mut seals = match timeout(PROOF_TIMEOUT, accept_hello(&mut socket, &context)).await {
         Ok(Ok(seals)) => seals,
         Ok(Err(ConnectionError::Seal(error))) => {
             context.refusals.report(peer, error, now());
@@ -179,8 +190,12 @@ async fn run_incoming(
         handle,
     };
     if context.events.send(accepted).await.is_ok() {
-        let ended = run(id, socket, seals, queue, &context).await;
+        let ended = run(id, &mut socket, &mut seals, queue, &context).await;
+        let is_channel = matches!(ended, Ok(End::Channel));
         report_closed(id, ended, &context).await;
+        if is_channel {
+            channel::serve(id, socket, seals, &context).await;
+        }
     }
 }
 
@@ -284,7 +299,7 @@ pub(crate) async fn connect(
     }
 }
 
-async fn connect_tcp(to: SocketAddr, bound: IpAddr) -> io::Result<TcpStream> {
+pub(super) async fn connect_tcp(to: SocketAddr, bound: IpAddr) -> io::Result<TcpStream> {
     let socket = match to {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -303,9 +318,8 @@ async fn run_outgoing(
     queue: FrameQueue,
     context: &Context,
 ) {
-    let opened = timeout(PROOF_TIMEOUT, send_hello(connecting, called, context)).await;
-    let ended = match opened.unwrap_or(Err(ConnectionError::Timeout)) {
-        Ok((socket, seals)) => run(id, socket, seals, queue, context).await,
+    let ended = match open(connecting, called, context).await {
+        Ok((mut socket, mut seals)) => run(id, &mut socket, &mut seals, queue, context).await,
         Err(error) => {
             if let ConnectionError::Seal(error) = error {
                 context.refusals.report(to, error, now());
@@ -314,6 +328,16 @@ async fn run_outgoing(
         }
     };
     report_closed(id, ended, context).await;
+}
+
+/// Connects and exchanges hellos.
+pub(super) async fn open<S: Stream>(
+    connecting: impl Future<Output = io::Result<S>>,
+    called: NodeTag,
+    context: &Context,
+) -> Result<(S, Seals), ConnectionError> {
+    let opened = timeout(PROOF_TIMEOUT, send_hello(connecting, called, context)).await;
+    opened.unwrap_or(Err(ConnectionError::Timeout))
 }
 
 async fn send_hello<S: Stream>(
@@ -334,7 +358,7 @@ async fn send_hello<S: Stream>(
     Ok((socket, (outgoing, incoming)))
 }
 
-async fn report_closed(id: StreamId, ended: Result<(), ConnectionError>, context: &Context) {
+async fn report_closed(id: StreamId, ended: Result<End, ConnectionError>, context: &Context) {
     if let Err(error) = &ended {
         tracing::debug!(?id, %error, "stream failed");
     }
@@ -349,11 +373,11 @@ async fn report_closed(id: StreamId, ended: Result<(), ConnectionError>, context
 /// Reads and writes frames until either side closes the stream.
 async fn run(
     id: StreamId,
-    mut socket: impl Stream,
-    (outgoing, incoming): Seals,
+    socket: &mut impl Stream,
+    (outgoing, incoming): &mut Seals,
     queue: FrameQueue,
     context: &Context,
-) -> Result<(), ConnectionError> {
+) -> Result<End, ConnectionError> {
     let (reader, writer) = socket.split();
     // Ends with the reading side. If writing fails, the reading side also sees the broken connection, and returns it.
     let exchange = async {
@@ -368,7 +392,7 @@ async fn run(
     tokio::pin!(exchange);
     tokio::select! {
         biased;
-        _ = queue.closed => timeout(CLOSE_TIMEOUT, exchange).await.unwrap_or(Ok(())),
+        _ = queue.closed => timeout(CLOSE_TIMEOUT, exchange).await.unwrap_or(Ok(End::Closed)),
         ended = &mut exchange => ended,
     }
 }
@@ -376,24 +400,19 @@ async fn run(
 async fn read(
     id: StreamId,
     mut reader: impl AsyncRead + Unpin,
-    mut seal: StreamSeal,
+    seal: &mut StreamSeal,
     context: &Context,
-) -> Result<(), ConnectionError> {
-    let mut length = [0; 4];
-    while reader.read(&mut length[..1]).await? > 0 {
-        reader.read_exact(&mut length[1..]).await?;
-        let bytes = seal.body_bytes(length)?;
-        let permit = reserve(bytes, context).await;
-        let mut body = Vec::with_capacity(bytes);
-        let mut rest = (&mut reader).take(bytes as u64);
-        if rest.read_to_end(&mut body).await? < bytes {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+) -> Result<End, ConnectionError> {
+    let mut is_first = matches!(id, StreamId::Incoming(_));
+    while let Some((payload, permit)) = read_frame(&mut reader, seal, context).await? {
+        if std::mem::take(&mut is_first) && payload == channel::OPENING {
+            return Ok(End::Channel);
         }
         let at = now();
         context.admission.lock().frame(id, at);
         let frame = Event::StreamFrame {
             stream: id,
-            payload: seal.open(body)?,
+            payload,
             at,
             permit,
         };
@@ -401,7 +420,27 @@ async fn read(
             break;
         }
     }
-    Ok(())
+    Ok(End::Closed)
+}
+
+/// Returns the next frame with its part of the budget, or `None` if the other node has closed the connection.
+pub(super) async fn read_frame(
+    reader: &mut (impl AsyncRead + Unpin),
+    seal: &mut StreamSeal,
+    context: &Context,
+) -> Result<Option<(Bytes, OwnedSemaphorePermit)>, ConnectionError> {
+    let mut length = [0; 4];
+    if reader.read(&mut length[..1]).await? == 0 {
+        return Ok(None);
+    }
+    reader.read_exact(&mut length[1..]).await?;
+    let bytes = seal.body_bytes(length)?;
+    let permit = reserve(bytes, context).await;
+    let mut body = Vec::with_capacity(bytes);
+    if reader.take(bytes as u64).read_to_end(&mut body).await? < bytes {
+        return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+    }
+    Ok(Some((seal.open(body)?, permit)))
 }
 
 /// Waits until a frame fits the budget of received frames.
@@ -416,7 +455,7 @@ async fn reserve(bytes: usize, context: &Context) -> OwnedSemaphorePermit {
 async fn write(
     id: StreamId,
     mut writer: impl AsyncWrite + Unpin,
-    mut seal: StreamSeal,
+    seal: &mut StreamSeal,
     mut frames: mpsc::Receiver<Bytes>,
     context: &Context,
 ) {

@@ -1,0 +1,210 @@
+//! Requests of one program to another, over the gossip port.
+//!
+//! A channel is a stream whose first frame is [`OPENING`]. Each further frame of the node that has opened it is a request, and
+//! gets one frame as its response. The database does not read them. Hello, gossip key and limits are those of all streams.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::driver::{Command, now};
+use super::host::{Host, Stream};
+use super::tcp::{self, ConnectionError, Context, Seals};
+use super::{Closed, NetworkDb, Peer};
+use crate::engine::StreamId;
+use crate::wire::frame::FRAME_BYTES_MAX;
+
+/// A gossip message of type 140 without data. Earlier versions skip it, and never respond.
+pub(super) const OPENING: &[u8] = &[8, 140, 1];
+
+/// Time without a request after which the responding node closes a channel.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Capacity of the queue of requests. When it is full, channels wait.
+const REQUESTS_MAX: usize = 16;
+
+/// A connection to another node, for one request at a time.
+pub struct Channel {
+    socket: Box<dyn Socket>,
+    seals: Seals,
+    context: Arc<Context>,
+}
+
+/// A request of another node. Dropping it closes the channel.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ChannelRequest {
+    /// Its content.
+    pub body: Bytes,
+    response: oneshot::Sender<Bytes>,
+}
+
+/// Why a request got no response. The other node may have received it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ChannelError(String);
+
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+impl NetworkDb {
+    /// Connects to another node.
+    pub async fn open_channel(&self, peer: &Peer) -> Result<Channel, ChannelError> {
+        let context = self.request(Command::Context).await.map_err(failed)?;
+        let tag = peer.id.tag();
+        let (mut socket, mut seals): (Box<dyn Socket>, Seals) = match &context.host {
+            Host::System => {
+                let connecting = tcp::connect_tcp(peer.addr, context.bound);
+                let opened = tcp::open(connecting, tag, &context).await;
+                opened.map(|(socket, seals)| (Box::new(socket) as _, seals))
+            }
+            #[cfg(feature = "test-util")]
+            Host::Memory(host) => {
+                let opened = tcp::open(host.connect(peer.addr), tag, &context).await;
+                opened.map(|(socket, seals)| (Box::new(socket) as _, seals))
+            }
+        }
+        .map_err(failed)?;
+        let opening = seals.0.seal(OPENING);
+        socket.write_all(&opening).await.map_err(failed)?;
+        Ok(Channel {
+            socket,
+            seals,
+            context,
+        })
+    }
+
+    /// Returns the requests of other nodes. Replaces the receiver of an earlier call. Without one, channels are closed.
+    pub async fn accept_requests(&self) -> Result<mpsc::Receiver<ChannelRequest>, Closed> {
+        let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
+        *self.request(Command::Context).await?.requests.write() = Some(sender);
+        Ok(receiver)
+    }
+}
+
+impl Channel {
+    /// Largest request or response, in bytes.
+    pub const BYTES_MAX: usize = FRAME_BYTES_MAX;
+
+    /// Sends a request, and returns its response with the channel. The caller limits the time.
+    pub async fn request(mut self, body: &[u8]) -> Result<(Bytes, Self), ChannelError> {
+        if body.len() > Self::BYTES_MAX {
+            return Err(failed("the request is too large"));
+        }
+        let frame = self.seals.0.seal(body);
+        self.socket.write_all(&frame).await.map_err(failed)?;
+        let read = tcp::read_frame(&mut self.socket, &mut self.seals.1, &self.context).await;
+        match read.map_err(failed)? {
+            Some((response, _)) => Ok((response, self)),
+            None => Err(failed("it has closed the connection")),
+        }
+    }
+}
+
+impl ChannelRequest {
+    /// Sends the response. One above [`Channel::BYTES_MAX`] closes the channel.
+    pub fn respond(self, body: Bytes) {
+        if body.len() <= Channel::BYTES_MAX {
+            // The channel may have ended.
+            drop(self.response.send(body));
+        }
+    }
+}
+
+impl fmt::Debug for Channel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Channel").finish_non_exhaustive()
+    }
+}
+
+fn failed(error: impl ToString) -> ChannelError {
+    ChannelError(error.to_string())
+}
+
+/// Passes the requests of a channel to the program, until either side or the node ends it.
+pub(super) async fn serve(
+    id: StreamId,
+    mut socket: impl Stream,
+    mut seals: Seals,
+    context: &Context,
+) {
+    loop {
+        let served = tokio::select! {
+            biased;
+            () = context.events.closed() => return,
+            served = timeout(IDLE_TIMEOUT, serve_one(&mut socket, &mut seals, context)) => served,
+        };
+        // A channel that has lost its place to another stream ends after its request.
+        if !matches!(served, Ok(Ok(true))) || !context.admission.lock().frame(id, now()) {
+            return;
+        }
+    }
+}
+
+/// Serves one request. Returns false if there was none, or no response.
+async fn serve_one(
+    socket: &mut impl Stream,
+    (outgoing, incoming): &mut Seals,
+    context: &Context,
+) -> Result<bool, ConnectionError> {
+    let Some((body, _permit)) = tcp::read_frame(socket, incoming, context).await? else {
+        return Ok(false);
+    };
+    let (response, responded) = oneshot::channel();
+    let requests = context.requests.read().clone();
+    if let Some(requests) = requests {
+        // An error drops the request, which the next step sees.
+        drop(requests.send(ChannelRequest { body, response }).await);
+        if let Ok(body) = responded.await {
+            socket.write_all(&outgoing.seal(&body)).await?;
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(all(test, feature = "test-util"))]
+mod tests {
+    use super::*;
+    use crate::node::test::Cluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_reach_the_program_of_another_node() {
+        let cluster = Cluster::new(1);
+        let (a, b) = (cluster.start("a").await, cluster.start("b").await);
+        let (a, b) = (a.into_node(), b.into_node());
+        let (id, addr) = (b.id().clone(), b.advertised_addr());
+        let open = async || {
+            let id = id.clone();
+            a.open_channel(&Peer { id, addr }).await.unwrap()
+        };
+        assert!(open().await.request(b"x").await.is_err(), "nothing accepts");
+
+        let mut requests = b.accept_requests().await.unwrap();
+        tokio::spawn(async move {
+            while let Some(request) = requests.recv().await {
+                let twice = request.body.repeat(2);
+                request.respond(twice.into());
+            }
+        });
+        let mut channel = open().await;
+        for body in [&b"a"[..], b"", OPENING, &vec![7; Channel::BYTES_MAX / 2]] {
+            let response;
+            (response, channel) = channel.request(body).await.unwrap();
+            assert!(response == body.repeat(2));
+        }
+        let too_large = vec![0; Channel::BYTES_MAX / 2 + 1];
+        assert!(channel.request(&too_large).await.is_err());
+
+        let idle = open().await;
+        tokio::time::sleep(IDLE_TIMEOUT * 2).await;
+        assert!(idle.request(b"x").await.is_err());
+        assert_eq!(b.stats().await.unwrap().skipped_unknown, 0);
+    }
+}
