@@ -8,7 +8,9 @@ use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::{self, Definitions};
 use libnetwork::{Controller, Fault};
 use networkdb::internal::NetworkDb;
-use networkdb::{Key, NetworkId};
+use networkdb::internal::engine::Lookup;
+use networkdb::{Key, NetworkId, TableName};
+use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::sync::watch;
 
 use crate::engines::docker::Docker;
@@ -145,6 +147,17 @@ impl HostEndpoints {
             )
         });
         described.collect()
+    }
+
+    /// Returns the name of the container whose records have a key, on any host.
+    pub(crate) fn endpoint_name(&self, key: &str) -> Option<String> {
+        let (table, key) = (TableName::new(ENDPOINT_TABLE).ok()?, Key::new(key).ok()?);
+        self.db.networks().iter().find_map(|network| {
+            let Lookup::Visible { value, .. } = self.db.lookup(network, &table, &key) else {
+                return None;
+            };
+            Some(EndpointRecord::decode(&value).ok()?.name)
+        })
     }
 
     /// Returns the name of a network, or its id if it has none.

@@ -35,6 +35,7 @@ use crate::process::{duplicate, systemd};
 use crate::routes::info::AgentInfo;
 use crate::routes::server::DiagnosticServer;
 use crate::settings::Settings;
+use crate::survey::Survey;
 use crate::{firewall, print_line, routes};
 
 /// Pause after a part has failed to start.
@@ -132,15 +133,11 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let monitor = Monitor::start(&host, join, source.clone(), address.state());
-    let extras = routes::all(&info, &monitor, &host, source);
+    let survey = Survey::start(&host, &monitor, source.clone(), &mut parts);
+    let extras = routes::all(&info, &monitor, &host, &survey, source);
+    let has_path = data_path.is_some();
     let mut agent = Agent {
-        diagnostics: DiagnosticServer::start(
-            db.clone(),
-            extras,
-            data_path.is_some(),
-            socket,
-            server,
-        ),
+        diagnostics: DiagnosticServer::start(db.clone(), extras, has_path, socket, server),
         data_path,
         monitor,
         parts,

@@ -10,15 +10,18 @@
 //! | `routes` | the HTTP API and the metrics |
 //! | `engines` | Docker |
 //! | `findings` | what `networkdb status` reports |
+//! | `survey`, `check`, `directory` | ask all hosts; follow the way between two containers; names for ids |
 //! | `datapath`, `containers`, `shim` | the parts that connect containers |
 //! | `settings`, `process` | flags and files; log, signals and systemd |
 
 mod address;
+mod check;
 mod commands;
 mod compat;
 mod containers;
 mod daemon;
 mod datapath;
+mod directory;
 mod engines;
 mod findings;
 mod firewall;
@@ -28,6 +31,7 @@ mod process;
 mod routes;
 mod settings;
 mod shim;
+mod survey;
 
 use std::fs;
 use std::io::Write;
@@ -41,8 +45,10 @@ use networkdb::GossipKey;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 
-use crate::commands::args::{Args, Command};
-use crate::commands::{attach, demo, engine, host, leave, network, service, status, support};
+use crate::commands::args::{Args, Command, NodeAction};
+use crate::commands::{
+    attach, cluster, demo, engine, host, leave, network, service, status, support,
+};
 use crate::process::duplicate;
 
 fn main() -> ExitCode {
@@ -86,6 +92,12 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Detach(args)) => return block_on(attach::detach(&args)),
         Some(Command::Run(args)) => return block_on(attach::run(&args)),
         Some(Command::Status(args)) => return block_on(status::run(&args)),
+        Some(Command::Node(args)) => {
+            let NodeAction::Ls(args) = args.action;
+            return block_on(cluster::nodes(&args));
+        }
+        Some(Command::Ps(args)) => return block_on(cluster::containers(&args)),
+        Some(Command::Check(args)) => return block_on(commands::check::run(&args)),
         Some(Command::Support(args)) => return block_on(support::run(&args)),
         Some(Command::Datapath(args)) => return block_on(commands::datapath::run(&args.action)),
     }

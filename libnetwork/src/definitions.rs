@@ -166,6 +166,12 @@ impl NetworkDefinition {
         serde_json::to_vec(self).expect("texts and numbers are JSON")
     }
 
+    /// Returns the number of addresses that containers and services can get automatically, without those in `used`.
+    #[must_use]
+    pub fn free_addresses(&self, used: impl Iterator<Item = std::net::IpAddr>) -> usize {
+        crate::layout::Layout::of(self).free(used)
+    }
+
     /// Returns the id, which is also that of the gossip network of the containers.
     #[must_use]
     pub fn id(&self) -> NetworkId {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use networkdb::{Key, NetworkId};
 use overlay_sync::Mac;
+use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::netns::NamespaceId;
 use serde::{Deserialize, Serialize};
@@ -122,9 +123,38 @@ impl Endpoint {
     }
 
     /// Returns all its names except the first one.
-    pub(crate) fn further_names(&self) -> impl Iterator<Item = &str> {
+    #[doc(hidden)]
+    pub fn further_names(&self) -> impl Iterator<Item = &str> {
         let aliases = self.aliases.iter().map(Name::as_str);
         aliases.chain(self.other_names.iter().map(String::as_str))
+    }
+
+    /// Returns the name of its service.
+    #[must_use]
+    pub fn service(&self) -> Option<&Name> {
+        self.member.as_ref().map(|member| &member.service)
+    }
+
+    /// Returns true if it gets the requests of its service.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.is_serving && self.member.as_ref().is_some_and(|member| member.is_ready)
+    }
+
+    /// Returns true if its container has a label with a check.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_check(&self) -> bool {
+        let labels = self.member.as_ref().and_then(|it| it.labels.as_ref());
+        labels.is_some_and(|it| it.check.is_some())
+    }
+
+    /// Opens the network namespace of its container. Returns `None` if that has ended.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn open_namespace(&self) -> Option<Namespace> {
+        let namespace = Namespace::open(&self.namespace).ok()?;
+        self.is_in(&namespace.id().ok()?).then_some(namespace)
     }
 
     /// Returns the key of its service.

@@ -1,6 +1,6 @@
 //! The addresses of a network that can be given out, from its subnets and options.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Range;
 
@@ -87,6 +87,14 @@ impl Layout {
     /// Returns the offsets that a host may choose by itself, the lowest first.
     pub(crate) fn automatic(&self) -> impl Iterator<Item = u32> {
         self.range.clone().filter(|offset| self.is_usable(*offset))
+    }
+
+    /// Returns the number of automatic offsets that none of `used` has.
+    pub(crate) fn free(&self, used: impl Iterator<Item = IpAddr>) -> usize {
+        let used = used.filter_map(|ip| self.subnets.offset_of(ip));
+        let mut taken: BTreeSet<u32> = used.chain(self.reserved.keys().copied()).collect();
+        taken.extend([0, self.subnets.size() - 1]);
+        self.range.len() - taken.range(self.range.clone()).count()
     }
 
     /// Returns the blocks that are within the range.

@@ -1,6 +1,7 @@
 //! Commands and flags, with defaults and units.
 
 mod agent;
+mod cluster;
 mod containers;
 mod host;
 mod networks;
@@ -15,6 +16,7 @@ use networkdb::{NetworkId, NodeName};
 pub(crate) use self::agent::{
     AgentArgs, Compat, DiagnosticChanges, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
 };
+pub(crate) use self::cluster::{CheckArgs, ListArgs, NodeAction, NodeArgs, PsArgs};
 pub(crate) use self::containers::{
     AttachArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RunArgs,
 };
@@ -128,6 +130,21 @@ pub(crate) enum Command {
     /// Prints one line for each further finding. Queries the agent of this host, which also knows what it sees of the other
     /// hosts. Exit codes: 0 all is well; 1 something is not; 2 wrong usage; 3 the agent does not answer.
     Status(StatusArgs),
+    /// List the hosts of the cluster
+    ///
+    /// Asks all hosts. Exit codes: 0 listed, also if some do not answer; 2 wrong usage; 3 agent not reachable.
+    Node(NodeArgs),
+    /// List the containers of all hosts, one line for each container and network
+    ///
+    /// Asks all hosts, and names those that do not answer on stderr. Exit codes: 0 listed; 1 no such host or network; 2 wrong
+    /// usage; 3 agent not reachable.
+    Ps(PsArgs),
+    /// Find out why a container does not reach another one, or a service
+    ///
+    /// Follows the way with real packets, from any host, and prints one line for each step. The first step that fails has the
+    /// cause, the host and the remedy. Needs the rights of a change. Exit codes: 0 it works; 1 it does not; 2 wrong usage; 3 it
+    /// could not be checked.
+    Check(CheckArgs),
     /// Collect diagnostic data in one archive and report problems
     ///
     /// The archive contains the state of the local agent (node, members, networks, tables and their digests, counters,
@@ -159,8 +176,8 @@ pub(crate) enum Command {
 pub(crate) struct LeaveArgs {
     #[command(flatten)]
     pub(crate) server: ServerArgs,
-    /// Remove this dead node instead of that of this host
-    #[arg(long, value_name = "ID")]
+    /// Remove this dead host, by name or id, instead of this one
+    #[arg(long, value_name = "HOST")]
     pub(crate) node: Option<NodeName>,
     /// Leave although containers on this host use the networks; they are cut off. With --node: remove the node although its host
     /// still forwards packets
@@ -208,8 +225,8 @@ pub(crate) enum DatapathAction {
 pub(crate) struct RequestArgs {
     #[command(flatten)]
     pub(crate) server: ServerArgs,
-    /// Limit the command to this network
-    #[arg(long, value_name = "NID")]
+    /// Limit the command to this network, by name or id
+    #[arg(long, value_name = "NETWORK")]
     pub(crate) network: Option<NetworkId>,
     /// Print JSON
     #[arg(long)]
@@ -221,20 +238,28 @@ pub(crate) struct CleanupArgs {
     /// Directory of the namespaces (--data-path-dir of the agent)
     #[arg(long, value_name = "DIR", default_value = overlay_sync::kernel::netns::DIR)]
     pub(crate) data_path_dir: PathBuf,
-    /// Limit the command to this network
-    #[arg(long, value_name = "NID")]
+    /// Limit the command to this network. Only a running agent knows it by name
+    #[arg(long, value_name = "NETWORK")]
     pub(crate) network: Option<NetworkId>,
     /// Print the namespaces without removing them
     #[arg(long)]
     pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     pub(crate) server: ServerArgs,
-    /// Print JSON
+    /// Gather the findings of all hosts. A common cause is printed once, with the hosts that report it
     #[arg(long)]
+    pub(crate) all: bool,
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
+    /// Same as -o json
+    #[arg(long, conflicts_with = "output")]
     pub(crate) json: bool,
 }
 

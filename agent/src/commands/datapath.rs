@@ -18,7 +18,7 @@ use overlay_sync::shim::Shim;
 use serde_json::{Value, json};
 
 use crate::commands::args::{CleanupArgs, DatapathAction, RequestArgs};
-use crate::print_line;
+use crate::{directory, print_line};
 
 /// Exit code if the agent or a network could not be queried.
 const EXIT_NO_ANSWER: u8 = 3;
@@ -37,7 +37,7 @@ pub(crate) async fn run(action: &DatapathAction) -> Result<ExitCode> {
         DatapathAction::Plan(args) => request(args, Request::Plan).await,
         DatapathAction::Verify(args) => request(args, Request::Verify).await,
         DatapathAction::Repair(args) => request(args, Request::Repair).await,
-        DatapathAction::Cleanup(args) => cleanup(args),
+        DatapathAction::Cleanup(args) => cleanup(args).await,
     }
 }
 
@@ -45,8 +45,13 @@ async fn request(args: &RequestArgs, request: Request) -> Result<ExitCode> {
     let client = args.server.client()?;
     let mut all = Summary::default();
     let asked = async {
-        let only = args.network.as_ref();
-        all.request(&client, request, only).await?;
+        let directory = directory::load(&client).await;
+        let only = args
+            .network
+            .as_ref()
+            .map(|it| NetworkId::new(directory.network_id(it.as_str())));
+        all.request(&client, request, only.transpose()?.as_ref())
+            .await?;
         if request == Request::Verify {
             all.add_findings(&client.call(&Status::get()).await?);
         }
@@ -59,7 +64,9 @@ async fn request(args: &RequestArgs, request: Request) -> Result<ExitCode> {
     if args.json {
         print_line(&serde_json::to_string_pretty(&all.json).context("cannot format the results")?);
     } else {
-        all.lines.iter().for_each(|line| print_line(line));
+        all.lines
+            .iter()
+            .for_each(|line| print_line(&directory::named(line)));
     }
     Ok(ExitCode::from(all.code(request)))
 }
@@ -181,7 +188,7 @@ impl Summary {
     }
 }
 
-fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
+async fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
     check(&args.data_path_dir)?;
     if args.network.is_none()
         && !args.dry_run
@@ -201,7 +208,12 @@ fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
     let mut balancer = KernelBalancer::new(&args.data_path_dir, BalancerKind::Nftables)?;
     let mut found = kernel.networks()?;
     if let Some(only) = &args.network {
-        found.retain(|network: &NetworkId| network == only);
+        let directory = match found.contains(only) {
+            true => directory::current(),
+            false => directory::load(&args.server.client()?).await,
+        };
+        let only = directory.network_id(only.as_str());
+        found.retain(|network: &NetworkId| network.as_str() == only);
     }
     let mut code = ExitCode::SUCCESS;
     for network in found {

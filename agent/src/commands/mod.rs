@@ -2,6 +2,8 @@
 
 pub(crate) mod args;
 pub(crate) mod attach;
+pub(crate) mod check;
+pub(crate) mod cluster;
 pub(crate) mod datapath;
 pub(crate) mod demo;
 pub(crate) mod engine;

@@ -9,13 +9,25 @@ use clap::CommandFactory as _;
 use clap::error::ErrorKind;
 use diagnostic::Client;
 use libnetwork::Subnets;
+use serde::Serialize;
 
+use super::cluster::{self, Listed};
 use super::report::{Refused, exit_code, print_json, print_table};
 use crate::commands::args::{
     Args, CreateNetworkArgs, NetworkAction, OutputFormat, UpdateNetworkArgs,
 };
 use crate::names::line;
 use crate::{print_error, print_line};
+
+/// A network with its containers on all hosts.
+#[derive(Debug, Serialize)]
+struct Inspected<'a> {
+    #[serde(flatten)]
+    details: NetworkDetails,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    free_addresses: Option<usize>,
+    containers: Vec<&'a Listed<'a>>,
+}
 
 /// Runs the command.
 pub(crate) async fn run(action: &NetworkAction) -> Result<ExitCode> {
@@ -133,11 +145,31 @@ async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> 
     for network in networks {
         found.push(agent::call(client, &NetworkDetails::get(network)).await?);
     }
-    if output == OutputFormat::Json {
-        return print_json(&found);
+    let cluster = cluster::read(client, false).await?;
+    cluster::warn_of_silent(cluster.hosts.iter());
+    let all = cluster::listed(&cluster);
+    let found = found.into_iter().map(|details| {
+        let id = details.definition.id.as_str();
+        let mut networks = cluster.networks.iter();
+        Inspected {
+            free_addresses: networks
+                .find(|it| it.id == id)
+                .and_then(|it| it.free_addresses),
+            containers: all.iter().filter(|it| it.container.network == id).collect(),
+            details,
+        }
+    });
+    let found: Vec<Inspected<'_>> = found.collect();
+    match output {
+        OutputFormat::Json => print_json(&found)?,
+        OutputFormat::Text => found.iter().for_each(Inspected::print),
     }
-    for details in &found {
-        let network = &details.definition;
+    Ok(())
+}
+
+impl Inspected<'_> {
+    fn print(&self) {
+        let (details, network) = (&self.details, &self.details.definition);
         print_line(&format!("{}:", network.name));
         print_line(&format!("  id:       {}", network.id));
         print_line(&format!("  driver:   {}", network.driver));
@@ -165,10 +197,19 @@ async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> 
             print_line("  icc:      false");
         }
         for (name, value) in &network.labels {
-            print_line(&format!("  label:    {name}={value}"));
+            print_line(&format!("  label:    {}={}", line(name), line(value)));
+        }
+        if let Some(free) = self.free_addresses {
+            print_line(&format!("  free:     {free} addresses"));
+        }
+        for it in &self.containers {
+            let (name, host) = (&it.container.name, it.host);
+            print_line(&line(&format!(
+                "  container: {name} on {host}, {}",
+                it.addresses()
+            )));
         }
     }
-    Ok(())
 }
 
 async fn remove(client: &Client, networks: &[String], output: OutputFormat) -> Result<()> {

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use diagnostic::{Client, ClientError};
 use serde::Serialize;
 
+use crate::names::line;
 use crate::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
@@ -46,6 +47,7 @@ pub(super) fn print_table<const N: usize>(
     head: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) {
+    let rows = rows.map(|row| row.map(|cell| line(&cell)));
     let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or_default());

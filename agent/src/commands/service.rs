@@ -3,9 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
+use agent::api::cluster::{Cluster, Health};
 use agent::api::definitions::{EndpointMode, NetworkDefinition, ServiceDefinition};
 use agent::api::networks::NetworkList;
-use agent::api::services::{ServiceChange, ServiceDetails, ServiceList, ServiceRequest};
+use agent::api::services::{
+    ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
+};
 use anyhow::Result;
 use diagnostic::Client;
 use libnetwork::services::ports_text;
@@ -15,9 +18,10 @@ use overlay_sync::record::PortConfig;
 use super::args::{
     CreateServiceArgs, Mode, OutputFormat, Ports, Scope, ServiceAction, UpdateServiceArgs,
 };
+use super::cluster;
 use super::report::{Refused, exit_code, print_json, print_table};
 use crate::names::{line, shown};
-use crate::{print_error, print_line};
+use crate::{directory, print_error, print_line};
 
 /// The services in a scope.
 struct Found {
@@ -73,6 +77,15 @@ impl Found {
         })
     }
 
+    /// Does the same, and asks the other hosts for the containers that this one does not know.
+    async fn read_all(client: &Client, scope: &Scope) -> Result<Self> {
+        let mut found = Self::read(client, scope).await?;
+        if found.services.iter().any(|it| it.containers.is_none()) {
+            add_containers(&mut found.services, &cluster::read(client, false).await?);
+        }
+        Ok(found)
+    }
+
     fn network(&self, service: &ServiceDetails) -> String {
         let id = &service.definition.network;
         self.networks
@@ -98,6 +111,25 @@ impl Found {
                 )))
             }
         }
+    }
+}
+
+/// Adds the containers to the services of networks that this host is not in.
+fn add_containers(services: &mut [ServiceDetails], cluster: &Cluster) {
+    cluster::warn_of_silent(cluster.hosts.iter());
+    for service in services.iter_mut().filter(|it| it.containers.is_none()) {
+        let ServiceDefinition { name, network, .. } = &service.definition;
+        let own = cluster.containers.iter().filter(|it| {
+            it.network == network.as_str() && it.service.as_deref() == Some(name.as_str())
+        });
+        let own = own.map(|it| {
+            let mut container = ServiceContainer::default();
+            (container.name, container.node) = (it.name.clone(), it.node.clone());
+            container.addresses.clone_from(&it.addresses);
+            container.ready = it.health == Some(Health::Ready);
+            container
+        });
+        service.containers = Some(own.collect());
     }
 }
 
@@ -185,7 +217,7 @@ fn print_written(service: &ServiceDetails, output: OutputFormat) -> Result<()> {
 }
 
 async fn list(client: &Client, scope: &Scope) -> Result<()> {
-    let found = Found::read(client, scope).await?;
+    let found = Found::read_all(client, scope).await?;
     if scope.output == OutputFormat::Json {
         return print_json(&found.services);
     }
@@ -193,12 +225,9 @@ async fn list(client: &Client, scope: &Scope) -> Result<()> {
         let ServiceDefinition {
             name, vip, ports, ..
         } = &service.definition;
-        let ready = service
-            .containers
-            .as_ref()
-            .map(|all| format!("{}/{}", all.iter().filter(|it| it.ready).count(), all.len()));
+        let all = service.containers.as_deref().unwrap_or_default();
+        let ready = format!("{}/{}", all.iter().filter(|it| it.ready).count(), all.len());
         let vip = vip.map_or("-".to_owned(), |vip| vip.to_string());
-        let ready = ready.unwrap_or("?".to_owned());
         [
             name.to_string(),
             found.network(service),
@@ -217,7 +246,8 @@ async fn list(client: &Client, scope: &Scope) -> Result<()> {
 }
 
 async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()> {
-    let found = Found::read(client, scope).await?;
+    let found = Found::read_all(client, scope).await?;
+    let directory = directory::load(client).await;
     let services = names.iter().map(|name| found.named(name));
     let services = services.collect::<Result<Vec<_>, _>>()?;
     if scope.output == OutputFormat::Json {
@@ -243,14 +273,8 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
         if service.from_labels {
             print("defined:", "by labels; it ends with its last container");
         }
-        if service.containers.is_none() {
-            print(
-                "container:",
-                "unknown, because this host is not in the network",
-            );
-        }
         for container in service.containers.iter().flatten() {
-            let (name, node) = (line(&container.name), line(&container.node));
+            let (name, node) = (line(&container.name), line(directory.host(&container.node)));
             let addresses = container.addresses.iter().map(|ip| format!("{ip}, "));
             let state = if container.ready {
                 "ready"

@@ -4,11 +4,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use agent::api::Status;
-use anyhow::{Context as _, Result, bail};
+use agent::api::cluster::{Cluster, HostState};
+use anyhow::{Result, anyhow};
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::commands::args::StatusArgs;
-use crate::{print_error, print_line};
+use super::cluster;
+use super::report::print_json;
+use crate::commands::args::{OutputFormat, StatusArgs};
+use crate::names::line;
+use crate::{directory, print_error, print_line};
 
 /// Time after which an agent counts as one that does not answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -16,36 +21,46 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Exit code if the agent does not answer.
 const EXIT_NO_ANSWER: u8 = 3;
 
+/// Largest number of hosts that a line names.
+const NAMED_MAX: usize = 5;
+
 /// Runs the command.
 pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     let asked = async {
-        match timeout(TIMEOUT, client.call(&Status::get())).await {
-            Ok(status) => Ok(status?),
-            Err(_) => bail!(
-                "no answer within {} s; run: networkdb down && networkdb up",
-                TIMEOUT.as_secs()
-            ),
+        match args.all {
+            true => Ok(of_cluster(&cluster::read(&client, true).await?)),
+            false => {
+                let status = client.call(&Status::get()).await?;
+                directory::load(&client).await;
+                Ok((status.is_well(), lines(&status), json!(status)))
+            }
         }
     };
-    let status = match asked.await {
-        Ok(status) => status,
+    let seconds = TIMEOUT.as_secs();
+    let late = || anyhow!("no answer within {seconds} s; run: networkdb down && networkdb up");
+    let (is_well, lines, json) = match timeout(TIMEOUT, asked)
+        .await
+        .unwrap_or_else(|_| Err(late()))
+    {
+        Ok(answer) => answer,
         Err(error) => {
             print_error(&agent::describe(&client, &error));
             return Ok(ExitCode::from(EXIT_NO_ANSWER));
         }
     };
-    if args.json {
-        print_line(&serde_json::to_string_pretty(&status).context("a status is JSON")?);
+    if args.json || args.output == OutputFormat::Json {
+        print_json(&json)?;
     } else {
-        lines(&status).iter().for_each(|line| print_line(line));
+        lines.iter().for_each(|text| print_line(&line(text)));
     }
-    Ok(ExitCode::from(u8::from(!status.is_well())))
+    Ok(ExitCode::from(u8::from(!is_well)))
 }
 
 /// Formats a status: one line if all is well, else one for each finding.
 fn lines(status: &Status) -> Vec<String> {
-    let Status { node, members, .. } = status;
+    let (Status { node, members, .. }, directory) = (status, directory::current());
+    let node = directory.host(node.as_str());
     if status.is_well() {
         return vec![match members {
             1 => format!("good: node {node} is up, and has no other member"),
@@ -54,4 +69,37 @@ fn lines(status: &Status) -> Vec<String> {
     }
     let findings = status.findings.iter();
     findings.map(|finding| format!("bad: {finding}")).collect()
+}
+
+/// Returns the verdict about all hosts, its lines, and its JSON.
+fn of_cluster(cluster: &Cluster) -> (bool, Vec<String>, Value) {
+    let lines = cluster.findings.iter().map(|found| {
+        let named = found
+            .nodes
+            .iter()
+            .take(NAMED_MAX)
+            .map(|it| cluster.host_name(it));
+        let more = match found.nodes.len().saturating_sub(NAMED_MAX) {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        format!(
+            "bad: {}{more}: {}",
+            named.collect::<Vec<_>>().join(", "),
+            found.finding
+        )
+    });
+    let good = cluster
+        .findings
+        .is_empty()
+        .then(|| match &cluster.hosts[..] {
+            [only] => format!("good: {} is well, and is the only host", only.name),
+            all => format!("good: all {} hosts are well", all.len()),
+        });
+    let up = cluster
+        .hosts
+        .iter()
+        .filter(|it| it.state != HostState::Down);
+    let json = json!({"node": cluster.node, "members": up.count(), "findings": cluster.findings, "hosts": cluster.hosts});
+    (good.is_some(), lines.chain(good).collect(), json)
 }

@@ -1,7 +1,7 @@
 //! Findings about the cluster and about the database of this node.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use agent::api::Kind;
@@ -82,7 +82,7 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     super::flapping::causes(facts, causes);
     silent(facts, causes);
     shared_ids(&others, facts, causes);
-    clocks(&others, causes);
+    clocks(&others, facts.address.advertised.ip(), causes);
 }
 
 /// Returns the command that joins the cluster of a member.
@@ -124,11 +124,13 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
             Protocol::Udp
         };
         let remedy = firewall::open_port(facts, &name, protocol, port);
-        Some(Cause::new(Kind::Port, &subject, text, remedy).after(PORT_SECONDS))
+        let cause = Cause::new(Kind::Port, &subject, text, remedy);
+        Some(cause.about(Some(ip), &[port]).after(PORT_SECONDS))
     };
     let down = |reason: &str, remedy: String| {
         let text = format!("{name} at {ip} is down: {reason}");
-        Some(Cause::new(Kind::Down, &subject, text, remedy).after(DOWN_SECONDS))
+        let cause = Cause::new(Kind::Down, &subject, text, remedy);
+        Some(cause.about(Some(ip), &[]).after(DOWN_SECONDS))
     };
     match (facts.tcp.get(&addr), is_silent(member)) {
         (Some(TcpAnswer::Answers), true) => blocked("UDP", "TCP"),
@@ -183,7 +185,7 @@ fn shared_ids(others: &[&MemberStatus], facts: &Facts, causes: &mut Vec<Cause>) 
 }
 
 /// Finds clocks that differ. If most members differ in the same direction, the clock of this host is wrong.
-fn clocks(others: &[&MemberStatus], causes: &mut Vec<Cause>) {
+fn clocks(others: &[&MemberStatus], own: IpAddr, causes: &mut Vec<Cause>) {
     let known = others.iter().filter_map(|member| {
         let ahead = member.clock_ahead_ms?;
         Some((*member, ahead))
@@ -203,19 +205,15 @@ fn clocks(others: &[&MemberStatus], causes: &mut Vec<Cause>) {
             let words = words(-differing[0].1);
             let text = format!("the clock of this host is {words} those of the other members");
             let remedy = "run: timedatectl set-ntp true";
-            causes.push(Cause::new(Kind::Clock, "", text, remedy));
+            causes.push(Cause::new(Kind::Clock, "", text, remedy).about(Some(own), &[]));
             return;
         }
         for (member, ahead) in differing {
             let name = shown(member.id.as_str());
             let text = format!("the clock of {name} is {} that of this host", words(*ahead));
             let remedy = "on both hosts run: timedatectl set-ntp true";
-            causes.push(Cause::new(
-                Kind::Clock,
-                format!("{:?}", member.id),
-                text,
-                remedy,
-            ));
+            let cause = Cause::new(Kind::Clock, format!("{:?}", member.id), text, remedy);
+            causes.push(cause.about(member.addr.map(|it| it.ip()), &[]));
         }
     }
 }

@@ -236,7 +236,8 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
                 "network {name}: the containers of {host} cannot be reached: UDP port {port} is blocked between it and this host, or its probes are off"
             );
             let remedy = firewall::open_port(facts, &host, Protocol::Udp, port);
-            causes.push(Cause::new(Kind::Tunnel, subject, text, remedy).after(4));
+            let cause = Cause::new(Kind::Tunnel, subject, text, remedy).about(Some(ip), &[port]);
+            causes.push(cause.in_network(&report.network).after(4));
         } else if tunnel.state == TunnelState::MtuMismatch {
             let (text, remedy) =
                 mtu_mismatch(tunnel, &host, underlay.networks.get(&report.network));
@@ -245,7 +246,8 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
                 true => "wait some seconds, until the largest size is known".to_owned(),
                 false => remedy,
             };
-            causes.push(Cause::new(Kind::Mtu, subject, text, remedy).after(2));
+            let cause = Cause::new(Kind::Mtu, subject, text, remedy).about(Some(ip), &[]);
+            causes.push(cause.in_network(&report.network).after(2));
         }
     }
 }

@@ -99,7 +99,8 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         );
         let remedy = format!("{place} run: {TOP}; nstat -asz 'Udp*Errors'");
         let subject = format!("{:?}", member.id);
-        causes.push(Cause::new(Kind::Flapping, subject, text, remedy));
+        let cause = Cause::new(Kind::Flapping, subject, text, remedy);
+        causes.push(cause.about(member.addr.map(|it| it.ip()), &[]));
     }
 }
 

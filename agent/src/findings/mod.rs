@@ -27,7 +27,7 @@ pub(crate) mod underlay;
 
 use std::time::{Duration, Instant};
 
-use agent::api::{Finding, Kind, Status};
+use agent::api::{Kind, Status};
 use clap::ValueEnum as _;
 use diagnostic::Families;
 use networkdb::internal::node::Closed;
@@ -39,8 +39,10 @@ use tracing::{info, warn};
 pub(crate) use self::facts::DataPathSource;
 use self::facts::{Facts, Reader, is_silent};
 use self::tracker::{Cause, Change, Tracker};
+pub(crate) use self::tracker::{Located, Place};
 use crate::address::AddressState;
 use crate::containers::HostEndpoints;
+use crate::directory;
 use crate::process::until_beat;
 
 /// Interval between two readings of the facts.
@@ -60,7 +62,7 @@ const REQUESTS_MAX: usize = 16;
 #[derive(Clone, Debug)]
 pub(crate) struct Monitor {
     requests: mpsc::Sender<Request>,
-    latest: watch::Receiver<Vec<Finding>>,
+    latest: watch::Receiver<Vec<Located>>,
     task: AbortHandle,
 }
 
@@ -122,6 +124,13 @@ impl Watcher {
         causes.extend(containers::causes(
             self.host.iter().flat_map(HostEndpoints::faults),
         ));
+        if let Some(host) = &self.host {
+            let directory = directory::current();
+            for Cause { finding, .. } in &mut causes {
+                let rename = |text| directory.rename(text, |key| host.endpoint_name(key));
+                (finding.text, finding.remedy) = (rename(&finding.text), rename(&finding.remedy));
+            }
+        }
         let is_calm = causes.is_empty() && self.reader.is_calm() && !facts.others().any(is_silent);
         let networks = facts.data_path.as_ref().filter(|_| is_calm);
         let periods = networks.map_or(0, |it| it.networks.len().div_ceil(NETWORKS_PER_PERIOD));
@@ -146,7 +155,7 @@ impl Watcher {
     async fn run(
         mut self,
         mut requests: mpsc::Receiver<Request>,
-        latest: watch::Sender<Vec<Finding>>,
+        latest: watch::Sender<Vec<Located>>,
     ) {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -166,7 +175,7 @@ impl Watcher {
             if request.is_none() || self.pause == PERIOD && is_slow {
                 tick.reset_after(self.pause - PERIOD + until_beat(PERIOD));
             }
-            latest.send_replace(status.findings.clone());
+            latest.send_replace(self.tracker.located());
             if let Some(request) = request {
                 // The client may have given up.
                 drop(request.to.send(status));
@@ -210,11 +219,16 @@ impl Monitor {
         answer.await.map_err(|_| Closed)
     }
 
+    /// Returns the findings of the last reading.
+    pub(crate) fn latest(&self) -> Vec<Located> {
+        self.latest.borrow().clone()
+    }
+
     /// Returns the number of findings of each kind.
     pub(crate) fn families(&self) -> Families {
         let (mut families, findings) = (Families::default(), self.latest.borrow());
         let kinds = Kind::value_variants().iter().map(|kind| {
-            let of_kind = findings.iter().filter(|finding| finding.kind == *kind);
+            let of_kind = findings.iter().filter(|it| it.finding.kind == *kind);
             (kind.to_string(), of_kind.count() as f64)
         });
         let kinds: Vec<(String, f64)> = kinds.collect();

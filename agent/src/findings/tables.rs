@@ -14,6 +14,7 @@ use super::records::Records;
 use super::tracker::Cause;
 use super::underlay::{self, UnderlayFacts};
 use super::{definitions, overlap};
+use crate::directory;
 use crate::names::{line, shown};
 
 /// Findings about the contents of the tables.
@@ -42,6 +43,7 @@ pub(super) fn walk(
 ) -> TableFacts {
     let mut facts = TableFacts::default();
     let (networks, services) = (cluster::networks(db), cluster::services(db));
+    directory::update(hosts.clone().into(), &networks);
     for network in db.networks() {
         let mut records = Records::default();
         let mut owners: BTreeMap<NodeId, Owned> = BTreeMap::new();

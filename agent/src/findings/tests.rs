@@ -22,6 +22,8 @@ use super::facts::DataPathFacts;
 use super::records::Records;
 use super::tables::{Owned, TableFacts};
 use super::tcp::TcpAnswer;
+use agent::api::Finding;
+
 use super::*;
 use crate::shim::{Health, Trouble};
 

@@ -1,12 +1,33 @@
 //! Decides when a cause becomes a finding, and when the finding ends.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use agent::api::{Finding, Kind};
+use serde::{Deserialize, Serialize};
 
 /// Time without its cause after which a finding ends, so that it does not come and go.
 const GAP: Duration = Duration::from_secs(3);
+
+/// The other host, the network and the ports that a finding is about. Findings of several hosts with one place have one cause.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub(crate) struct Place {
+    /// It can be the host that has the finding.
+    pub(crate) host: Option<IpAddr>,
+    /// Id of the network whose tunnel is broken.
+    pub(crate) network: Option<String>,
+    /// Ports that are closed.
+    pub(crate) ports: Vec<u16>,
+}
+
+/// A finding with its place.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct Located {
+    pub(crate) finding: Finding,
+    pub(crate) place: Place,
+}
 
 /// Something that is not well at the moment. It becomes a finding when it has lasted for some time.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -15,6 +36,7 @@ pub(super) struct Cause {
     /// Distinguishes causes of one kind, because their texts contain numbers that change.
     subject: String,
     after: Duration,
+    place: Place,
 }
 
 #[derive(Debug)]
@@ -22,6 +44,7 @@ struct Tracked {
     since: Instant,
     last: Instant,
     finding: Finding,
+    place: Place,
     is_found: bool,
 }
 
@@ -54,6 +77,7 @@ impl Cause {
             finding,
             subject: subject.to_string(),
             after: Duration::ZERO,
+            place: Place::default(),
         }
     }
 
@@ -61,6 +85,18 @@ impl Cause {
     pub(super) fn after(self, seconds: u64) -> Self {
         let after = Duration::from_secs(seconds);
         Self { after, ..self }
+    }
+
+    /// Sets the host that it is about, and the ports that are closed.
+    pub(super) fn about(mut self, host: Option<IpAddr>, ports: &[u16]) -> Self {
+        (self.place.host, self.place.ports) = (host, ports.to_vec());
+        self
+    }
+
+    /// Sets the network whose tunnel is broken.
+    pub(super) fn in_network(mut self, id: &str) -> Self {
+        self.place.network = Some(id.to_owned());
+        self
     }
 
     /// Adds an address from the value of an entry.
@@ -80,10 +116,11 @@ impl Tracker {
                 since: now,
                 last: now,
                 finding: cause.finding.clone(),
+                place: Place::default(),
                 is_found: false,
             });
             tracked.last = now;
-            tracked.finding = cause.finding;
+            (tracked.finding, tracked.place) = (cause.finding, cause.place);
             if !tracked.is_found && now.saturating_duration_since(tracked.since) >= cause.after {
                 tracked.is_found = true;
                 changes.push(Change::Found(tracked.finding.clone()));
@@ -102,8 +139,17 @@ impl Tracker {
 
     /// Returns the findings, the most important first.
     pub(super) fn findings(&self) -> Vec<Finding> {
+        self.located().into_iter().map(|it| it.finding).collect()
+    }
+
+    /// Returns the same with their places.
+    pub(super) fn located(&self) -> Vec<Located> {
         let found = self.0.values().filter(|tracked| tracked.is_found);
-        found.map(|tracked| tracked.finding.clone()).collect()
+        let located = found.map(|it| Located {
+            finding: it.finding.clone(),
+            place: it.place.clone(),
+        });
+        located.collect()
     }
 }
 

@@ -17,6 +17,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 use crate::commands::args::{LogFormat, LogLevel};
+use crate::directory::named;
 use crate::process::recent::Recent;
 
 /// Size from which the log file of the shim loses its older half, in bytes.
@@ -29,7 +30,7 @@ pub(crate) struct Log {
     recent: Arc<Recent>,
 }
 
-/// Formats the fields of an event on one line. Names from other hosts can then neither add a line nor control the terminal.
+/// Formats the fields of an event on one line, with names for ids. Names from other hosts can then neither add a line nor control the terminal.
 #[derive(Debug)]
 struct Escaped;
 
@@ -41,7 +42,7 @@ impl<'writer> FormatFields<'writer> for Escaped {
     ) -> std::fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&one_line(&text))
+        writer.write_str(&one_line(&named(&text)))
     }
 }
 

@@ -23,6 +23,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::containers::HostEndpoints;
+use crate::directory;
 use crate::findings::DataPathSource;
 use crate::names::shown;
 
@@ -58,7 +59,7 @@ pub(crate) struct LeaveQuery {
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub(crate) struct MemberPath {
-    /// Id of the node, percent-encoded, 1 to 255 bytes of UTF-8.
+    /// Id of the node or name of its host, percent-encoded, 1 to 255 bytes of UTF-8.
     #[param(value_type = String, min_length = 1, max_length = 255)]
     member: NodeName,
 }
@@ -153,6 +154,14 @@ async fn remove(
     PathParams(MemberPath { member }): PathParams<MemberPath>,
     QueryParams(query): QueryParams<RemoveQuery>,
 ) -> Result<StatusCode, Problem> {
+    let member = match directory::current().find_hosts(member.as_str())[..] {
+        [] => member,
+        [id] => NodeName::new(id).map_err(Problem::name)?,
+        ref ids => {
+            let text = format!("several hosts have the name {member}: {}", ids.join(", "));
+            return Err(Problem::bad_request(format!("{text}; use an id")));
+        }
+    };
     let removed = db.remove_failed(&member, query.force).await;
     removed.map_err(removal_problem)?;
     // A host that failed before this node started is known by its entries only.
@@ -163,8 +172,7 @@ async fn remove(
     let ended = end_leases(&db, &member).await?;
     let members = db.members().await?;
     if !is_host && ended == 0 && members.iter().all(|known| *known.id.name() != member) {
-        let text =
-            format!("no node {member} is known; `networkdb status` names the nodes that are down");
+        let text = format!("no node {member} is known; `networkdb node ls` lists them");
         return Err(Problem::unknown_member(text));
     }
     info!(node = %member, leases = ended, "dead node removed");

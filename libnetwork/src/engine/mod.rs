@@ -29,7 +29,7 @@ use async_trait::async_trait;
 
 pub use self::reconciler::Reconciler;
 pub use self::requests::{NetworkRequest, RequestError};
-pub use self::snapshot::{Attachment, Container, Network, Settings, Snapshot};
+pub use self::snapshot::{Attachment, Container, Health, Network, Settings, Snapshot};
 use crate::NetworkDefinition;
 
 /// A container engine of this host. Networks and containers are given by their ids in the engine.

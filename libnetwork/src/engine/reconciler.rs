@@ -57,6 +57,8 @@ pub(super) struct State {
     pub(super) memory: Memory,
     /// The networks of the last snapshot.
     pub(super) networks: Vec<Network>,
+    /// The health of its containers, by name.
+    health: BTreeMap<String, super::Health>,
     pub(super) pools: BTreeMap<IpNet, Pool>,
     schedule: Schedule,
     /// Number of full readings that callers have asked for.
@@ -201,6 +203,9 @@ impl Reconciler {
         }
         state.pools = plan.pools;
         state.networks = snapshot.networks;
+        let containers = snapshot.containers.into_iter();
+        let health = containers.filter_map(|it| Some((it.name, it.health?)));
+        state.health = health.collect();
     }
 
     fn finish(&self, ended: Result<(String, Result<(), String>), tokio::task::JoinError>) {
@@ -288,6 +293,12 @@ impl Reconciler {
             .iter()
             .map(|it| (it.clone(), bound(it)))
             .collect()
+    }
+
+    /// Returns the health of a container when the engine was last read.
+    #[must_use]
+    pub fn health(&self, container: &str) -> Option<super::Health> {
+        self.state().health.get(container).copied()
     }
 
     /// Returns the endpoints of the engine's containers.

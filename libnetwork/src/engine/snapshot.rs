@@ -86,8 +86,26 @@ pub struct Container {
     pub labels: BTreeMap<String, String>,
     /// It has started, is healthy if the engine checks that, and is neither paused nor being stopped.
     pub is_ready: bool,
+    /// Its health; `None` if it just runs and the engine does not check it.
+    pub health: Option<Health>,
     /// Why the engine does not describe it.
     pub error: Option<String>,
+}
+
+/// Health of a running container.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum Health {
+    /// It has not passed a check yet.
+    Starting,
+    /// It passes its checks.
+    Healthy,
+    /// It fails its checks.
+    Unhealthy,
+    /// Its processes are frozen.
+    Paused,
+    /// It has got the signal to stop.
+    Stopping,
 }
 
 /// Connection of a container to a network.

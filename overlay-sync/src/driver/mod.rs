@@ -29,10 +29,10 @@ use self::registration::Registration;
 use self::thread::Driver;
 use self::watcher::TableWatcher;
 use crate::kernel::balancer::Balancer;
-use crate::kernel::{Kernel, KernelError, Notification, Op};
+use crate::kernel::{Kernel, KernelError, Notification, Op, RowKey};
 use crate::network::NetworkConfig;
 use crate::reconcile::report::{NetworkReport, PlanReport};
-use crate::reconcile::rows::RowsReport;
+use crate::reconcile::rows::{RowReport, RowsReport, cursor_before};
 use crate::reconcile::services::{Balanced, ServicesReport};
 use crate::reconcile::{Clock, QueryError, Reconciler, Settings};
 use crate::record::PEER_TABLE;
@@ -256,6 +256,17 @@ impl DataPath {
         Ok(self
             .request(|to| Request::Rows(network, (after, limit), to))
             .await??)
+    }
+
+    /// Returns a row, or `None` if it is neither desired nor in the kernel.
+    #[doc(hidden)]
+    pub async fn row(
+        &self,
+        network: &NetworkId,
+        key: RowKey,
+    ) -> Result<Option<RowReport>, DataPathError> {
+        let mut page = self.rows(network, cursor_before(key), 1).await?;
+        Ok(page.rows.pop().filter(|it| it.address == key.to_string()))
     }
 
     /// Repairs all differences of a network and returns the operations. If one fails, the others are still done.

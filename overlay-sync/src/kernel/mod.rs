@@ -9,6 +9,8 @@ pub mod balancer;
 pub mod check;
 pub mod container;
 mod devices;
+#[doc(hidden)]
+pub mod diagnosis;
 pub mod firewall;
 pub mod host_addresses;
 pub mod host_bridge;

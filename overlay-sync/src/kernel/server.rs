@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6};
@@ -78,6 +78,14 @@ impl Namespace {
     /// Returns the TCP and UDP ports on which programs wait for other containers.
     #[doc(hidden)]
     pub fn open_ports(&self) -> Result<BTreeSet<(Protocol, u16)>, KernelError> {
+        let listeners = self.listeners()?.into_iter();
+        let outer = listeners.filter(|(_, addr)| !addr.ip().is_loopback());
+        Ok(outer.map(|(kind, addr)| (kind, addr.port())).collect())
+    }
+
+    /// Returns the addresses at which programs wait for TCP connections or UDP packets. Same as `ss -ltun`.
+    #[doc(hidden)]
+    pub fn listeners(&self) -> Result<BTreeSet<(Protocol, SocketAddr)>, KernelError> {
         let list = || {
             let mut socket = netns::inside(self.file(), || Socket::open_for(NETLINK_SOCK_DIAG))?;
             let mut found = BTreeSet::new();
@@ -96,8 +104,8 @@ impl Namespace {
                         states: StateFlags::from_bits_retain(states.bits()),
                         socket_id,
                     });
-                    match socket.dump(request, |_, answer| outer_port(answer)) {
-                        Ok(ports) => found.extend(ports.into_iter().map(|port| (protocol, port))),
+                    match socket.dump(request, |_, answer| local_addr(answer)) {
+                        Ok(addrs) => found.extend(addrs.into_iter().map(|addr| (protocol, addr))),
                         // The kernel lacks the module for UDP, or IPv6.
                         Err(_) if (protocol, family) != (Protocol::Tcp, AF_INET) => {}
                         Err(error) => return Err(error),
@@ -121,11 +129,11 @@ impl Namespace {
     }
 }
 
-/// Returns the port of a socket (`struct inet_diag_msg`), unless it is bound to loopback.
-fn outer_port(answer: &[u8]) -> Option<u16> {
+/// Returns the address of a socket (`struct inet_diag_msg`).
+fn local_addr(answer: &[u8]) -> Option<SocketAddr> {
     let [family, _, _, _, high, low] = *answer.first_chunk()?;
     let ip = parse_ip(answer.get(8..if family == AF_INET { 12 } else { 24 })?)?;
-    (!ip.to_canonical().is_loopback()).then(|| u16::from_be_bytes([high, low]))
+    Some((ip.to_canonical(), u16::from_be_bytes([high, low])).into())
 }
 
 /// Returns the table that gives UDP replies the address at which their clients have asked.

@@ -97,6 +97,16 @@ fn cursor(row_key: RowKey) -> String {
     format!("{table}-{vni:08}-{row_key}")
 }
 
+/// Returns a cursor after which a row is the first one.
+pub(crate) fn cursor_before(row_key: RowKey) -> String {
+    let mut bytes = cursor(row_key).into_bytes();
+    if let Some(last) = bytes.last_mut() {
+        *last -= 1;
+    }
+    bytes.push(b'~');
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
 fn table(row_key: RowKey) -> (&'static str, u32) {
     match row_key {
         RowKey::Fdb(vni, _) => ("fdb", vni.number()),

@@ -27,7 +27,7 @@ pub(crate) enum NetworkAction {
     Update(UpdateNetworkArgs),
     /// List the networks
     Ls(ListNetworksArgs),
-    /// Show networks
+    /// Show networks with their containers on all hosts, and the number of free addresses
     Inspect(NamedNetworksArgs),
     /// Remove networks that no host and no service uses
     Rm(NamedNetworksArgs),

@@ -10,7 +10,7 @@ use bollard::models::{
 };
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
-use libnetwork::engine::{Attachment, Container, Network, Settings};
+use libnetwork::engine::{Attachment, Container, Health, Network, Settings};
 use libnetwork::services::LABEL_PREFIX;
 use serde_json::{Value, json};
 
@@ -188,12 +188,15 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         .trim_start_matches('/')
         .to_owned();
     container.is_running = state.running == Some(true) && state.restarting != Some(true);
-    let health = state.health.and_then(|it| it.status);
-    let is_ill = matches!(
-        health,
-        Some(HealthStatusEnum::STARTING | HealthStatusEnum::UNHEALTHY)
-    );
-    container.is_ready = container.is_running && state.paused != Some(true) && !is_ill;
+    container.health = match state.health.and_then(|it| it.status) {
+        _ if state.paused == Some(true) => Some(Health::Paused),
+        Some(HealthStatusEnum::STARTING) => Some(Health::Starting),
+        Some(HealthStatusEnum::HEALTHY) => Some(Health::Healthy),
+        Some(HealthStatusEnum::UNHEALTHY) => Some(Health::Unhealthy),
+        Some(HealthStatusEnum::EMPTY | HealthStatusEnum::NONE) | None => None,
+    };
+    let is_well = matches!(container.health, None | Some(Health::Healthy));
+    container.is_ready = container.is_running && is_well;
     let labels = found.config.and_then(|it| it.labels).into_iter().flatten();
     container.labels = labels
         .filter(|(key, _)| key.starts_with(LABEL_PREFIX))

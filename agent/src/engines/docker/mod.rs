@@ -249,6 +249,10 @@ impl Docker {
         })
     }
 
+    pub(crate) fn health(&self, container: &str) -> Option<libnetwork::engine::Health> {
+        self.reconciler.health(container)
+    }
+
     /// Returns the network that has an id in Docker, which can be shortened as in `docker network ls`.
     pub(crate) fn network(&self, id: &str) -> Option<NetworkId> {
         let mut networks = self.reconciler.networks().into_iter();

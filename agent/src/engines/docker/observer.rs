@@ -13,7 +13,7 @@ use bollard::errors::Error;
 use bollard::models::{EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use futures_util::StreamExt as _;
-use libnetwork::engine::{Container, Network, Snapshot};
+use libnetwork::engine::{Container, Health, Network, Snapshot};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -307,7 +307,9 @@ impl Observer {
         let containers = state.containers.iter().filter_map(|(id, known)| {
             let mut container = known.container.clone()?;
             let mut got = state.signals.get(id).into_iter().flatten();
-            container.is_ready &= !got.any(|it| signals::stops(*it, known.stop_signal.as_deref()));
+            if got.any(|it| signals::stops(*it, known.stop_signal.as_deref())) {
+                (container.is_ready, container.health) = (false, Some(Health::Stopping));
+            }
             Some(container)
         });
         snapshot.containers = containers.collect();

@@ -222,7 +222,7 @@ async fn receive(body: Incoming) -> Option<Bytes> {
 
 /// Returns the answer to a request that failed.
 pub(super) fn refusal(error: &anyhow::Error) -> String {
-    let text = shorten(&format!("{error:#}"), ERROR_MAX).into_owned();
+    let text = shorten(&crate::directory::named(&format!("{error:#}")), ERROR_MAX).into_owned();
     // The two kinds of drivers have different names for it.
     json!({"Err": text, "Error": text}).to_string()
 }

@@ -48,7 +48,13 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         };
         let remedy = remedy::open(&obstacles, &firewall.files);
         let is_repaired = is_link && matches!(owner, Owner::Iptables(_));
+        let ports = obstacles.iter().filter_map(|it| match it.traffic {
+            Traffic::Port(_, port) => Some(port),
+            Traffic::Link(_) | _ => None,
+        });
+        let own = (!is_link).then(|| facts.address.advertised.ip());
         let cause = Cause::new(kind, format!("firewall/{owner:?}"), text, remedy);
+        let cause = cause.about(own, &ports.collect::<Vec<_>>());
         causes.push(cause.after(if is_repaired { REPAIR_SECONDS } else { 0 }));
     }
     for (number, error) in firewall.errors.iter().enumerate() {

@@ -1,0 +1,138 @@
+//! Faults that are hard to cause in a kernel. `testkit/integration/check.bats` causes the others.
+
+use overlay_sync::reconcile::rows::RowReport;
+
+use super::*;
+use crate::check::ends::tests::{cluster, wanted};
+use crate::check::ends::ways;
+use crate::check::probe::Interface;
+
+type Change = fn(&mut Observed<'_>);
+
+/// Returns the last step of `client` to `web:80`, after a change to healthy observations.
+fn last_step(change: Change) -> String {
+    let cluster = cluster();
+    let way = ways(&cluster, &wanted("client", "web:80").unwrap())
+        .unwrap()
+        .remove(0);
+    let (to, value) = (way.to[0], Some("mac".to_owned()));
+    let row = Some(RowReport {
+        table: String::new(),
+        vni: 1,
+        address: String::new(),
+        desired: value.clone(),
+        actual: value,
+        is_ours: true,
+        record: None,
+        owner: Some("h2".to_owned()),
+    });
+    let (name, route) = ("eth0".to_owned(), Some("eth0".to_owned()));
+    let side = Ok(Side {
+        interface: Some(Interface {
+            name,
+            is_up: true,
+            has_address: true,
+            mtu: 1_450,
+            route,
+        }),
+        mac: "mac".to_owned(),
+        rows: [row.clone(), row],
+        tunnel_port: 4_789,
+        listeners: vec![(Protocol::Tcp, ([0; 4], 80).into())],
+        ..Side::default()
+    });
+    let received = Ok(Received {
+        largest: 1_450,
+        send_error: None,
+    });
+    let mut observed = Observed {
+        paths: vec![Path {
+            addresses: [way.from.addresses[0], to.addresses[0]],
+            sides: [side.clone(), side],
+            received: Some([received.clone(), received]),
+            port: way.port,
+            connected: Some(Ok(Connected::Yes)),
+            to,
+        }],
+        cluster: &cluster,
+        resolved: Some(Ok(Resolved::Addresses(way.expected()))),
+        balancer: Some(Ok(Frontend::Targets(to.addresses.clone()))),
+        through_vip: Some(Ok(Connected::Yes)),
+        findings: Vec::new(),
+        way,
+    };
+    change(&mut observed);
+    let last = observed.steps().pop().unwrap();
+    format!(
+        "{} {} {}: {}",
+        last.step,
+        last.result,
+        last.host.unwrap_or_default(),
+        last.text
+    )
+}
+
+fn side<'o>(observed: &'o mut Observed<'_>, at: usize) -> &'o mut Side {
+    observed.paths[0].sides[at].as_mut().unwrap()
+}
+
+fn received<'o>(observed: &'o mut Observed<'_>, at: usize) -> &'o mut Received {
+    observed.paths[0].received.as_mut().unwrap()[at]
+        .as_mut()
+        .unwrap()
+}
+
+#[test]
+fn each_fault_has_its_step_and_host() {
+    let cases: [(Change, &str); 11] = [
+        (|_| {}, "port ok : web1 accepts"),
+        (
+            |it| it.resolved = Some(Ok(Resolved::NoServer)),
+            "name failed host1: client has no name server",
+        ),
+        (
+            |it| it.resolved = Some(Ok(Resolved::Addresses(vec![[10, 9, 9, 9].into()]))),
+            "name failed host1: client resolves web to 10.9.9.9, not to 10.0.0.99",
+        ),
+        (
+            |it| it.paths[0].sides[1] = Err("late\n".to_owned()),
+            r"address unknown host2: host2 has not probed web1: late\u{a}",
+        ),
+        (
+            |it| side(it, 1).rows[1].as_mut().unwrap().actual = None,
+            "forwarding failed host2: the kernel of host2 lacks the entry of client",
+        ),
+        (
+            |it| side(it, 1).mac.clear(),
+            "forwarding failed host1: on host1, a record of host2 gives 10.0.0.3 to another",
+        ),
+        (
+            |it| {
+                it.paths[0].connected = Some(Ok(Connected::Timeout));
+                (
+                    received(it, 0).largest,
+                    received(it, 1).largest,
+                    side(it, 1).tunnel_port,
+                ) = (0, 0, 1);
+            },
+            "tunnel failed host1: host1 has the VXLAN port 4789 and host2 has 1",
+        ),
+        (|it| received(it, 1).largest = 0, "port ok : web1 accepts"),
+        (
+            |it| it.balancer = Some(Ok(Frontend::Targets(Vec::new()))),
+            "balancer failed host1: the kernel of host1 does not lead 10.0.0.99 to web1",
+        ),
+        (
+            |it| it.balancer = Some(Ok(Frontend::Off)),
+            "balancer failed host1: load balancing is turned off",
+        ),
+        (
+            |it| it.through_vip = Some(Ok(Connected::Timeout)),
+            "balancer failed host1: client reaches the containers, but not",
+        ),
+    ];
+    for (change, expected) in cases {
+        let step = last_step(change);
+        assert!(step.starts_with(expected), "{step}");
+    }
+}

@@ -1,0 +1,178 @@
+//! Follows the way from a container to another one, or to a service, with real packets.
+//!
+//! `ends` finds both ends in the cluster. The agents of their hosts make the observations (`probe`, `packets`), and `judge`
+//! turns those into steps. Only these two decide, and neither does I/O.
+
+mod ends;
+mod judge;
+mod packets;
+mod probe;
+
+use std::net::{IpAddr, SocketAddr};
+
+use agent::api::check::{CheckReport, CheckRequest, CheckStep};
+use agent::api::cluster::{Cluster, ClusterContainer};
+use diagnostic::api::Problem;
+use futures_util::future::{OptionFuture, join_all};
+use overlay_sync::record::Protocol;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+use serde::de::DeserializeOwned;
+
+use self::ends::{Unresolved, Way};
+use self::judge::{Observed, Path};
+use self::probe::{Connected, End, Resolved, Side};
+pub(crate) use self::probe::{Probe, Prober};
+use crate::survey::{Depth, Report, Request, Survey};
+
+/// Largest number of containers of a service whose way is followed.
+const PATHS_MAX: usize = 16;
+
+/// Makes a check.
+pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<CheckReport, Problem> {
+    let wanted = ends::parse(request).map_err(Problem::bad_request)?;
+    let cluster = survey.cluster(Depth::default()).await?;
+    let steps = match ends::ways(&cluster, &wanted) {
+        Ok(ways) => follow(survey, &cluster, ways).await,
+        Err(Unresolved::Failed(step)) => vec![step],
+        Err(Unresolved::Ambiguous(text)) => return Err(Problem::bad_request(text)),
+    };
+    let mut report = CheckReport::default();
+    report.steps = steps;
+    Ok(report)
+}
+
+/// Follows the way that the container's name server selects.
+async fn follow(survey: &Survey, cluster: &Cluster, mut ways: Vec<Way<'_>>) -> Vec<CheckStep> {
+    let resolved = ways[0].query.clone().map(|name| {
+        let (end, is_v6) = (end(ways[0].from), ways[0].is_v6);
+        ask::<Resolved>(survey, ways[0].from, Probe::Resolve { end, name, is_v6 })
+    });
+    let resolved = OptionFuture::from(resolved).await;
+    let is_resolved = |way: &Way<'_>| match &resolved {
+        Some(Ok(Resolved::Addresses(found))) => way.expected().iter().any(|it| found.contains(it)),
+        Some(_) | None => false,
+    };
+    let way = ways.swap_remove(ways.iter().position(is_resolved).unwrap_or_default());
+    let paths = join_all(
+        way.sample(PATHS_MAX)
+            .into_iter()
+            .map(|to| path(survey, &way, to)),
+    )
+    .await;
+    let mut observed = Observed {
+        balancer: None,
+        through_vip: None,
+        findings: Vec::new(),
+        cluster,
+        way,
+        resolved,
+        paths,
+    };
+    if let Some(vip) = observed.way.vip() {
+        let (from, end) = (observed.way.from, end(observed.way.from));
+        observed.balancer = Some(ask(survey, from, Probe::Balancer { end, vip }).await);
+        if let Some(port) = observed.common_port() {
+            observed.through_vip = Some(connect(survey, from, (vip, port).into()).await);
+        }
+    }
+    // The hosts may know the cause, and the command that mends it.
+    let asked = observed.suspects().into_iter().map(async |node| {
+        let report: Result<Report, _> = survey.ask(node, Request::Report { is_full: true }).await;
+        let findings = report.map(|it| it.findings).unwrap_or_default();
+        findings.into_iter().map(move |found| (node, found))
+    });
+    observed.findings = join_all(asked).await.into_iter().flatten().collect();
+    observed.steps()
+}
+
+/// Observes the way to one container.
+async fn path<'a>(survey: &Survey, way: &Way<'a>, to: &'a ClusterContainer) -> Path<'a> {
+    let ends = [way.from, to];
+    // Each end knows the packets of this check by a random number.
+    let mark = SysRng
+        .try_next_u32()
+        .expect("the operating system has random bytes");
+    let (addresses, marks) = (ends.map(|it| way.address(it)), [mark, !mark]);
+    let open = |at: usize| {
+        let (own, peer, mark) = (addresses[at], addresses[1 - at], marks[at]);
+        ask::<Side>(
+            survey,
+            ends[at],
+            Probe::Open {
+                end: end(ends[at]),
+                own,
+                peer,
+                mark,
+            },
+        )
+    };
+    let (source, target) = tokio::join!(open(0), open(1));
+    let mut path = Path {
+        sides: [source, target],
+        received: None,
+        connected: None,
+        port: way.port,
+        addresses,
+        to,
+    };
+    let [Ok(source), Ok(target)] = &path.sides else {
+        return path;
+    };
+    let sides = [source, target];
+    let port = way.port.or_else(|| way.default_port(target));
+    let exchange = async |at: usize| {
+        let other = sides[1 - at];
+        let (peer_port, peer_mtu) = (other.socket?, other.interface.as_ref()?.mtu);
+        let (mark, peer_mark) = (marks[at], marks[1 - at]);
+        sides[at].socket?;
+        Some(
+            ask(
+                survey,
+                ends[at],
+                Probe::Exchange {
+                    mark,
+                    peer_mark,
+                    peer_port,
+                    peer_mtu,
+                },
+            )
+            .await,
+        )
+    };
+    let tcp = port.filter(|(protocol, _)| *protocol == Protocol::Tcp);
+    let connected = tcp.map(|(_, port)| connect(survey, way.from, (addresses[1], port).into()));
+    let (back, forth, connected) =
+        tokio::join!(exchange(0), exchange(1), OptionFuture::from(connected));
+    path.received = back.zip(forth).map(<[_; 2]>::from);
+    (path.port, path.connected) = (port, connected);
+    path
+}
+
+async fn connect(
+    survey: &Survey,
+    from: &ClusterContainer,
+    to: SocketAddr,
+) -> Result<Connected, String> {
+    ask(survey, from, Probe::Connect { end: end(from), to }).await
+}
+
+async fn ask<T: DeserializeOwned>(
+    survey: &Survey,
+    of: &ClusterContainer,
+    probe: Probe,
+) -> Result<T, String> {
+    survey.ask(&of.node, Request::Probe(probe)).await
+}
+
+fn end(container: &ClusterContainer) -> End {
+    End {
+        network: container.network.clone(),
+        name: container.name.clone(),
+    }
+}
+
+/// Returns true if a socket with this address receives the packets to `ip`. One of IPv6 can receive IPv4, too.
+fn receives(listener: IpAddr, ip: IpAddr) -> bool {
+    listener == ip || listener.is_unspecified() && (listener.is_ipv6() || ip.is_ipv4())
+}

@@ -1,0 +1,154 @@
+//! Sends UDP packets between two containers, and counts those that arrive. Both ends run the same code.
+//!
+//! A packet has the mark of its receiver, and the size of the largest packet that its sender has received. Sizes are those of IP
+//! packets. Each end reports what has arrived, so a loss has a direction.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use overlay_sync::kernel::container::Namespace;
+use serde::{Deserialize, Serialize};
+use tokio::net::UdpSocket;
+use tokio::time::{interval, timeout};
+
+/// Interval between two attempts, and the time for all.
+const PERIOD: Duration = Duration::from_millis(100);
+const EXCHANGE_MAX: Duration = Duration::from_secs(2);
+
+/// Size of a small packet, and of the largest one that IP allows.
+const SMALL: u32 = 64;
+const LARGEST: u32 = 65_535;
+
+/// The sockets of one end.
+#[derive(Debug)]
+pub(super) struct Sockets {
+    udp: UdpSocket,
+    /// Gets packets that the firewall of the container drops. `udp` gets those that arrive in fragments.
+    tap: UdpSocket,
+    peer: IpAddr,
+    mark: u32,
+    mtu: u32,
+}
+
+/// The observations of one end.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Received {
+    /// Size of the largest packet that has arrived, 0 if none has.
+    pub(super) largest: u32,
+    /// Why this end could not send.
+    pub(super) send_error: Option<String>,
+}
+
+/// The sockets before the runtime has them.
+pub(super) type Opened = (std::net::UdpSocket, std::net::UdpSocket);
+
+/// Opens the sockets in a container. Blocks.
+pub(super) fn open(namespace: &Namespace, own: IpAddr, mark: u32) -> io::Result<Opened> {
+    let tap = namespace.packet_tap(own.is_ipv6(), mark)?;
+    // The runtime reads all datagram sockets alike.
+    Ok((namespace.udp_socket(own)?, tap.into()))
+}
+
+impl Sockets {
+    pub(super) fn new((udp, tap): Opened, peer: IpAddr, mark: u32, mtu: u32) -> io::Result<Self> {
+        Ok(Self {
+            udp: UdpSocket::from_std(udp)?,
+            tap: UdpSocket::from_std(tap)?,
+            mtu: mtu.clamp(SMALL, LARGEST),
+            peer,
+            mark,
+        })
+    }
+
+    pub(super) fn port(&self) -> io::Result<u16> {
+        Ok(self.udp.local_addr()?.port())
+    }
+
+    /// Exchanges packets until each end has received one of the other's MTU, or until the time is over.
+    pub(super) async fn exchange(self, peer_port: u16, peer_mark: u32, peer_mtu: u32) -> Received {
+        let (to, peer_mtu) = (SocketAddr::new(self.peer, peer_port), peer_mtu.min(LARGEST));
+        let (mut received, mut confirmed) = (Received::default(), 0);
+        let exchanged = timeout(EXCHANGE_MAX, async {
+            let mut tick = interval(PERIOD);
+            loop {
+                let sizes = tokio::select! {
+                    _ = tick.tick() => sizes(confirmed, self.mtu),
+                    Ok(Some((size, seen))) = self.receive() => {
+                        let is_news = size > received.largest || seen > confirmed;
+                        (received.largest, confirmed) = (received.largest.max(size), confirmed.max(seen));
+                        Vec::from_iter(is_news.then_some(SMALL))
+                    }
+                };
+                for size in sizes {
+                    let sent = self.send(to, [peer_mark, received.largest], size).await;
+                    if size == SMALL {
+                        received.send_error = sent.err().map(|error| error.to_string());
+                    }
+                }
+                if received.largest >= peer_mtu && confirmed >= self.mtu {
+                    return;
+                }
+            }
+        });
+        // The sizes tell what is missing.
+        drop(exchanged.await);
+        received
+    }
+
+    fn header_bytes(&self) -> usize {
+        if self.peer.is_ipv6() { 48 } else { 28 }
+    }
+
+    async fn send(&self, to: SocketAddr, words: [u32; 2], size: u32) -> io::Result<usize> {
+        let mut payload = words.map(u32::to_be_bytes).concat();
+        payload.resize(size as usize - self.header_bytes(), 0);
+        self.udp.send_to(&payload, to).await
+    }
+
+    /// Waits for a packet of this check. Returns its size, and the largest one that its sender has received.
+    async fn receive(&self) -> io::Result<Option<(u32, u32)>> {
+        let (mut whole, mut tapped) = (vec![0; LARGEST as usize], vec![0; LARGEST as usize]);
+        loop {
+            let payload = tokio::select! {
+                read = self.udp.recv(&mut whole) => &whole[..read?],
+                read = self.tap.recv(&mut tapped) => {
+                    tapped[..read?].get(self.header_bytes()..).unwrap_or_default()
+                }
+            };
+            if let Some((mark, rest)) = payload.split_first_chunk()
+                && let Some(seen) = rest.first_chunk()
+                && u32::from_be_bytes(*mark) == self.mark
+            {
+                let size = u32::try_from(payload.len() + self.header_bytes());
+                return Ok(size.ok().map(|size| (size, u32::from_be_bytes(*seen))));
+            }
+        }
+    }
+}
+
+/// Returns the sizes of one attempt. Those between `confirmed` and `mtu` find the largest that passes, one bit per attempt.
+fn sizes(confirmed: u32, mtu: u32) -> Vec<u32> {
+    let steps = (0..16).map(|bit| confirmed.saturating_add(1 << bit));
+    let between = steps.filter(|size| confirmed >= SMALL && *size < mtu);
+    [SMALL, mtu].into_iter().chain(between).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_find_the_largest_size_in_time() {
+        for limit in [SMALL, 1_023, 1_350, 8_191, 8_950] {
+            let mut confirmed = 0;
+            for _ in 4..EXCHANGE_MAX.as_millis() / PERIOD.as_millis() {
+                let passing = sizes(confirmed, 8_950)
+                    .into_iter()
+                    .filter(|size| *size <= limit);
+                confirmed = passing.fold(confirmed, u32::max);
+            }
+            assert_eq!(confirmed, limit);
+        }
+    }
+}

@@ -1,0 +1,385 @@
+//! Observes one end of a way, in a container of this host. Decides nothing.
+//!
+//! Packets go only to the name server of the container, and to addresses in the subnets of its network.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use libnetwork::controller::Endpoint;
+use overlay_sync::driver::Balancing;
+use overlay_sync::kernel::RowKey;
+use overlay_sync::kernel::container::Namespace;
+use overlay_sync::reconcile::rows::RowReport;
+use overlay_sync::record::Protocol;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use tokio::net::{TcpSocket, UdpSocket};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::packets::{self, Received, Sockets};
+use crate::containers::HostEndpoints;
+use crate::findings::DataPathSource;
+use crate::survey::encode;
+
+/// Time for a connection. It includes the first retransmission.
+const CONNECT_MAX: Duration = Duration::from_millis(2_500);
+
+/// Time for the answer of a name server, and the number of queries.
+const QUERY_MAX: Duration = Duration::from_secs(1);
+const QUERIES: usize = 2;
+
+/// Time for which sockets wait for their exchange, and the largest number of those that wait.
+const OPEN_TIME: Duration = Duration::from_secs(20);
+const OPEN_MAX: usize = 128;
+
+/// Largest number of listeners in an answer.
+const LISTENERS_MAX: usize = 4_096;
+
+/// A container of the asked host, in one network.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct End {
+    pub(super) network: String,
+    pub(super) name: String,
+}
+
+/// An observation to make.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Probe {
+    /// Returns [`Resolved`].
+    Resolve { end: End, name: String, is_v6: bool },
+    /// Returns a [`Side`], and opens the sockets for an exchange.
+    Open {
+        end: End,
+        own: IpAddr,
+        peer: IpAddr,
+        mark: u32,
+    },
+    /// Returns [`Received`].
+    Exchange {
+        mark: u32,
+        peer_mark: u32,
+        peer_port: u16,
+        peer_mtu: u32,
+    },
+    /// Returns [`Connected`].
+    Connect { end: End, to: SocketAddr },
+    /// Returns a [`Frontend`].
+    Balancer { end: End, vip: IpAddr },
+}
+
+/// The answer of a container's name server.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) enum Resolved {
+    Addresses(Vec<IpAddr>),
+    /// The answer has more addresses than fit.
+    Truncated,
+    NoServer,
+    /// The server does not answer, or with an error.
+    Failed(String),
+}
+
+/// State of one end.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Side {
+    /// `None` if the interface does not exist.
+    pub(super) interface: Option<Interface>,
+    pub(super) mac: String,
+    /// The neighbour and forwarding entries of the peer.
+    pub(super) rows: [Option<RowReport>; 2],
+    /// Why the host has no data path for the network.
+    pub(super) no_rows: Option<String>,
+    /// UDP port of VXLAN.
+    pub(super) tunnel_port: u16,
+    pub(super) listeners: Vec<(Protocol, SocketAddr)>,
+    /// Port of the sockets for the exchange; `None` if the container lacks its address.
+    pub(super) socket: Option<u16>,
+}
+
+/// The interface of a container.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Interface {
+    pub(super) name: String,
+    pub(super) is_up: bool,
+    pub(super) has_address: bool,
+    pub(super) mtu: u32,
+    /// The interface through which packets to the peer leave.
+    pub(super) route: Option<String>,
+}
+
+/// Result of a TCP connection.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) enum Connected {
+    Yes,
+    Refused,
+    Timeout,
+    Failed(String),
+}
+
+/// A virtual IP in the kernel of a host.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) enum Frontend {
+    /// The addresses that get new connections.
+    Targets(Vec<IpAddr>),
+    Off,
+    Unavailable(String),
+}
+
+/// Makes observations. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Prober {
+    host: HostEndpoints,
+    source: Option<DataPathSource>,
+    /// Sockets that wait for their exchange, by mark.
+    open: Arc<Mutex<BTreeMap<u32, Sockets>>>,
+}
+
+impl Prober {
+    pub(crate) fn new(host: &HostEndpoints, source: Option<DataPathSource>) -> Self {
+        let (host, open) = (host.clone(), Arc::default());
+        Self { host, source, open }
+    }
+
+    /// Returns the encoded result of a probe.
+    pub(crate) async fn answer(&self, probe: Probe) -> Vec<u8> {
+        fn encoded<T: Serialize>(result: Result<T>) -> Vec<u8> {
+            encode(&result.map_err(|error| format!("{error:#}")))
+        }
+        match probe {
+            Probe::Resolve { end, name, is_v6 } => encoded(self.resolve(&end, &name, is_v6).await),
+            Probe::Open {
+                end,
+                own,
+                peer,
+                mark,
+            } => encoded(self.open(&end, own, peer, mark).await),
+            Probe::Exchange {
+                mark,
+                peer_mark,
+                peer_port,
+                peer_mtu,
+            } => encoded(self.exchange(mark, (peer_port, peer_mark, peer_mtu)).await),
+            Probe::Connect { end, to } => encoded(self.connect(&end, to).await),
+            Probe::Balancer { end, vip } => encoded(self.frontend(&end, vip).await),
+        }
+    }
+
+    /// Returns an endpoint, if `peer` is in its network.
+    fn endpoint(&self, end: &End, peer: Option<IpAddr>) -> Result<Endpoint> {
+        let controller = self
+            .host
+            .controller()
+            .ok()
+            .context("it attaches no containers")?;
+        let mut endpoints = controller.endpoints().into_iter();
+        let found =
+            endpoints.find(|it| it.network.as_str() == end.network && it.name.as_str() == end.name);
+        let endpoint = found
+            .filter(|it| !it.is_starting)
+            .context("the container has ended")?;
+        let is_inside = |ip| endpoint.addresses.iter().any(|net| net.contains(&ip));
+        ensure!(
+            peer.is_none_or(is_inside),
+            "the other address is not in the network"
+        );
+        Ok(endpoint)
+    }
+
+    async fn resolve(&self, end: &End, name: &str, is_v6: bool) -> Result<Resolved> {
+        let endpoint = self.endpoint(end, None)?;
+        let server = self
+            .host
+            .controller()
+            .ok()
+            .and_then(|it| it.name_server(&endpoint));
+        let Some(server) = server else {
+            return Ok(Resolved::NoServer);
+        };
+        let socket = inside(&endpoint, |it| {
+            Ok(it.udp_socket(Ipv4Addr::UNSPECIFIED.into())?)
+        })
+        .await?;
+        let socket = UdpSocket::from_std(socket)?;
+        let mut query = Packet::new_query(1);
+        query.set_flags(PacketFlag::RECURSION_DESIRED);
+        let kind = if is_v6 { TYPE::AAAA } else { TYPE::A };
+        let question = Question::new(
+            Name::new_unchecked(name),
+            kind.into(),
+            CLASS::IN.into(),
+            false,
+        );
+        query.questions.push(question);
+        let (query, mut answer) = (query.build_bytes_vec()?, vec![0; 4_096]);
+        for _ in 0..QUERIES {
+            let asked = timeout(QUERY_MAX, async {
+                socket.connect((server, 53)).await?;
+                socket.send(&query).await?;
+                socket.recv(&mut answer).await
+            });
+            match asked.await {
+                Ok(Ok(bytes)) => return Ok(resolved(&Packet::parse(&answer[..bytes])?)),
+                Ok(Err(error)) => return Ok(Resolved::Failed(format!("{server}: {error}"))),
+                Err(_) => {}
+            }
+        }
+        Ok(Resolved::Failed(format!("{server} does not answer")))
+    }
+
+    async fn open(&self, end: &End, own: IpAddr, peer: IpAddr, mark: u32) -> Result<Side> {
+        let endpoint = self.endpoint(end, Some(peer))?;
+        let mac = endpoint.mac();
+        let (mut side, opened) = inside(&endpoint, move |namespace| {
+            // An engine renames the interface.
+            let Some(name) = namespace.interface_with(mac) else {
+                return Ok((Side::default(), None));
+            };
+            let state = namespace.interface_state(&name, peer)?.unwrap_or_default();
+            let has_address = state.addresses.contains(&own);
+            let (is_up, mtu, route) = (state.is_up, state.mtu, state.route);
+            let side = Side {
+                interface: Some(Interface {
+                    name,
+                    is_up,
+                    has_address,
+                    mtu,
+                    route,
+                }),
+                listeners: namespace
+                    .listeners()?
+                    .into_iter()
+                    .take(LISTENERS_MAX)
+                    .collect(),
+                ..Side::default()
+            };
+            let opened = has_address.then(|| packets::open(namespace, own, mark));
+            Ok((side, opened.transpose()?.map(|it| (it, mtu))))
+        })
+        .await?;
+        side.mac = mac.to_string();
+        side.tunnel_port = self.source.as_ref().map_or(0, |it| it.port);
+        match self.rows(&endpoint, peer).await {
+            Ok(rows) => side.rows = rows,
+            Err(error) => side.no_rows = Some(format!("{error:#}")),
+        }
+        if let Some((opened, mtu)) = opened {
+            let (sockets, open) = (
+                Sockets::new(opened, peer, mark, mtu)?,
+                Arc::clone(&self.open),
+            );
+            side.socket = Some(sockets.port()?);
+            ensure!(open.lock().len() < OPEN_MAX, "too many checks run at once");
+            open.lock().insert(mark, sockets);
+            tokio::spawn(async move {
+                sleep(OPEN_TIME).await;
+                open.lock().remove(&mark);
+            });
+        }
+        Ok(side)
+    }
+
+    async fn rows(&self, endpoint: &Endpoint, peer: IpAddr) -> Result<[Option<RowReport>; 2]> {
+        let (networks, id) = (self.host.definitions.known_networks(), &endpoint.network);
+        let vni = networks
+            .find(id.as_str())
+            .context("the network is not defined")?
+            .vni;
+        let path = &self.source.as_ref().context("the data path is off")?.path;
+        let neighbour = path.row(id, RowKey::Neighbour(vni, peer)).await?;
+        let forwarding = match neighbour.as_ref().and_then(|it| it.desired.as_ref()) {
+            Some(mac) => path.row(id, RowKey::Fdb(vni, mac.parse()?)).await?,
+            None => None,
+        };
+        Ok([neighbour, forwarding])
+    }
+
+    async fn exchange(
+        &self,
+        mark: u32,
+        (port, peer_mark, mtu): (u16, u32, u32),
+    ) -> Result<Received> {
+        let sockets = self.open.lock().remove(&mark);
+        let sockets = sockets.context("the check has taken too long")?;
+        Ok(sockets.exchange(port, peer_mark, mtu).await)
+    }
+
+    async fn connect(&self, end: &End, to: SocketAddr) -> Result<Connected> {
+        let endpoint = self.endpoint(end, Some(to.ip()))?;
+        let socket = inside(&endpoint, move |it| Ok(it.tcp_socket(to.is_ipv6())?)).await?;
+        let connected = timeout(CONNECT_MAX, TcpSocket::from_std_stream(socket).connect(to));
+        Ok(match connected.await {
+            Ok(Ok(_)) => Connected::Yes,
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Connected::Refused,
+            Ok(Err(error)) => Connected::Failed(error.to_string()),
+            Err(_) => Connected::Timeout,
+        })
+    }
+
+    async fn frontend(&self, end: &End, vip: IpAddr) -> Result<Frontend> {
+        let endpoint = self.endpoint(end, Some(vip))?;
+        let Some(DataPathSource { path, .. }) = &self.source else {
+            bail!("the data path is off");
+        };
+        match path.balancing() {
+            Balancing::On => {}
+            Balancing::Off => return Ok(Frontend::Off),
+            Balancing::Unavailable(reason) => return Ok(Frontend::Unavailable(reason.clone())),
+        }
+        let balanced = path.plan_services(&endpoint.network).await?;
+        if let Some(reason) = balanced.wanted.reason {
+            return Ok(Frontend::Unavailable(reason));
+        }
+        let held = balanced
+            .held
+            .into_iter()
+            .filter(|it| it.frontend.parse() == Ok(vip));
+        let active = held
+            .flat_map(|it| it.targets)
+            .filter(|(_, weight)| *weight > 0);
+        Ok(Frontend::Targets(
+            active.filter_map(|(ip, _)| ip.parse().ok()).collect(),
+        ))
+    }
+}
+
+/// Does blocking work with the namespace of a container.
+async fn inside<T: Send + 'static>(
+    endpoint: &Endpoint,
+    work: impl FnOnce(&mut Namespace) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let endpoint = endpoint.clone();
+    spawn_blocking(move || {
+        work(
+            &mut endpoint
+                .open_namespace()
+                .context("the container has ended")?,
+        )
+    })
+    .await?
+}
+
+fn resolved(answer: &Packet<'_>) -> Resolved {
+    if answer.has_flags(PacketFlag::TRUNCATION) {
+        return Resolved::Truncated;
+    }
+    if ![RCODE::NoError, RCODE::NameError].contains(&answer.rcode()) {
+        return Resolved::Failed(format!("the name server answers with {:?}", answer.rcode()));
+    }
+    let addresses = answer.answers.iter().filter_map(|record| {
+        if let RData::A(it) = &record.rdata {
+            return Some(Ipv4Addr::from_bits(it.address).into());
+        }
+        let RData::AAAA(it) = &record.rdata else {
+            return None;
+        };
+        Some(Ipv6Addr::from_bits(it.address).into())
+    });
+    Resolved::Addresses(addresses.collect())
+}

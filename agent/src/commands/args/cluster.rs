@@ -1,0 +1,57 @@
+//! Commands that ask all hosts.
+
+use clap::Subcommand;
+use diagnostic::flags::ServerArgs;
+
+use super::OutputFormat;
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct NodeArgs {
+    #[command(subcommand)]
+    pub(crate) action: NodeAction,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum NodeAction {
+    /// List the hosts with address, state, version, round-trip time and the number of containers
+    ///
+    /// States: up; down, if the host has failed or its agent is stopped; silent, if it is a member but does not answer; old, if
+    /// its version cannot answer. An asterisk marks this host.
+    #[command(alias = "list")]
+    Ls(ListArgs),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ListArgs {
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct PsArgs {
+    /// Only the containers of this network; can be repeated
+    #[arg(long = "network", value_name = "NETWORK")]
+    pub(crate) networks: Vec<String>,
+    /// Only the containers of this host; can be repeated
+    #[arg(long = "node", value_name = "HOST")]
+    pub(crate) nodes: Vec<String>,
+    #[command(flatten)]
+    pub(crate) list: ListArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct CheckArgs {
+    /// Container that sends: NAME, NAME@HOST or its address
+    pub(crate) from: String,
+    /// Container or service, in the same forms; with :PORT or :PORT/udp to check a server
+    #[arg(value_name = "TO[:PORT]")]
+    pub(crate) to: String,
+    /// Network to use if both have several in common [default: the one that the name leads to]
+    #[arg(long)]
+    pub(crate) network: Option<String>,
+    #[command(flatten)]
+    pub(crate) list: ListArgs,
+}

@@ -1,0 +1,55 @@
+//! `networkdb check`: prints the way from one container to another, step by step.
+
+use std::process::ExitCode;
+
+use agent::api::check::{CheckRequest, CheckStep, Outcome};
+use anyhow::Result;
+use diagnostic::ClientError;
+
+use super::args::{CheckArgs, OutputFormat};
+use super::cluster::too_old;
+use super::report::print_json;
+use crate::names::line;
+use crate::{print_error, print_line};
+
+const EXIT_USAGE: u8 = 2;
+const EXIT_NOT_CHECKED: u8 = 3;
+
+/// Runs the command.
+pub(crate) async fn run(args: &CheckArgs) -> Result<ExitCode> {
+    let (client, mut request) = (args.list.server.client()?, CheckRequest::default());
+    (request.from, request.to) = (args.from.clone(), args.to.clone());
+    request.network.clone_from(&args.network);
+    let report = match agent::call(&client, &request.run()).await {
+        Ok(report) => report,
+        Err(ClientError::Refused(problem)) if problem.status() == 400 => {
+            print_error(&problem.to_string());
+            return Ok(ExitCode::from(EXIT_USAGE));
+        }
+        Err(error) => {
+            print_error(&agent::describe(&client, &too_old(error)));
+            return Ok(ExitCode::from(EXIT_NOT_CHECKED));
+        }
+    };
+    match args.list.output {
+        OutputFormat::Json => print_json(&report)?,
+        OutputFormat::Text => report.steps.iter().for_each(print_step),
+    }
+    Ok(ExitCode::from(
+        match report.steps.last().map(|it| it.result) {
+            Some(Outcome::Ok | Outcome::Skipped) => 0,
+            Some(Outcome::Failed) => 1,
+            Some(_) | None => EXIT_NOT_CHECKED,
+        },
+    ))
+}
+
+fn print_step(step: &CheckStep) {
+    let print = |result: &str, label: &str, text: &str| {
+        print_line(&format!("{result:9}{label:15}{}", line(text)))
+    };
+    print(&step.result.to_string(), &step.step.to_string(), &step.text);
+    for (label, text) in [("host:", &step.host), ("remedy:", &step.remedy)] {
+        text.iter().for_each(|text| print("", label, text));
+    }
+}

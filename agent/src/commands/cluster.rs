@@ -1,0 +1,198 @@
+//! `networkdb node ls` and `networkdb ps`: the hosts and containers of the whole cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+
+use agent::api::cluster::{Cluster, ClusterContainer, ClusterHost};
+use anyhow::{Result, anyhow};
+use diagnostic::{Client, ClientError};
+use serde::Serialize;
+
+use super::args::{ListArgs, OutputFormat, PsArgs};
+use super::report::{Refused, exit_code, print_json, print_table};
+use crate::names::{line, shown};
+use crate::{directory, print_error};
+
+/// A container with the names of its host and network.
+#[derive(Debug, Serialize)]
+pub(super) struct Listed<'a> {
+    #[serde(flatten)]
+    pub(super) container: &'a ClusterContainer,
+    pub(super) host: &'a str,
+    network_name: &'a str,
+}
+
+/// Runs `node ls`.
+pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
+    let client = args.server.client()?;
+    let listed = async {
+        let cluster = read(&client, false).await?;
+        warn_of_silent(cluster.hosts.iter());
+        if args.output == OutputFormat::Json {
+            return print_json(&cluster.hosts);
+        }
+        let row = |host: &ClusterHost| {
+            let mark = if host.node == cluster.node { " *" } else { "" };
+            [
+                format!("{}{mark}", host.name),
+                or_dash(host.address),
+                host.state.to_string(),
+                host.version.clone(),
+                or_dash(host.round_trip_ms.map(|it| format!("{it:.1} ms"))),
+                host.containers.map_or("?".to_owned(), |it| it.to_string()),
+                host.node.clone(),
+            ]
+        };
+        let head = [
+            "NAME",
+            "ADDRESS",
+            "STATE",
+            "VERSION",
+            "ROUND TRIP",
+            "CONTAINERS",
+            "ID",
+        ];
+        print_table(head, cluster.hosts.iter().map(row));
+        Ok(())
+    };
+    Ok(exit_code(&client, listed.await))
+}
+
+/// Runs `ps`.
+pub(crate) async fn containers(args: &PsArgs) -> Result<ExitCode> {
+    let client = args.list.server.client()?;
+    Ok(exit_code(&client, list_containers(&client, args).await))
+}
+
+async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
+    let cluster = read(client, false).await?;
+    let (mut nodes, mut networks) = (BTreeSet::new(), BTreeSet::new());
+    for text in &args.nodes {
+        nodes.insert(node_id(client, text).await?);
+    }
+    for text in &args.networks {
+        let is_named = |name: &str| name == text || name.starts_with(&format!("{text} ("));
+        let found = cluster
+            .networks
+            .iter()
+            .filter(|it| it.id == *text || is_named(&it.name));
+        let found: Vec<&String> = found.map(|it| &it.id).collect();
+        if found.is_empty() {
+            let text = format!(
+                "there is no network {}; `networkdb network ls` lists them",
+                shown(text)
+            );
+            return Err(Refused(text).into());
+        }
+        networks.extend(found);
+    }
+    let is_asked = |node: &String| nodes.is_empty() || nodes.contains(node);
+    warn_of_silent(cluster.hosts.iter().filter(|it| is_asked(&it.node)));
+    let mut all = listed(&cluster);
+    all.retain(|Listed { container, .. }| {
+        is_asked(&container.node) && (networks.is_empty() || networks.contains(&container.network))
+    });
+    if args.list.output == OutputFormat::Json {
+        return print_json(&all);
+    }
+    let rows = all.iter().map(|it| {
+        [
+            it.container.name.clone(),
+            it.host.to_owned(),
+            it.network_name.to_owned(),
+            it.addresses(),
+            or_dash(it.container.service.as_ref()),
+            or_dash(it.container.health),
+        ]
+    });
+    print_table(
+        [
+            "CONTAINER",
+            "HOST",
+            "NETWORK",
+            "ADDRESS",
+            "SERVICE",
+            "HEALTH",
+        ],
+        rows,
+    );
+    Ok(())
+}
+
+/// Asks the agent for the cluster.
+pub(super) async fn read(client: &Client, is_full: bool) -> Result<Cluster> {
+    agent::call(client, &Cluster::get(is_full))
+        .await
+        .map_err(too_old)
+}
+
+/// Explains the error of an agent that does not know a request.
+pub(super) fn too_old(error: ClientError) -> anyhow::Error {
+    match matches!(&error, ClientError::Refused(problem) if problem.status() == 404) {
+        true => anyhow!("it is older than this program; run: networkdb down && networkdb up"),
+        false => error.into(),
+    }
+}
+
+/// Returns the id of the one host that an argument means.
+pub(super) async fn node_id(client: &Client, text: &str) -> Result<String, Refused> {
+    match directory::load(client).await.find_hosts(text)[..] {
+        [id] => Ok(id.to_owned()),
+        [] => Err(Refused(format!(
+            "there is no host {}; `networkdb node ls` lists them",
+            shown(text)
+        ))),
+        ref ids => Err(Refused(format!(
+            "several hosts have the name {}; use an id: {}",
+            shown(text),
+            line(&ids.join(", "))
+        ))),
+    }
+}
+
+/// Returns the containers with the names of their hosts and networks.
+pub(super) fn listed(cluster: &Cluster) -> Vec<Listed<'_>> {
+    let hosts = cluster.hosts.iter().map(|it| (&it.node, &it.name));
+    let networks = cluster.networks.iter().map(|it| (&it.id, &it.name));
+    let (hosts, networks): (BTreeMap<_, _>, BTreeMap<_, _>) = (hosts.collect(), networks.collect());
+    let all = cluster.containers.iter().map(|container| Listed {
+        host: hosts
+            .get(&container.node)
+            .copied()
+            .unwrap_or(&container.node),
+        network_name: networks
+            .get(&container.network)
+            .copied()
+            .unwrap_or(&container.network),
+        container,
+    });
+    all.collect()
+}
+
+/// Names the hosts whose containers are missing.
+pub(super) fn warn_of_silent<'a>(hosts: impl Iterator<Item = &'a ClusterHost>) {
+    for host in hosts {
+        if let Some(reason) = &host.reason {
+            let (name, state, reason) = (shown(&host.name), host.state, line(reason));
+            print_error(&format!(
+                "warning: host {name} is {state}, so its containers are not known: {reason}"
+            ));
+        }
+    }
+}
+
+impl Listed<'_> {
+    pub(super) fn addresses(&self) -> String {
+        let all: Vec<String> = self
+            .container
+            .addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        or_dash(Some(all.join(",")).filter(|it| !it.is_empty()))
+    }
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |it| it.to_string())
+}
