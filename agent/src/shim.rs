@@ -191,6 +191,7 @@ async fn supervise(shim: Shim, sender: watch::Sender<Health>) {
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
+        tick.reset_after(crate::process::until_beat(PERIOD));
         let start = now();
         let probed = probe(&shim, &mut health).await;
         let probed = probed.map(|()| now().saturating_duration_since(start));
@@ -212,16 +213,19 @@ async fn supervise(shim: Shim, sender: watch::Sender<Health>) {
 
 /// Probes the shim, and notes what it reports.
 async fn probe(shim: &Shim, health: &mut Health) -> Result<(), Trouble> {
-    health.counters = blocking(shim, Shim::probe).await.map_err(|error| {
-        match error.kind() == ErrorKind::NotConnected {
-            true => Trouble::Absent(error.to_string()),
-            false => Trouble::Hangs(error.to_string()),
-        }
-    })?;
-    health.refused = blocking(shim, Shim::retry_refused).await;
+    let probe = |shim: &Shim| Ok((shim.probe()?, shim.retry_refused(), docker_socket(shim)));
+    let probed = blocking(shim, probe).await;
+    let (counters, refused, docker) =
+        probed.map_err(
+            |error: std::io::Error| match error.kind() == ErrorKind::NotConnected {
+                true => Trouble::Absent(error.to_string()),
+                false => Trouble::Hangs(error.to_string()),
+            },
+        )?;
+    (health.counters, health.refused) = (counters, refused);
     health.shares_user = shim.shares_user();
     health.unreachable = None;
-    let Some(path) = blocking(shim, docker_socket).await else {
+    let Some(path) = docker else {
         return Ok(());
     };
     let asked = timeout(ANSWER_MAX, activate(&path)).await;

@@ -11,7 +11,8 @@ pub mod driver;
 pub mod kernel;
 pub mod mac;
 pub mod network;
-mod pace;
+#[doc(hidden)]
+pub mod pace;
 pub mod plan;
 pub mod probe;
 pub mod program;

@@ -3,6 +3,8 @@
 //! These checks find only what the kernel does not report. Changes that it reports are repaired at once in any number of
 //! networks.
 
+use std::time::Duration;
+
 /// Number of networks that are checked at the full rate.
 pub(crate) const NETWORKS_PER_PERIOD: usize = 8;
 
@@ -10,4 +12,29 @@ pub(crate) const NETWORKS_PER_PERIOD: usize = 8;
 pub(crate) fn pause_factor(networks: usize) -> u32 {
     let factor = networks.div_ceil(NETWORKS_PER_PERIOD).max(1);
     u32::try_from(factor).unwrap_or(u32::MAX)
+}
+
+/// Returns the time until the wall clock, which shows `unix`, reaches a multiple of `period` that is not very near.
+///
+/// Waking costs an idle process more than its checks do. Tasks that wait for this time wake together.
+#[must_use]
+pub fn until_beat(unix: Duration, period: Duration) -> Duration {
+    let passed = (unix + period / 4).as_nanos() % period.as_nanos().max(1);
+    period + period / 4 - Duration::from_nanos(u64::try_from(passed).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_that_start_at_different_times_wake_together() {
+        let millis = Duration::from_millis;
+        for (now, next) in [(7_000, 8_000), (7_740, 8_000), (7_999, 9_000)] {
+            assert_eq!(
+                millis(now) + until_beat(millis(now), millis(1_000)),
+                millis(next)
+            );
+        }
+    }
 }

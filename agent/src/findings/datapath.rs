@@ -96,7 +96,7 @@ fn cleanup(network: &str, path: &DataPathFacts) -> String {
 }
 
 /// Returns the command that makes this agent read its config file again, with or without systemd.
-fn reload() -> String {
+pub(super) fn reload() -> String {
     format!("run: kill -HUP {}", std::process::id())
 }
 

@@ -345,8 +345,9 @@ impl Reader {
         let digests = networks.filter_map(|network| self.db.digest(&network));
         let walked = (digests.collect(), states.collect());
         let start = now();
-        let is_due = is_full || self.walk_due.is_none_or(|due| due <= start);
-        if walked == self.walked || !is_due {
+        let is_due = self.walk_due.is_none_or(|due| due <= start);
+        // Entries of a host without an agent can become visible, which changes no digest.
+        if !is_full && (walked == self.walked || !is_due) {
             return Ok(());
         }
         let (db, members, hosts) = (self.db.clone(), members.to_vec(), hosts(&self.db).await?);

@@ -41,6 +41,7 @@ use self::facts::{Facts, Reader, is_silent};
 use self::tracker::{Cause, Change, Tracker};
 use crate::address::AddressState;
 use crate::containers::HostEndpoints;
+use crate::process::until_beat;
 
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -163,7 +164,7 @@ impl Watcher {
                 return;
             };
             if request.is_none() || self.pause == PERIOD && is_slow {
-                tick.reset_after(self.pause);
+                tick.reset_after(self.pause - PERIOD + until_beat(PERIOD));
             }
             latest.send_replace(status.findings.clone());
             if let Some(request) = request {

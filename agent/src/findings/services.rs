@@ -6,7 +6,7 @@ use agent::api::Kind;
 use overlay_sync::reconcile::services::ServicesReport;
 use overlay_sync::record::ENDPOINT_TABLE;
 
-use super::datapath::{CHANGE_SECONDS, RECORDS_MAX};
+use super::datapath::{CHANGE_SECONDS, RECORDS_MAX, reload};
 use super::facts::Facts;
 use super::tables::delete_entry;
 use super::tracker::Cause;
@@ -20,7 +20,10 @@ pub(super) fn causes(report: &ServicesReport, facts: &Facts, causes: &mut Vec<Ca
             "network {name}: services are not balanced: {}",
             line(reason)
         );
-        let remedy = "correct its layout in the config file, then run: systemctl reload networkdb";
+        let remedy = match facts.tables.underlay.networks.contains_key(id) {
+            true => "free an address of the network".to_owned(),
+            false => format!("correct its layout in the config file, then {}", reload()),
+        };
         let cause = Cause::new(Kind::Balancer, id, text, remedy);
         causes.push(cause.after(CHANGE_SECONDS));
     }

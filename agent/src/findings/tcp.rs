@@ -17,6 +17,9 @@ use super::facts::is_silent;
 /// Time for each of the two steps.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Smallest number of updates in which each member that answers is called once.
+const ROUND_MIN: usize = 5;
+
 /// Largest number of concurrent connections.
 const CONNECTIONS_MAX: usize = 8;
 
@@ -41,6 +44,7 @@ pub(super) struct TcpProbes {
     calling: BTreeSet<SocketAddr>,
     /// All members. The one that was called last is at the end.
     turns: Vec<SocketAddr>,
+    updates: usize,
 }
 
 impl TcpProbes {
@@ -64,7 +68,8 @@ impl TcpProbes {
         let known: BTreeSet<SocketAddr> = self.turns.iter().copied().collect();
         self.turns.extend(addrs.difference(&known));
 
-        let mut is_other_called = false;
+        self.updates = (self.updates + 1) % ROUND_MIN;
+        let mut is_other_called = self.updates >= addrs.len() && self.answers.len() == addrs.len();
         let waiting = self
             .turns
             .iter()

@@ -11,6 +11,7 @@ use networkdb::{Closed, NetworkId};
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::network::overlay_mtu;
+use overlay_sync::pace::until_beat;
 use overlay_sync::{DataPath, NetworkConfig};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
@@ -197,7 +198,7 @@ impl Definitions {
     async fn other_peers(&self, local: IpAddr, known: &BTreeSet<IpAddr>) {
         let mut checked = None;
         loop {
-            sleep(PERIOD).await;
+            sleep(until_beat(self.node.unix_time(), PERIOD)).await;
             let state = Some((self.node.digest(&self.cluster), self.node.cluster_peers()));
             if state != checked {
                 match self.peers(local).await {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkError, NetworkId, Raw, Table, WriteError};
+use overlay_sync::pace::until_beat;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
 
@@ -48,7 +49,7 @@ impl Definitions {
         for check in 1_u64.. {
             tokio::select! {
                 biased;
-                _ = tick.tick() => {}
+                _ = tick.tick() => tick.reset_after(until_beat(self.node.unix_time(), PERIOD)),
                 _ = local.changed() => {}
             }
             let status = match self.node.status().await {

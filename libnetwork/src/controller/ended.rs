@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_sync::pace::until_beat;
 use tokio::time::sleep;
 
 use super::Host;
@@ -41,7 +42,7 @@ pub(super) async fn watch(host: Arc<Host>) {
         tokio::select! {
             biased;
             _ = host.db.stopped() => return,
-            () = sleep(PERIOD) => {}
+            () = sleep(until_beat(host.db.unix_time(), PERIOD)) => {}
         }
     }
 }

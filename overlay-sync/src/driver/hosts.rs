@@ -19,6 +19,7 @@ use super::probes::Prober;
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
 use crate::mac::Mac;
+use crate::pace::until_beat;
 use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
 use crate::vni::Vni;
 
@@ -182,7 +183,7 @@ impl Prober {
         if !due.is_empty() || self.tunnels.values().any(|it| it.has_earlier_rows) {
             self.calm_from = now + CALM_TIME;
         } else if now >= self.calm_from {
-            return Ok(now + CALM_PERIOD);
+            return Ok(now + until_beat(self.db.unix_time(), CALM_PERIOD));
         }
         let (members, earlier_run) = (self.db.cluster_peers(), earlier_run());
         let mut by_network: BTreeMap<&NetworkId, BTreeSet<&NodeId>> = BTreeMap::new();

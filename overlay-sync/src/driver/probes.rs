@@ -31,6 +31,7 @@ use super::{Request, clock};
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::mac::Mac;
+use crate::pace::until_beat;
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{TunnelReport, TunnelState};
 use crate::probe::table::DueProbe;
@@ -173,7 +174,7 @@ impl Prober {
                 self.take_targets(now);
                 changed = self.update_tunnels(now);
                 self.report_unreachable()?;
-                targets_at = now + TARGETS_PERIOD;
+                targets_at = now + until_beat(self.db.unix_time(), TARGETS_PERIOD);
             }
             if now >= hosts_at {
                 hosts_at = self.probe_hosts(now)?;

@@ -249,12 +249,6 @@ split() {
     on 2 networkdb down
     eventually sees 1 down 1
     restart 3
-    # The agent looks for absent owners only after a table has changed.
-    is_named() {
-        api 3 PUT "networks/$(id_of app)/tables/t/entries/k?raw" --data-binary "$SECONDS" || return
-        reports 'its containers run, but no agent' on 3
-    }
-    patiently is_named
     await_remedy 'its containers run, but no agent' on 3
     on 2 sh -ec "$REMEDY" 3>&-
     works 1 2 3

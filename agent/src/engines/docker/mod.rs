@@ -175,7 +175,7 @@ impl Docker {
         }
         if self.shim.text(plugin::SOCKET).is_none() {
             while !process::runs_here() {
-                sleep(PERIOD).await;
+                sleep(crate::process::until_beat(PERIOD)).await;
             }
             self.shim.put(listen()?);
         }
