@@ -26,7 +26,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
     img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Path, media type and text of every file.
-const FILES: [(&str, &str, &str); 13] = [
+const FILES: [(&str, &str, &str); 26] = [
     ("/ui", HTML, INDEX),
     ("/ui/", HTML, INDEX),
     ("/ui/style.css", CSS, include_str!("../ui/style.css")),
@@ -48,6 +48,31 @@ const FILES: [(&str, &str, &str); 13] = [
     ("/ui/route.js", JAVASCRIPT, include_str!("../ui/route.js")),
     ("/ui/live.js", JAVASCRIPT, include_str!("../ui/live.js")),
     ("/ui/status.js", JAVASCRIPT, include_str!("../ui/status.js")),
+    ("/ui/overview.css", CSS, include_str!("../ui/overview.css")),
+    (
+        "/ui/overview.js",
+        JAVASCRIPT,
+        include_str!("../ui/overview.js"),
+    ),
+    ("/ui/tabs.js", JAVASCRIPT, include_str!("../ui/tabs.js")),
+    ("/ui/names.js", JAVASCRIPT, include_str!("../ui/names.js")),
+    ("/ui/model.js", JAVASCRIPT, include_str!("../ui/model.js")),
+    ("/ui/search.js", JAVASCRIPT, include_str!("../ui/search.js")),
+    ("/ui/patch.js", JAVASCRIPT, include_str!("../ui/patch.js")),
+    ("/ui/parts.js", JAVASCRIPT, include_str!("../ui/parts.js")),
+    (
+        "/ui/verdict.js",
+        JAVASCRIPT,
+        include_str!("../ui/verdict.js"),
+    ),
+    ("/ui/map.js", JAVASCRIPT, include_str!("../ui/map.js")),
+    ("/ui/wires.js", JAVASCRIPT, include_str!("../ui/wires.js")),
+    ("/ui/lists.js", JAVASCRIPT, include_str!("../ui/lists.js")),
+    (
+        "/ui/details.js",
+        JAVASCRIPT,
+        include_str!("../ui/details.js"),
+    ),
 ];
 
 /// Creates the routes of the page.

@@ -228,13 +228,15 @@ export class Stream {
 export class Poller {
   #task;
   #period;
+  #restFactor;
   #timer = null;
   #isRunning = false;
   #isWanted = false;
   #isOn = false;
 
-  /** Slow tasks run less often, so that they use at most a fifth of the time. */
-  constructor(period, task) {
+  /** Slow tasks run less often: a pause lasts at least `restFactor` times as long as the task. */
+  constructor(period, task, restFactor = 4) {
+    this.#restFactor = restFactor;
     this.#period = period;
     this.#task = task;
   }
@@ -269,7 +271,7 @@ export class Poller {
     this.#isRunning = false;
     if (!this.#isOn) return;
     const took = performance.now() - start;
-    const pause = Math.max(this.#period - took, 4 * took);
+    const pause = Math.max(this.#period - took, this.#restFactor * took);
     this.#timer = setTimeout(() => this.#run(), this.#isWanted ? Math.min(4 * took, 250) : pause);
   }
 }

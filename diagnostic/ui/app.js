@@ -5,8 +5,11 @@ import { selectNetwork, readMembers, readNetworks, readNode, readStats } from ".
 import { byId, clock, plain, announce, setText, span } from "./dom.js";
 import { go, place, readEntry, readPage, readTables } from "./entries.js";
 import * as live from "./live.js";
+import { hostNames, networkNames } from "./names.js";
+import { followSelection, readCluster } from "./overview.js";
 import { toHash } from "./route.js";
 import { readStatus } from "./status.js";
+import { currentTab, showTab } from "./tabs.js";
 
 const THEMES = ["auto", "light", "dark"];
 
@@ -16,10 +19,13 @@ let networks = [];
 
 const pollers = {
   node: new Poller(5000, readNode),
+  // The node spends most of a slow request waiting for a silent host, which must not delay the news of the others.
+  cluster: new Poller(1000, readCluster, 0.5),
+  names: new Poller(5000, readNames),
   status: new Poller(2000, readStatus),
   stats: new Poller(1000, readStats),
   members: new Poller(1000, async () => {
-    for (const [id, state] of (await readMembers()).slice(0, 3)) announce(`${plain(id)} is ${state}`);
+    for (const [id, state] of (await readMembers()).slice(0, 3)) announce(`${plain(hostNames.label(id))} is ${state}`);
   }),
   networks: new Poller(1000, async () => {
     networks = await readNetworks(place.network);
@@ -32,8 +38,23 @@ const pollers = {
 
 const all = Object.values(pollers);
 
+/** Returns true if the current tab shows the data of a poller. */
+const isNeeded = (poller) => poller === pollers.node || (poller === pollers.cluster) === (currentTab() === "cluster");
+
+let hasNames = false;
+
+async function readNames() {
+  await Promise.all([hostNames.read(), networkNames.read()]);
+  if (hasNames) return;
+  hasNames = true;
+  for (const poller of [pollers.members, pollers.networks, pollers.page, pollers.entry]) poller.now();
+  // A server without hosts probably lacks the cluster as well. One request settles that, and removes the tab.
+  if (!hostNames.isSupported && !byId("tabs").hidden) await readCluster();
+}
+
 /** Shows the network, table, page and entry of the address. */
 function follow() {
+  if (currentTab() !== "tables") return false;
   const { isOther, isOtherPage, isOtherEntry } = go(networks);
   live.select(place.network, place.table);
   selectNetwork(place.network);
@@ -43,7 +64,10 @@ function follow() {
 }
 
 window.addEventListener("hashchange", () => {
+  const isOtherTab = showTab();
+  followSelection();
   if (follow() || place.table === null) pollers.networks.now();
+  if (isOtherTab && !isAsked && !document.hidden) start();
 });
 
 /* ---- Events ---- */
@@ -160,8 +184,12 @@ byId("forget").addEventListener("click", () => {
 
 function start() {
   byId("forget").hidden = token.get() === null;
-  for (const poller of all) poller.start();
-  stream.start();
+  for (const poller of all) {
+    if (isNeeded(poller)) poller.start();
+    else poller.stop();
+  }
+  if (currentTab() === "tables") stream.start();
+  else stream.stop();
 }
 
 function stop() {
@@ -182,11 +210,12 @@ document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
   const isTyping = event.target.closest("input, textarea, select") !== null;
   if (event.key === "/" && !isTyping) {
-    const search = byId("entries").hidden ? byId("members-filter") : byId("search");
+    const inTables = byId("entries").hidden ? "members-filter" : "search";
+    const search = byId(currentTab() === "cluster" ? "cluster-search" : inTables);
     event.preventDefault();
     search.focus();
     search.select();
-  } else if (event.key === "Escape" && place.key !== null && !isTyping) {
+  } else if (event.key === "Escape" && currentTab() === "tables" && place.key !== null && !isTyping) {
     location.hash = toHash({ ...place, key: null });
   }
 });
@@ -218,5 +247,7 @@ themeButton.addEventListener("click", () => {
 });
 
 showTheme(document.documentElement.dataset.theme ?? "auto");
+showTab();
+followSelection();
 follow();
 if (!document.hidden) start();

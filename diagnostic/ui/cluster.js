@@ -2,6 +2,7 @@
 
 import { Gone, get, path, Refused } from "./api.js";
 import { byId, bytes, clock, h, name, number, plain, announce, setText, Spark, span, Table } from "./dom.js";
+import { hostNames, networkNames } from "./names.js";
 import { toHash } from "./route.js";
 
 const MEMBERS_PAGE = 50;
@@ -22,10 +23,11 @@ const health = (score) => (score === 0 ? "healthy" : `slow, score ${score}`);
 /** Loads the information about this node. */
 export async function readNode() {
   node = await get("/v1/node");
-  document.title = `${plain(node.id)} · NetworkDB`;
+  document.title = `${plain(node.hostname || node.id)} · NetworkDB`;
+  byId("node-name").replaceChildren(name(node.hostname, "span"));
   byId("node-id").replaceChildren(name(node.id, "span"));
+  byId("node-id").title = `Node ${plain(node.id)}`;
   const shown = [
-    ["host", node.hostname],
     ["cluster", node.cluster],
     ["gossip", node.is_sealed ? "encrypted" : "unencrypted", node.is_sealed ? "good" : "warn"],
     ["up", span(node.uptime_seconds)],
@@ -38,6 +40,7 @@ export async function readNode() {
   }
   shown.forEach(([title, text, state], index) => {
     const [term, fact] = facts.children[index].children;
+    term.parentElement.dataset.fact = title;
     setText(term, title);
     setText(fact, plain(text));
     fact.title = plain(text);
@@ -103,7 +106,7 @@ const membersTable = new Table(byId("members-table"), {
     {
       title: "Node",
       class: "id",
-      text: (member) => (member.id === node?.id ? `${member.id} (this)` : member.id),
+      text: (member) => `${hostNames.label(member.id)}${member.id === node?.id ? " (this)" : ""}`,
       hint: (member) => member.id,
     },
     { title: "Address", class: "addr", text: (member) => orNothing(member.addr) },
@@ -132,7 +135,7 @@ function showMembers() {
   for (const member of members) counts.set(member.state, (counts.get(member.state) ?? 0) + 1);
   showCounts([...counts].filter(([state, count]) => count > 0 || state === "alive"));
   const text = memberFilter.value.toLowerCase();
-  const has = (member) => member.id.toLowerCase().includes(text) || (member.addr ?? "").includes(text);
+  const has = (member) => `${member.id} ${hostNames.label(member.id)}`.toLowerCase().includes(text) || (member.addr ?? "").includes(text);
   const chosen = members.filter((member) => (wanted === null || member.state === wanted) && has(member));
   const pages = Math.max(1, Math.ceil(chosen.length / MEMBERS_PAGE));
   memberPage = Math.min(memberPage, pages - 1);
@@ -194,7 +197,7 @@ const networksTable = new Table(byId("networks-table"), {
     {
       title: "Network",
       class: "id",
-      text: (it) => it.network,
+      text: (it) => networkNames.label(it.network),
       hint: (it) => it.network,
       link: (it) => ({ href: toHash({ network: it.network }), current: it.network === current }),
     },
@@ -217,7 +220,7 @@ const networksTable = new Table(byId("networks-table"), {
       text: (it) => checks.get(it.network)?.text ?? "Check",
       state: (it) => checks.get(it.network)?.state ?? null,
       button: (it) => check(it.network),
-      label: (it) => `${checks.get(it.network)?.text ?? "Not checked"}: check the consistency of ${it.network}`,
+      label: (it) => `${checks.get(it.network)?.text ?? "Not checked"}: check the consistency of ${networkNames.label(it.network)}`,
     },
   ],
 });
@@ -289,7 +292,7 @@ async function check(network) {
     place.replaceChildren(head(network), h("p", { class: "error" }, plain(text)));
   }
   place.hidden = false;
-  announce(`Check of ${plain(network)}: ${checks.get(network).text}`);
+  announce(`Check of ${plain(networkNames.label(network))}: ${checks.get(network).text}`);
   showNetworks();
 }
 
@@ -303,7 +306,7 @@ function verdictOf(found) {
 }
 
 const head = (network, ...more) =>
-  h("div", { class: "bar" }, h("h3", {}, "Check of ", name(network), ` at ${clock(new Date())}`), ...more,
+  h("div", { class: "bar" }, h("h3", {}, "Check of ", name(networkNames.label(network)), ` at ${clock(new Date())}`), ...more,
     h("button", { type: "button", onclick: () => { byId("check").hidden = true; } }, "Close"));
 
 const WORDS = { equal: ["agrees", "good"], differs: ["differs", "bad"], failed: ["no response", "warn"] };
@@ -311,7 +314,7 @@ const WORDS = { equal: ["agrees", "good"], differs: ["differs", "bad"], failed: 
 function report(network, found) {
   const peers = found.peers.map((peer) => {
     const [word, state] = WORDS[peer.outcome] ?? [plain(peer.outcome), "warn"];
-    const item = h("li", {}, h("span", { class: "pill", "data-state": state }, word), " ", name(peer.id), h("small", {}, ` ${plain(peer.addr)}`));
+    const item = h("li", {}, h("span", { class: "pill", "data-state": state }, word), " ", name(hostNames.label(peer.id)), h("small", {}, ` ${plain(peer.addr)}`));
     if (peer.reason) item.append(h("p", { class: "note" }, plain(peer.reason)));
     if (peer.tables?.length > 0) item.append(h("p", { class: "note" }, "Tables that differ: ", ...peer.tables.flatMap((table, index) => [index > 0 ? ", " : "", name(table)])));
     const keys = peer.differences ?? [];

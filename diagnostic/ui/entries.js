@@ -3,6 +3,7 @@
 import { Gone, get, path, Refused } from "./api.js";
 import { networkOf, stateOf } from "./cluster.js";
 import { byId, bytes, h, name, number, plain, setText, Table } from "./dom.js";
+import { hostNames, networkNames } from "./names.js";
 import { fromHash, toHash } from "./route.js";
 import { preview, sizeOf, view } from "./value.js";
 
@@ -71,7 +72,7 @@ function showTables() {
   const isSome = place.network !== null;
   byId("tables").hidden = !isSome;
   byId("entries").hidden = !isSome || place.table === null;
-  setName(byId("tables-of"), place.network ?? "");
+  setName(byId("tables-of"), networkNames.label(place.network ?? ""));
   const count = tables?.length ?? 0;
   const more = count > TABLES_MAX ? `, the first ${TABLES_MAX} shown` : "";
   setText(byId("tables-count"), tables === null ? "" : `${number(count)}${more}`);
@@ -92,13 +93,13 @@ const peersPlace = byId("peers");
 function showPeers() {
   const peers = networkOf(place.network)?.peers ?? [];
   const shown = peers.slice(0, PEERS_MAX);
-  const signature = JSON.stringify([place.network, peers.length, shown.map((peer) => [peer.id, peer.addr, stateOf(peer.id)])]);
+  const signature = JSON.stringify([place.network, peers.length, shown.map((peer) => [hostNames.label(peer.id), peer.addr, stateOf(peer.id)])]);
   if (peersPlace.signature === signature) return;
   peersPlace.signature = signature;
   const more = peers.length - shown.length;
   peersPlace.replaceChildren(
     h("span", {}, "Attached: "),
-    ...shown.map((peer) => h("span", { class: "peer", "data-state": stateOf(peer.id), title: `${plain(peer.id)} at ${peer.addr}` }, plain(peer.id))),
+    ...shown.map((peer) => h("span", { class: "peer", "data-state": stateOf(peer.id), title: `${plain(peer.id)} at ${peer.addr}` }, plain(hostNames.label(peer.id)))),
     more > 0 ? ` and ${number(more)} more` : "",
   );
 }
@@ -118,7 +119,7 @@ const entriesTable = new Table(byId("entries-table"), {
       link: (it) => ({ href: toHash({ ...place, key: it.key }), current: it.key === place.key }),
     },
     { title: "Value", class: "value", text: (it) => preview(place.table, it.value) },
-    { title: "Owner", class: "id owner", text: (it) => it.owner, hint: (it) => it.owner },
+    { title: "Owner", class: "id owner", text: (it) => hostNames.label(it.owner), hint: (it) => it.owner },
     { title: "Time", class: "number minor", text: (it) => number(it.time), hint: () => "Lamport time" },
     { title: "Size", class: "number minor", text: (it) => bytes(sizeOf(it.value)) },
     { title: "Version", class: "code", text: (it) => it.version.slice(0, 8), hint: (it) => it.version },
@@ -269,12 +270,12 @@ function openEntry(keyBefore) {
 function showEntry({ network, table, key }, entry, owner) {
   drawer.removeAttribute("data-gone");
   byId("entry-note").hidden = true;
-  const owned = h("span", {}, name(entry.owner));
+  const owned = h("span", { title: plain(entry.owner) }, name(hostNames.label(entry.owner)));
   if (owner !== undefined) owned.append(" ", h("span", { class: "pill", "data-state": owner }, owner));
   const facts = [
     ["Key", name(key)],
     ["Table", name(table)],
-    ["Network", name(network)],
+    ["Network", name(networkNames.label(network))],
     ["Owner", owned],
     ["Lamport time", number(entry.time)],
     ["Version", h("code", {}, entry.version)],

@@ -1,6 +1,7 @@
 // List of live events. Its length is limited: the oldest events are dropped.
 
 import { byId, clock, h, number, plain, setText } from "./dom.js";
+import { hostNames, networkNames } from "./names.js";
 import { toHash } from "./route.js";
 import { preview } from "./value.js";
 
@@ -53,7 +54,7 @@ function row(event) {
   const item = h("li", { "data-kind": event.kind === "member" ? event.state : event.kind });
   item.append(h("time", {}, clock(event.at, true)), h("b", {}, event.kind));
   if (event.kind === "member") {
-    item.append(h("span", { class: "key" }, plain(event.node)), `is ${event.state}${event.addr ? ` at ${event.addr}` : ""}`);
+    item.append(h("span", { class: "key" }, plain(hostNames.label(event.node))), `is ${event.state}${event.addr ? ` at ${event.addr}` : ""}`);
   } else if (event.kind === "resync") {
     item.append("events were missed; reloading");
   } else {
@@ -66,8 +67,8 @@ function row(event) {
 }
 
 function describe(event) {
-  const of = plain(`${event.network} / ${event.table}`);
-  if (event.kind === "lost") return `${of}: replaced or deleted by ${plain(event.by)}`;
+  const of = plain(`${networkNames.label(event.network)} / ${event.table}`);
+  if (event.kind === "lost") return `${of}: replaced or deleted by ${plain(hostNames.label(event.by))}`;
   if (event.value === undefined) return of;
   return `${of}: ${plain(preview(event.table, event.value))}`;
 }

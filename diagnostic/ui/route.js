@@ -1,9 +1,8 @@
-// Navigation state in the fragment of the address: `#/n/NETWORK/t/TABLE/e/KEY?p=PREFIX&c=CURSOR`.
+// Navigation state in the fragment of the address: `#/n/NETWORK/t/TABLE/e/KEY?p=PREFIX&c=CURSOR`, or `#/tables` without a network.
 
 /** Converts a navigation state to a fragment. */
 export function toHash({ network, table, key, prefix, cursor }) {
-  let hash = "#/";
-  if (network) hash += `n/${encodeURIComponent(network)}`;
+  let hash = network ? `#/n/${encodeURIComponent(network)}` : "#/tables";
   if (network && table) hash += `/t/${encodeURIComponent(table)}`;
   if (network && table && key) hash += `/e/${encodeURIComponent(key)}`;
   const query = [];

@@ -1,4 +1,4 @@
-//! The operators' page `/ui` in a real browser, with real agents.
+//! The operators' page `/ui` in a real browser, with real agents. `testkit/ui/` tests the cluster tab in depth.
 //!
 //! Without Chromium and chromedriver the tests are skipped with a message; in CI (`CI` is set) they fail.
 
@@ -22,6 +22,9 @@ const BATCH: usize = 10_000;
 
 /// Limit on the elements of the page for any size of cluster.
 const ELEMENTS_MAX: u64 = 2_000;
+
+/// Fragment of the tables tab.
+const TABLES: &str = "#/tables";
 
 /// True when the page receives events.
 const IS_LIVE: &str = "document.getElementById('stream').dataset.state === 'live'";
@@ -57,10 +60,11 @@ fn page_loads_from_its_node_only() -> Result<()> {
         return Ok(());
     };
     rig.put(0, "table1", &[("key1", "value1")])?;
-    rig.open("")?;
+    rig.open(TABLES)?;
     rig.browser
         .until("document.body.innerText.includes('value1')")?;
-    rig.browser.open_page(&format!("{}/ui/", rig.origin()))?;
+    rig.browser
+        .open_page(&format!("{}/ui/{TABLES}", rig.origin()))?;
     rig.browser.until(IS_LIVE)?;
     rig.browser
         .until("document.body.innerText.includes('value1')")?;
@@ -85,12 +89,27 @@ fn page_loads_from_its_node_only() -> Result<()> {
         grounds.push(rig.browser.run(ground, &[])?);
     }
     ensure!(grounds[0] != grounds[1], "both themes are {}", grounds[0]);
-    rig.open("")?;
+    rig.open(TABLES)?;
     let kept = rig
         .browser
         .run("return document.documentElement.dataset.theme", &[])?;
     ensure!(kept == "dark", "the theme is {kept} after a reload");
     Ok(())
+}
+
+#[test]
+fn cluster_tab_shows_a_killed_host() -> Result<()> {
+    let Some(mut rig) = Rig::start(3, &["--preset", "fast"])? else {
+        return Ok(());
+    };
+    rig.browser.open_page(&format!("{}/ui", rig.origin()))?;
+    let states = "[...document.querySelectorAll('.host .head .pill')].map((it) => it.innerText).sort().join()";
+    rig.browser.until(&format!("{states} === 'up,up,up'"))?;
+    rig.agents[2].process.signal(Signal::KILL)?;
+    rig.browser.until(&format!("{states} === 'down,up,up'"))?;
+    rig.browser
+        .until("document.querySelector('#verdict [data-state=bad]') !== null")?;
+    rig.check_console_is_empty()
 }
 
 #[test]
@@ -148,7 +167,7 @@ fn killed_node_is_shown_as_down() -> Result<()> {
     let Some(mut rig) = Rig::start(3, &["--preset", "fast"])? else {
         return Ok(());
     };
-    rig.open("")?;
+    rig.open(TABLES)?;
     rig.browser
         .until("document.querySelectorAll('#members tr[data-state=alive]').length === 3")?;
     let colour = "return getComputedStyle(document.querySelector(arguments[0])).color";
@@ -189,7 +208,7 @@ fn killed_node_is_shown_as_down() -> Result<()> {
     ensure!(alive != down, "both are {down}");
     rig.browser
         .until("document.getElementById('events-list').innerText.includes('is down')")?;
-    rig.browser.until("window.said.includes('n3 is down')")?;
+    rig.browser.until("/n3[)]? is down/.test(window.said)")?;
     rig.check_console_is_empty()
 }
 
@@ -285,7 +304,8 @@ fn token_is_requested_and_sent() -> Result<()> {
         agents: vec![agent],
         browser,
     };
-    rig.browser.open_page(&format!("{}/ui", rig.origin()))?;
+    rig.browser
+        .open_page(&format!("{}/ui{TABLES}", rig.origin()))?;
     rig.browser.until("document.activeElement.id === 'token'")?;
     rig.browser
         .until("document.getElementById('content').hidden")?;
@@ -306,7 +326,7 @@ fn token_is_requested_and_sent() -> Result<()> {
     )?;
     ensure!(kept == json!([1, 0, "", false]), "{kept}");
     // The token is kept for the tab.
-    rig.open("")?;
+    rig.open(TABLES)?;
     rig.browser.until("document.getElementById('ask').hidden")?;
     rig.browser
         .run("document.getElementById('forget').click()", &[])?;
@@ -383,7 +403,7 @@ fn keyboard_opens_and_closes_an_entry() -> Result<()> {
         return Ok(());
     };
     rig.put(0, "table1", &[("first", "one"), ("second", "two")])?;
-    rig.open("")?;
+    rig.open(TABLES)?;
     rig.browser
         .until("document.querySelectorAll('#entries tbody a').length === 2")?;
     rig.browser.keys(keys::TAB)?;
@@ -427,7 +447,7 @@ fn page_reconnects_to_a_restarted_node() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &["--network", "net1"])? else {
         return Ok(());
     };
-    rig.open("")?;
+    rig.open(TABLES)?;
     rig.browser.until(IS_LIVE)?;
     rig.agents[0].process.signal(Signal::KILL)?;
     rig.browser
@@ -453,7 +473,7 @@ fn thousand_members_and_check_results_are_shown() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &["--network", "net1"])? else {
         return Ok(());
     };
-    rig.open("")?;
+    rig.open(TABLES)?;
     rig.browser.run(ANSWERS, &[])?;
     rig.browser
         .until("document.getElementById('members-note').innerText === '1 to 50 of 1,000'")?;
@@ -506,7 +526,7 @@ fn values_are_decoded() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &[])? else {
         return Ok(());
     };
-    rig.open("")?;
+    rig.open(TABLES)?;
     let tried = rig.browser.run_async(
         "const { preview, recordOf, hexDump, sizeOf } = await import('/ui/value.js');
          const { EventReader } = await import('/ui/api.js');
@@ -581,7 +601,7 @@ impl Rig {
         format!("http://{}", self.agents[0].diagnostic)
     }
 
-    /// Loads the page and waits until it receives events.
+    /// Loads the tables tab and waits until it receives events.
     fn open(&mut self, hash: &str) -> Result<()> {
         self.browser.open_page("about:blank")?;
         self.browser

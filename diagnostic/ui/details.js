@@ -1,0 +1,143 @@
+// @ts-check
+// The panel with all facts about the selected host, network, service or container.
+
+import { number } from "./dom.js";
+import { endpointsOf } from "./model.js";
+import { emptyNote, enumerate, limitedList, link, memberRow, networkTag, readiness, statePill, tunnelLabel } from "./parts.js";
+import { view } from "./patch.js";
+import { toHash } from "./route.js";
+import { findingRow } from "./verdict.js";
+
+/** @import { Container, Endpoint, Host, Item, Network, Service } from "./model.js" */
+/** @import { Scene } from "./parts.js" */
+/** @import { Child, View } from "./patch.js" */
+
+const ROWS_SHOWN = 50;
+
+/** Prefix of the names of this panel's lists. */
+export const DETAILS_LIST = "details ";
+
+/**
+ * Describes the panel.
+ * @param {Scene} scene
+ */
+export function details(scene) {
+  const item = scene.selected;
+  const title = item === undefined ? ["Not found"] : [view("span", { class: "kind" }, item.kind), " ", view("bdi", {}, item.name)];
+  return [
+    view("div", { class: "bar" }, view("h2", { id: "details-title" }, title), view("a", { class: "close", href: "#/" }, "Close")),
+    item === undefined ? emptyNote("It was removed, or its host does not answer.") : view("div", { key: item.href, class: "body" }, body(scene, item)),
+  ];
+}
+
+/**
+ * @param {Scene} scene
+ * @param {Item} item
+ * @returns {Child[]}
+ */
+function body(scene, item) {
+  switch (item.kind) {
+    case "host": return hostBody(scene, item);
+    case "network": return networkBody(scene, item);
+    case "service": return serviceBody(scene, item);
+    case "container": return containerBody(scene, item);
+  }
+}
+
+/**
+ * @param {Scene} scene
+ * @param {Host} host
+ */
+function hostBody(scene, host) {
+  const { state, reason, address, version, round_trip_ms: roundTrip, node } = host.json;
+  return [
+    facts({
+      State: statePill(state),
+      Reason: reason,
+      Address: address,
+      "Round trip": roundTrip !== undefined && `${roundTrip.toFixed(roundTrip < 10 ? 1 : 0)} ms`,
+      Version: version,
+      Node: view("code", {}, node),
+    }),
+    ...section(scene, "Broken tunnels", "tunnels", host.tunnels, (it) => view("li", { key: it.key }, tunnelLabel(scene, it))),
+    ...section(scene, "Findings of this host", "problems", host.findings, (it) => findingRow(scene, it)),
+    ...section(scene, "Containers", "members", endpointsOf(host), (it) => memberRow(scene, it, networkTag(scene, it.network))),
+  ];
+}
+
+/**
+ * @param {Scene} scene
+ * @param {Network} network
+ */
+function networkBody(scene, network) {
+  const { id, subnets } = network.json;
+  // A host has the tables of a network only while it has containers in it.
+  const hasTables = network.host === undefined && network.endpoints.some((it) => it.container.host.isLocal);
+  return [
+    facts({
+      Subnets: subnets.join(", "),
+      Hosts: network.host === undefined ? "all" : view("span", {}, "only ", link(scene, network.host)),
+      Services: network.services.length > 0 && view("span", {}, enumerate(network.services, ROWS_SHOWN, (it) => link(scene, it))),
+      Id: view("code", {}, id),
+      Database: hasTables && view("a", { href: toHash(/** @type {any} */ ({ network: id })) }, "Show tables"),
+    }),
+    ...members(scene, network.endpoints),
+  ];
+}
+
+/**
+ * @param {Scene} scene
+ * @param {Service} service
+ */
+const serviceBody = (scene, service) => [
+  facts({
+    State: readiness(service),
+    Network: networkTag(scene, service.network),
+    "Virtual IP": service.json.vip ?? "none; the name resolves to the containers",
+    Ports: service.json.ports.join(", "),
+  }),
+  ...members(scene, service.endpoints),
+];
+
+/**
+ * @param {Scene} scene
+ * @param {Container} container
+ */
+const containerBody = (scene, container) => [
+  facts({ Host: link(scene, container.host) }),
+  ...container.endpoints.map(({ network, service, json }) => facts({
+    Network: networkTag(scene, network),
+    Addresses: json.addresses.join(", "),
+    Aliases: json.aliases.join(", "),
+    Ports: json.ports.join(", "),
+    Service: service === undefined ? json.service : link(scene, service),
+    Health: json.health !== undefined && statePill(json.health),
+  })),
+];
+
+/**
+ * Describes the facts that have a value.
+ * @param {Record<string, Child>} values
+ */
+const facts = (values) => view("dl", { class: "record" }, Object.entries(values).filter(([, value]) => value)
+  .flatMap(([key, value]) => [view("dt", { key }, key), view("dd", { key }, value)]));
+
+/**
+ * @param {Scene} scene
+ * @param {Endpoint[]} endpoints
+ */
+const members = (scene, endpoints) => section(scene, "Containers", "members", endpoints, (it) => memberRow(scene, it, link(scene, it.container.host)));
+
+/**
+ * Describes a list with a heading, unless it is empty.
+ * @template T
+ * @param {Scene} scene
+ * @param {string} title
+ * @param {string} listClass
+ * @param {T[]} items
+ * @param {(item: T) => View} describe
+ */
+const section = (scene, title, listClass, items, describe) => [
+  items.length > 0 && view("h3", { key: title }, `${title} (${number(items.length)})`),
+  ...limitedList(scene, { name: DETAILS_LIST + title, class: listClass, limit: ROWS_SHOWN }, items, describe),
+];

@@ -1,0 +1,32 @@
+// @ts-check
+// The two tabs. The fragment of the address selects one: `#/tables` and `#/n/…` the tables, any other the cluster.
+
+import { byId } from "./dom.js";
+
+const element = /** @type {(id: string) => HTMLElement} */ (byId);
+
+let hasCluster = true;
+
+/** Returns the tab that the address selects. */
+export const currentTab = () => (hasCluster && !/^#\/(n\/|tables($|[/?]))/.test(location.hash) ? "cluster" : "tables");
+
+/** Shows the current tab. Returns true if another one was shown before. */
+export function showTab() {
+  const current = currentTab();
+  for (const tab of ["cluster", "tables"]) {
+    element(`${tab}-view`).hidden = tab !== current;
+    element(`${tab}-tab`).ariaCurrent = tab === current ? "page" : null;
+  }
+  // The link of the tables leads back to the last place there.
+  if (current === "tables") element("tables-tab").setAttribute("href", location.hash);
+  const isOther = document.body.dataset.tab !== current;
+  document.body.dataset.tab = current;
+  return isOther;
+}
+
+/** Leaves only the tables, for programs that embed the database and know no hosts or containers. */
+export function removeClusterTab() {
+  hasCluster = false;
+  element("tabs").hidden = true;
+  window.dispatchEvent(new HashChangeEvent("hashchange"));
+}
