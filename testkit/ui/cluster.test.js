@@ -1,0 +1,207 @@
+// Content and use of the cluster tab.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { assertOnScreen, until, untilShown, untilTexts, usePages } from "./browser.js";
+import { bare, broken, container, idOf, large, network, small } from "./clusters.js";
+
+const HOSTS = ".host .head strong";
+const CONTAINERS = ".container strong";
+const NETWORKS = "#cluster-networks h3";
+const SERVICES = "#cluster-services h3";
+
+const open = usePages();
+
+const focusedText = (page) => page.evaluate(() => document.activeElement.textContent);
+
+test("the first screen shows hosts, containers, networks and services by name", async (t) => {
+  const { page } = await open(t, small());
+  await untilTexts(page, HOSTS, ["host1", "host2", "host3"]);
+  await untilTexts(page, CONTAINERS, ["web1", "api", "web2", "postgres"]);
+  await untilTexts(page, NETWORKS, ["app", "data"]);
+  await untilTexts(page, "#cluster-services .members li > :first-child", ["web1", "web2"]);
+  await untilTexts(page, "#verdict p", ["3 hosts, 4 containers, 2 networks, 1 service"]);
+  await untilTexts(page, "#node-name", ["host1"]);
+  await assertOnScreen(page, "text=host3", NETWORKS, SERVICES);
+  const [web1, , web2, postgres] = await page.locator(".container").evaluateAll((all) => all.map((it) => getComputedStyle(it).borderLeftColor));
+  assert.equal(web1, web2);
+  assert.notEqual(web1, postgres);
+});
+
+test("a new container appears within 2 s of the page's clock, even if each response takes 500 ms", async (t) => {
+  const held = [];
+  const { page, mock } = await open(t, small(), {
+    async prepare(rig) {
+      rig.mock.beforeCluster = () => new Promise((resolve) => held.push(resolve));
+      await rig.page.clock.install({ time: 0 });
+      await rig.page.clock.pauseAt(60_000);
+    },
+  });
+  const respond = async () => {
+    await until(() => held.length, 1);
+    await page.clock.runFor(500);
+    held.pop()();
+  };
+  // The worst moment: the node has just collected its answer.
+  await until(() => held.length, 1);
+  mock.cluster.containers.push(container("fresh", "host3", "app", "10.0.0.9"));
+  await respond();
+  await untilTexts(page, CONTAINERS, ["web1", "api", "web2", "postgres"]);
+  await page.clock.runFor(1000);
+  await respond();
+  await untilTexts(page, CONTAINERS, ["web1", "api", "web2", "fresh", "postgres"]);
+});
+
+test("only the findings decide the verdict", async (t) => {
+  const cluster = small();
+  cluster.hosts[2].state = "hibernating";
+  const { page, mock } = await open(t, cluster);
+  await untilShown(page, ".host .pill", "hibernating");
+  await untilTexts(page, "#verdict h2", ["All is well"]);
+  cluster.findings.push({ kind: "clock", text: "the clock is late", value: "by 9 s", remedy: "run: chronyc makestep", nodes: [idOf("host2")] });
+  await untilTexts(page, ".problems li > *", ["clock the clock is late by 9 s Reported by host2", "run: chronyc makestep"]);
+  await untilTexts(page, "#verdict h2, #said", ["1 finding", "1 finding"]);
+  mock.errors.set("/v1/cluster", 503);
+  await untilTexts(page, "#verdict h2", ["No verdict"]);
+  mock.errors.clear();
+  await untilTexts(page, "#verdict h2", ["1 finding"]);
+});
+
+test("broken hosts of a large cluster come first, and all others can be shown", async (t) => {
+  const { page } = await open(t, broken(large()));
+  await until(async () => (await page.locator(HOSTS).allTextContents()).slice(0, 4), ["host200", "host77", "host1", "host198"]);
+  await page.locator("#cluster-hosts .expand").press("Enter");
+  await until(() => page.locator(HOSTS).count(), 200);
+  assert.equal(await focusedText(page), await page.locator(HOSTS).nth(48).textContent());
+});
+
+test("the search filters all sections by name or address", async (t) => {
+  const { page } = await open(t, broken(small()));
+  for (const [query, hosts, containers, networks, services, tunnels, findings] of [
+    ["WEB1", ["host1"], ["web1"], ["app"], ["web"], 0, 0],
+    ["10.1.0.7", ["host2"], ["api"], ["app", "data"], [], 0, 0],
+    ["data", ["host2"], ["api"], ["data"], [], 0, 0],
+    ["10.0.0.2", ["host1", "host2"], ["web1", "web2"], ["app"], ["web"], 1, 0],
+    ["192.0.2.1", ["host1"], ["web1"], ["app"], ["web"], 1, 2],
+    ["host3", ["host3"], [], [], [], 0, 1],
+    ["nothing", [], [], [], [], 0, 0],
+  ]) {
+    await page.fill("#cluster-search", query);
+    for (const [selector, names] of [[HOSTS, hosts], [CONTAINERS, containers], [NETWORKS, networks], [SERVICES, services]]) {
+      await untilTexts(page, selector, names);
+    }
+    assert.deepEqual([await page.locator(".tunnel").count(), await page.locator(".problems li").count()], [tunnels, findings], query);
+  }
+  await untilTexts(page, "#verdict h2, #cluster-findings p", ["2 findings", "The search hides 2 findings."]);
+});
+
+test("an exact match among 4,000 containers comes first", async (t) => {
+  const cluster = large();
+  cluster.containers.push(container("zeta", "host150", "app", "10.0.2.1"));
+  const { page } = await open(t, cluster);
+  await untilShown(page, HOSTS, "host1");
+  await page.fill("#cluster-search", "10.0.2.1");
+  await until(() => page.locator(HOSTS).first().textContent(), "host150");
+  await untilShown(page, "#cluster-networks .members", "zeta");
+  await page.keyboard.press("Enter");
+  await untilTexts(page, "#details h2", ["container zeta"]);
+});
+
+test("a selection shows details, highlights members and survives a reload", async (t) => {
+  const { page, mock } = await open(t, small());
+  await page.click(`${SERVICES} a`);
+  await untilShown(page, "#details", "8080:80/tcp");
+  await untilTexts(page, ".container[data-related] strong", ["web1", "web2"]);
+  await page.click("#details .tag");
+  await untilShown(page, "#details", "10.0.0.0/16");
+  await page.click("#details a:text-is('api')");
+  await untilTexts(page, "#details dd", ["host2", "app", "10.0.0.7", "data", "10.1.0.7"]);
+  await page.reload();
+  await untilTexts(page, "#details h2", ["container api"]);
+  mock.cluster.containers = [];
+  await untilTexts(page, "#details h2", ["Not found"]);
+});
+
+test("the keyboard reaches, opens and closes everything", async (t) => {
+  const { page } = await open(t, small());
+  await untilShown(page, HOSTS, "host1");
+  const stops = [];
+  while (stops.at(-1) !== "API description") {
+    await page.keyboard.press("Tab");
+    stops.push(await focusedText(page));
+    assert.notEqual(await page.evaluate(() => getComputedStyle(document.activeElement).outlineStyle), "none", stops.at(-1));
+    assert.ok(stops.length < 60);
+  }
+  for (const name of ["Tables", "host3", "postgres", "data", "web"]) assert.ok(stops.includes(name), name);
+  await page.keyboard.press("/");
+  await page.keyboard.type("db");
+  await untilTexts(page, CONTAINERS, ["postgres"]);
+  for (const key of ["Tab", "Tab", "Tab", "Enter"]) await page.keyboard.press(key);
+  await untilTexts(page, "#details:focus h2", ["container postgres"]);
+  await page.keyboard.press("Escape");
+  await untilTexts(page, ".container:focus strong", ["postgres"]);
+  assert.ok(await page.isHidden("#details"));
+});
+
+test("updates keep focus and scroll position, and an equal response changes no element", async (t) => {
+  const { page, mock } = await open(t, large(), { height: 400 });
+  await page.locator(".host .head", { hasText: "host40" }).focus();
+  mock.cluster.hosts.find((it) => it.name === "host40").state = "old";
+  await until(() => page.locator(HOSTS).first().textContent(), "host40");
+  assert.equal(await focusedText(page), "host40old");
+  await page.evaluate(() => {
+    scrollTo(0, 700);
+    window.changes = 0;
+    new MutationObserver((records) => {
+      window.changes += records.filter((it) => it.type !== "attributes" || it.target.getAttribute(it.attributeName) !== it.oldValue).length;
+    }).observe(document.querySelector("main"), { subtree: true, childList: true, characterData: true, attributeOldValue: true });
+  });
+  const before = mock.count("/v1/cluster");
+  await until(() => mock.count("/v1/cluster") >= before + 2);
+  assert.deepEqual(await page.evaluate(() => [window.changes, scrollY]), [0, 700]);
+});
+
+test("markup and control characters stay text", async (t) => {
+  const name = (kind) => `<img src=x onerror=alert(1)>${kind}\u202e\u0007"'/?#%${"x".repeat(100)}`;
+  const shown = (kind) => name(kind).replace("\u202e\u0007", "\\u202e\\u0007");
+  const cluster = broken(small());
+  Object.assign(cluster.hosts[0], { name: name("host"), reason: name("reason"), version: name("version") });
+  cluster.networks[0].name = name("network");
+  cluster.services = [{ ...cluster.services[0], name: name("service") }];
+  Object.assign(cluster.containers[0], { name: name("container"), service: name("service"), aliases: [name("alias")] });
+  Object.assign(cluster.findings[0], { kind: name("kind"), text: name("text"), value: name("value"), remedy: name("remedy") });
+  const { page } = await open(t, cluster, { width: 390 });
+  for (const kind of ["reason", "kind", "text", "value", "remedy"]) await untilShown(page, "main", shown(kind));
+  for (const kind of ["host", "network", "service", "container"]) {
+    await page.locator("#cluster-sections a", { hasText: shown(kind) }).first().press("Enter");
+    await untilTexts(page, "#details h2", [`${kind} ${shown(kind)}`]);
+    assert.deepEqual(await page.evaluate(() => ({
+      images: document.querySelectorAll("img, [onerror]").length,
+      hasControls: ["\u202e", "\u0007"].some((it) => document.documentElement.outerHTML.includes(it)),
+      isTooWide: [document.documentElement, document.getElementById("details")].some((it) => it.scrollWidth > it.clientWidth),
+    })), { images: 0, hasControls: false, isTooWide: false }, kind);
+  }
+  await page.click("#tables-tab");
+  await untilShown(page, "#members", shown("host"));
+  await untilShown(page, "#networks", shown("network"));
+});
+
+test("empty sections name the command that fills them", async (t) => {
+  const { page, mock } = await open(t, bare(1));
+  await untilShown(page, "#cluster-networks", "networkdb network create app");
+  await untilShown(page, "#cluster-hosts", "networkdb add");
+  mock.cluster.networks.push(network("a;b", 0), network("shop", 1));
+  await untilShown(page, "#cluster-hosts", "docker run -d --name web --network shop nginx");
+  await untilShown(page, "#cluster-services", "networkdb service create --network shop web");
+});
+
+test("networks of single hosts stay apart, and unknown ids do no harm", async (t) => {
+  const cluster = bare(2);
+  cluster.networks = ["host1", "host2"].map((host) => ({ ...network("bridge", 0), node: idOf(host) }));
+  cluster.containers = [container("one", "host1", "bridge", "10.0.0.2"), container("two", "host2", "bridge", "10.0.0.2"), container("early", "host1", "new", "10.9.0.2")];
+  cluster.hosts[0].broken_tunnels.push({ to: idOf("gone"), network: idOf("new"), state: "mtu-mismatch" });
+  const { page } = await open(t, cluster);
+  await untilTexts(page, CONTAINERS, ["early", "one", "two"]);
+  await untilTexts(page, "#cluster-networks .members .item", ["one", "host1", "two", "host2"]);
+  await untilShown(page, ".tunnel", `host1 → ${idOf("gone").slice(0, 12)} MTU mismatch`);
+});
