@@ -49,7 +49,7 @@ export function wires(scene, columns) {
 
   const lanes = networks.map((network, row) =>
     view("li", { key: network.href, "data-colour": network.colour },
-      drawing(view("line", { class: "bus", x1: 0, x2: "100%", y1: LINE_Y, y2: LINE_Y }), stems(row + 1, network)),
+      drawing(view("line", { class: "bus", x1: 8, x2: "100%", y1: LINE_Y, y2: LINE_Y }), stems(row + 1, network)),
       networkTag(scene, network)));
 
   const broken = limitedList(scene, { name: "tunnels", class: "tunnels", limit: TUNNELS_SHOWN }, tunnels, (tunnel) => {

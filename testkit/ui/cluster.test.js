@@ -203,5 +203,6 @@ test("networks of single hosts stay apart, and unknown ids do no harm", async (t
   const { page } = await open(t, cluster);
   await untilTexts(page, CONTAINERS, ["early", "one", "two"]);
   await untilTexts(page, "#cluster-networks .members .item", ["one", "host1", "two", "host2"]);
+  await untilTexts(page, "#cluster-networks .head .count", ["1 container on 1 host", "1 container on 1 host"]);
   await untilShown(page, ".tunnel", `host1 → ${idOf("gone").slice(0, 12)} MTU mismatch`);
 });
