@@ -173,7 +173,7 @@ test("markup and control characters stay text", async (t) => {
   const { page } = await open(t, cluster, { width: 390 });
   for (const kind of ["reason", "kind", "text", "value", "remedy"]) await untilShown(page, "main", shown(kind));
   for (const kind of ["host", "network", "service", "container"]) {
-    await page.locator("#cluster-sections a", { hasText: shown(kind) }).first().press("Enter");
+    await page.locator(`#cluster-sections a[href^="#/${kind}/"]:visible`, { hasText: shown(kind) }).first().press("Enter");
     await untilTexts(page, "#details h2", [`${kind} ${shown(kind)}`]);
     assert.deepEqual(await page.evaluate(() => ({
       images: document.querySelectorAll("img, [onerror]").length,
