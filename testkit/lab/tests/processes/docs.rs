@@ -187,7 +187,10 @@ fn markdown_files() -> Result<Vec<String>> {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.ends_with(".md") {
                 files.push(format!("{dir}{name}"));
-            } else if entry.file_type()?.is_dir() && !name.starts_with('.') && name != "target" {
+            } else if entry.file_type()?.is_dir()
+                && !name.starts_with('.')
+                && !["target", "node_modules"].contains(&&*name)
+            {
                 dirs.push(format!("{dir}{name}/"));
             }
         }
