@@ -19,6 +19,15 @@ in_network() {
     ip netns exec "tk-$HOSTS-$1" sh -ec "$2"
 }
 
+# Forms a cluster of hosts with the names host1, host2 and so on: named_cluster COUNT
+named_cluster() {
+    local host up='networkdb up'
+    for host in $(seq "$1"); do
+        on "$host" unshare --uts sh -ec "hostname host$host; $up" >/dev/null 3>&-
+        up=$(on 1 networkdb token)
+    done
+}
+
 # Creates plain hosts with a router: routed_hosts COUNT
 routed_hosts() {
     local host

@@ -67,9 +67,12 @@ END
     at 1 docker exec one wget -qO- http://10.77.0.2:8080 | grep -E '^(one|two) '
     at 2 docker exec two sh -c ': >/sick'
     eventually outside_gets "one $OUTSIDE" tcp 10.77.0.4 8080
+    at 3 networkdb ps | grep -E '^two .* app .* web +unhealthy$'
+    at 3 networkdb check two web:80
     at 1 docker pause one
     eventually is_listed web 0/2 at 3
     eventually outside_gets ConnectionRefusedError tcp 10.77.0.4 8080
+    fails_with 'no container of service web is ready: one is paused' at 3 networkdb check two web:80
     at 1 docker unpause one
     at 1 docker kill --signal HUP one
     eventually outside_gets "one $OUTSIDE" tcp 10.77.0.4 8080

@@ -204,6 +204,7 @@ fn sources<'a>(
             let host = Some(cluster.host_name(node)).filter(|name| !name.ends_with(')'));
             line(&format!("{name}@{}", host.unwrap_or(node)))
         });
+        let each = BTreeSet::from_iter(each).into_iter();
         let text = format!(
             "{} means several containers: {}",
             shown(&named.name),
@@ -351,7 +352,7 @@ fn apart(cluster: &Cluster, from: &[&ClusterContainer], to: &str, networks: &[&s
     let theirs = listed(networks.iter().map(|id| line(cluster.network_name(id))));
     let (name, host) = (line(&from[0].name), cluster.host_name(&from[0].node));
     let text = format!(
-        "{name} is in {own} and {} in {theirs}: they have no network in common",
+        "{name} is in network {own}, and {} in network {theirs}: they have no network in common",
         line(to)
     );
     let mut shared = cluster

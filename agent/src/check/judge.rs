@@ -296,7 +296,7 @@ impl<'a> Observed<'a> {
                 let found = self.finding(from, |it| it.finding.kind == agent::api::Kind::Balancer);
                 let remedy = found.map_or("run: networkdb status", |it| &it.finding.remedy);
                 let text = format!("{host} cannot balance services: {reason}");
-                return self.fail(step, from, text, &format!("on {} {remedy}", shown(host)));
+                return self.fail(step, from, text, &format!("on {}, {remedy}", shown(host)));
             }
         };
         if let Some(lost) = ready

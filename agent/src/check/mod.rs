@@ -8,7 +8,7 @@ mod judge;
 mod packets;
 mod probe;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use agent::api::check::{CheckReport, CheckRequest, CheckStep};
 use agent::api::cluster::{Cluster, ClusterContainer};
@@ -27,6 +27,9 @@ use crate::survey::{Depth, Report, Request, Survey};
 
 /// Largest number of containers of a service whose way is followed.
 const PATHS_MAX: usize = 16;
+
+/// Number of ways that are followed at once. Each needs three channels, and a host accepts 16 streams of one address.
+const PATHS_AT_ONCE: usize = 3;
 
 /// Makes a check.
 pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<CheckReport, Problem> {
@@ -54,12 +57,10 @@ async fn follow(survey: &Survey, cluster: &Cluster, mut ways: Vec<Way<'_>>) -> V
         Some(_) | None => false,
     };
     let way = ways.swap_remove(ways.iter().position(is_resolved).unwrap_or_default());
-    let paths = join_all(
-        way.sample(PATHS_MAX)
-            .into_iter()
-            .map(|to| path(survey, &way, to)),
-    )
-    .await;
+    let mut paths = Vec::new();
+    for some in way.sample(PATHS_MAX).chunks(PATHS_AT_ONCE) {
+        paths.extend(join_all(some.iter().map(|to| path(survey, &way, to))).await);
+    }
     let mut observed = Observed {
         balancer: None,
         through_vip: None,
@@ -170,9 +171,4 @@ fn end(container: &ClusterContainer) -> End {
         network: container.network.clone(),
         name: container.name.clone(),
     }
-}
-
-/// Returns true if a socket with this address receives the packets to `ip`. One of IPv6 can receive IPv4, too.
-fn receives(listener: IpAddr, ip: IpAddr) -> bool {
-    listener == ip || listener.is_unspecified() && (listener.is_ipv6() || ip.is_ipv4())
 }

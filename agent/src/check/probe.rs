@@ -18,7 +18,7 @@ use overlay_sync::record::Protocol;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -82,7 +82,7 @@ pub(super) enum Resolved {
     /// The answer has more addresses than fit.
     Truncated,
     NoServer,
-    /// The server does not answer, or with an error.
+    /// The server does not answer.
     Failed(String),
 }
 
@@ -369,9 +369,7 @@ fn resolved(answer: &Packet<'_>) -> Resolved {
     if answer.has_flags(PacketFlag::TRUNCATION) {
         return Resolved::Truncated;
     }
-    if ![RCODE::NoError, RCODE::NameError].contains(&answer.rcode()) {
-        return Resolved::Failed(format!("the name server answers with {:?}", answer.rcode()));
-    }
+    // An error is that of the next name server, which gets the names that ours does not know.
     let addresses = answer.answers.iter().filter_map(|record| {
         if let RData::A(it) = &record.rdata {
             return Some(Ipv4Addr::from_bits(it.address).into());

@@ -24,7 +24,7 @@ use crate::findings::underlay::{hidden_routes, mtu_problem};
 
 /// Interval between two attempts to remove a network that hosts are attached to, and their number.
 const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
-const REMOVALS_MAX: u32 = 15;
+const REMOVALS_MAX: u32 = 40;
 
 /// Path parameters of a network.
 #[derive(Debug, Deserialize, IntoParams)]

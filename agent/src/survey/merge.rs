@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent::api::cluster::{
-    BrokenTunnel, Cluster, ClusterHost, ClusterNetwork, ClusterService, HostState,
+    BrokenTunnel, Cluster, ClusterContainer, ClusterHost, ClusterNetwork, ClusterService, HostState,
 };
 use agent::api::{Finding, Kind};
 use libnetwork::hosts::Host;
@@ -83,9 +83,11 @@ pub(super) fn cluster(
             container
         }));
     }
-    cluster
-        .containers
-        .sort_by_cached_key(|it| natural(&it.name));
+    let order = |it: &ClusterContainer| {
+        let (host, network) = (directory.host(&it.node), directory.network(&it.network));
+        [&it.name, host, network].map(natural)
+    };
+    cluster.containers.sort_by_cached_key(order);
     cluster.services = services.iter().map(service).collect();
     cluster.services.sort_by_cached_key(|it| natural(&it.name));
     cluster.networks = all_networks(&cluster, &answers, networks, directory);
@@ -273,8 +275,6 @@ fn natural(name: &str) -> Vec<(usize, Vec<u8>)> {
 
 #[cfg(test)]
 mod tests {
-    use agent::api::cluster::ClusterContainer;
-
     use super::*;
 
     fn answer(number: u8, state: HostState, report: Option<Report>) -> Answer {

@@ -15,7 +15,7 @@ use super::firewall::table::{Chain, Table, header};
 use super::links::{self, parse_ip};
 use super::netlink::kernel_error;
 use super::policy::{self, MAIN, Rule, Selector};
-use super::socket::{RequestError, Socket};
+use super::socket::{Attributes, RequestError, Socket};
 use super::{KernelError, netns};
 use crate::record::Protocol;
 
@@ -27,6 +27,9 @@ const TABLE_BASE: u32 = 0x6e64_0000;
 
 /// Metric of a default route that applies only if the container has no other.
 const LAST_RESORT: u32 = 1 << 30;
+
+/// Attribute of an IPv6 socket: its option `IPV6_V6ONLY`.
+const INET_DIAG_SKV6ONLY: u16 = 11;
 
 /// Clients of UDP that wait for a reply, with both ports.
 const ASKED: &str = "\
@@ -104,8 +107,8 @@ impl Namespace {
                         states: StateFlags::from_bits_retain(states.bits()),
                         socket_id,
                     });
-                    match socket.dump(request, |_, answer| local_addr(answer)) {
-                        Ok(addrs) => found.extend(addrs.into_iter().map(|addr| (protocol, addr))),
+                    match socket.dump(request, |_, answer| local_addrs(answer)) {
+                        Ok(addrs) => found.extend(addrs.into_iter().flatten().map(|addr| (protocol, addr))),
                         // The kernel lacks the module for UDP, or IPv6.
                         Err(_) if (protocol, family) != (Protocol::Tcp, AF_INET) => {}
                         Err(error) => return Err(error),
@@ -129,11 +132,15 @@ impl Namespace {
     }
 }
 
-/// Returns the address of a socket (`struct inet_diag_msg`).
-fn local_addr(answer: &[u8]) -> Option<SocketAddr> {
+/// Returns the address of a socket (`struct inet_diag_msg`). One at `::` that receives IPv4, too, also has `0.0.0.0`.
+fn local_addrs(answer: &[u8]) -> Option<Vec<SocketAddr>> {
     let [family, _, _, _, high, low] = *answer.first_chunk()?;
     let ip = parse_ip(answer.get(8..if family == AF_INET { 12 } else { 24 })?)?;
-    Some((ip.to_canonical(), u16::from_be_bytes([high, low])).into())
+    let mut attributes = Attributes(answer.get(72..)?);
+    let is_dual = attributes.any(|(kind, value)| kind == INET_DIAG_SKV6ONLY && value == [0]);
+    let ipv4 = (is_dual && ip.is_unspecified()).then(|| IpAddr::from([0; 4]));
+    let all = [ip.to_canonical()].into_iter().chain(ipv4);
+    Some(all.map(|ip| (ip, u16::from_be_bytes([high, low])).into()).collect())
 }
 
 /// Returns the table that gives UDP replies the address at which their clients have asked.

@@ -64,6 +64,7 @@ mod ops;
 #[cfg(feature = "peers")]
 mod peers;
 mod propagate;
+mod ps;
 mod rate;
 mod repair;
 mod rows;

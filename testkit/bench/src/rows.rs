@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, idle, join,
-    many_services, memory, names, ops, propagate, rate, repair, scale, services, traffic,
+    many_services, memory, names, ops, propagate, ps, rate, repair, scale, services, traffic,
 };
 
 /// Amount of work of a row.
@@ -93,6 +93,7 @@ pub(crate) const ROWS: &[Row] = &[
         many_services::run,
     ),
     Row::new("traffic", "speed between containers (root)", traffic::run),
+    Row::new("ps", "containers of 5 and of 50 hosts (root)", ps::run),
     Row::new("datapath", "from host to host (root)", datapath::run),
     Row::new("attach", "containers on a network (root)", attach::run),
     Row::new("docker", "docker run on three drivers (root)", docker::run),
@@ -111,7 +112,8 @@ pub(crate) const ROWS: &[Row] = &[
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 10] = [
+pub(crate) const ROOT_ROWS: [&str; 11] = [
+    "ps",
     "fdb",
     "services",
     "many-services",

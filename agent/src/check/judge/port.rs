@@ -8,7 +8,6 @@ use overlay_sync::record::Protocol;
 
 use super::{Judged, Observed, Path, listed, ok, skipped};
 use crate::check::probe::{Connected, Side};
-use crate::check::receives;
 use crate::names::shown;
 
 /// Addresses of our own sockets for names, and of Docker's.
@@ -57,7 +56,8 @@ impl<'a> Observed<'a> {
             .servers()
             .filter(|(kind, addr)| (*kind, addr.port()) == (protocol, port));
         let bound: Vec<IpAddr> = bound.map(|(_, addr)| addr.ip()).collect();
-        let is_listening = bound.iter().any(|it| receives(*it, ip));
+        let receives = |it: &IpAddr| *it == ip || it.is_unspecified() && it.is_ipv6() == ip.is_ipv6();
+        let is_listening = bound.iter().any(receives);
         let listen = format!(
             "let the server listen on {}",
             if ip.is_ipv6() { "::" } else { "0.0.0.0" }
@@ -67,11 +67,6 @@ impl<'a> Observed<'a> {
                 return ok(step, &format!("{name} accepts connections on {target}"));
             }
             None if is_listening => return ok(step, &format!("{name} listens on {target}")),
-            Some(Connected::Refused)
-                if is_listening && bound.iter().all(|it| it.is_ipv6() != ip.is_ipv6()) =>
-            {
-                (format!("{name} listens on {target} for IPv6 only"), listen)
-            }
             Some(result) if is_listening => self.unanswered(name, &target, result),
             _ if !bound.is_empty() => {
                 let addresses = listed(bound.iter().map(IpAddr::to_string));

@@ -263,7 +263,7 @@ impl<'a> Observed<'a> {
                     step,
                     ends[at],
                     text,
-                    &format!("on {} {}", shown(hosts[at]), finding.remedy),
+                    &format!("on {}, {}", shown(hosts[at]), finding.remedy),
                 );
             }
         }

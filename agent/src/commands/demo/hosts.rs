@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use ipnet::IpNet;
 use libnetwork::Sandbox;
 use libnetwork::sandbox::SandboxOptions;
@@ -208,6 +208,12 @@ async fn show_service(first: &Host, others: &[Host]) -> Result<()> {
     ));
     let fetch = [&run[..], &["client", "--"], fetch, &["http://web"]].concat();
     print_line(client.run(&fetch).await?.trim_end());
+    for command in ["node ls", "ps", "check web1 web:80", "status --all"] {
+        client.show(&format!("networkdb {command}"));
+        let args: Vec<&str> = command.split(' ').collect();
+        let (error, output) = client.output(&args).await?;
+        print_line((output + &error.unwrap_or_default()).trim_end());
+    }
     Ok(())
 }
 
@@ -225,12 +231,18 @@ impl Host {
 
     /// Runs this program on the host, and returns its output.
     async fn run(&self, args: &[&str]) -> Result<String> {
+        let (error, output) = self.output(args).await?;
+        error.map_or(Ok(output), |error| Err(anyhow!("{}: {error}", self.name)))
+    }
+
+    /// Does the same, and also returns the error text if the program has failed.
+    async fn output(&self, args: &[&str]) -> Result<(Option<String>, String)> {
         let mut command = self.command(args);
         let child = self.sandbox.start(&mut command, &[self.address], None)?;
         let output = spawn_blocking(move || child.wait_with_output()).await??;
-        let error = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{}: {}", self.name, error.trim());
-        Ok(String::from_utf8(output.stdout)?)
+        let error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        let error = (!output.status.success()).then_some(error);
+        Ok((error, String::from_utf8(output.stdout)?))
     }
 
     /// Starts this program on the host, and returns when it serves.
