@@ -206,13 +206,14 @@ pub(crate) fn limit_free_memory() {}
 /// Returns free memory to the system. The allocator of glibc keeps it otherwise.
 #[cfg(target_env = "gnu")]
 #[expect(unsafe_code, reason = "no crate has a safe form")]
-fn release_memory() {
+pub fn release_memory() {
     // SAFETY: takes no pointers, and locks the memory that it inspects.
     unsafe { nix::libc::malloc_trim(0) };
 }
 
+/// Does nothing: other allocators return free memory by themselves.
 #[cfg(not(target_env = "gnu"))]
-fn release_memory() {}
+pub fn release_memory() {}
 
 #[cfg(test)]
 mod tests {

@@ -63,6 +63,8 @@ pub use access::{Access, TokenError, Tokens};
 pub use client::{Answer, Call, Client, ClientError, ClientFileError, ServerAddr, UNRESERVED};
 #[expect(deprecated, reason = "the paths of fdc4a37")]
 pub use compat::{PathTaken, Routes};
+#[doc(hidden)]
+pub use connections::release_memory;
 pub use extras::Extras;
 pub use failure::Failure;
 pub use hyper::Method;

@@ -150,6 +150,10 @@ listening() {
     blames tunnel 2 'packets from host1 do not reach host2, but those from host2 reach host1' client server:80
     block 'ip saddr 10.77.0.3'
     blames tunnel 1 'packets from host2 do not reach host1, but those from host1 reach host2' client web
+    replica 1 app web spare
+    eventually is_listed web 2/2 on 3
+    blames tunnel 1 'packets from host2 do not reach host1' client web:80
+    on 1 networkdb detach --network app spare
     block ''
     blames tunnel '' 'no packet passes between host1 and host2: UDP port 4789 is blocked' client server
     on 3 networkdb check client near
@@ -188,7 +192,7 @@ listening() {
     blames port 1 'near does not listen on 80/tcp; it listens on no port' client near:80
     blames port 2 '8080 is the published port of the hosts' client web:8080
     filter server input 'tcp dport 80 drop'
-    blames port 2 'a firewall in one of the containers drops it' client server:80
+    blames port 2 'a firewall in one of the containers drops it, the server' client server:80
     filter server input 'tcp dport 80 reject with tcp reset'
     blames port 2 'a firewall in one of the containers rejects it' client web:80
     filter client output 'ip daddr 10.50.0.0/24 drop'

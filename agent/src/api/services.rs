@@ -187,7 +187,7 @@ pub fn join(network: &str, endpoint: &Name, service: Name) -> Call<()> {
     Call::new(Method::PUT, &path).with_body(&Membership { service })
 }
 
-/// Tells `null` from an absent member.
+/// Distinguishes `null` from an absent member.
 fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<Check>>, D::Error> {
     Option::deserialize(from).map(Some)
 }

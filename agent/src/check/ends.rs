@@ -401,7 +401,7 @@ impl<'a> Way<'a> {
     pub(super) fn sample(&self, count: usize) -> Vec<&'a ClusterContainer> {
         let ready = Some(self.ready()).filter(|all| self.service.is_some() && !all.is_empty());
         let (mut all, mut hosts) = (ready.unwrap_or_else(|| self.to.clone()), BTreeSet::new());
-        all.sort_by_cached_key(|it| !hosts.insert(&it.node));
+        all.sort_by_cached_key(|it| (!hosts.insert(&it.node), it.node == self.from.node));
         all.truncate(count);
         all
     }

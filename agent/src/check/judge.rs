@@ -299,16 +299,7 @@ impl<'a> Observed<'a> {
                 return self.fail(step, from, text, &format!("on {}, {remedy}", shown(host)));
             }
         };
-        if let Some(lost) = ready
-            .iter()
-            .find(|it| !targets.contains(&self.way.address(it)))
-        {
-            let text = format!(
-                "the kernel of {host} does not lead {vip} to {}, which is ready",
-                lost.name
-            );
-            return self.fail(step, from, text, &repair);
-        }
+        self.compare_targets(vip, targets, &repair)?;
         let is_direct = |it: &Path<'_>| it.connected == Some(Ok(Connected::Yes));
         if let Some(connected) = &self.through_vip
             && *self.made(step, from, connected)? != Connected::Yes
@@ -332,6 +323,52 @@ impl<'a> Observed<'a> {
                 self.way.to.len()
             ),
         )
+    }
+
+    /// Fails unless the balancer has the containers that are ready, and no others.
+    fn compare_targets(
+        &self,
+        vip: IpAddr,
+        targets: &[IpAddr],
+        repair: &str,
+    ) -> Result<(), Box<CheckStep>> {
+        let (step, from, ready) = (Step::Balancer, self.way.from, self.way.ready());
+        let host = self.host(from);
+        if let Some(lost) = ready
+            .iter()
+            .find(|it| !targets.contains(&self.way.address(it)))
+        {
+            let text = format!(
+                "the kernel of {host} does not lead {vip} to {}, which is ready",
+                lost.name
+            );
+            return self.fail(step, from, text, repair);
+        }
+        let is_known = |ip: &&IpAddr| self.way.to.iter().any(|it| it.addresses.contains(ip));
+        if let Some(ip) = targets.iter().find(|ip| !is_known(ip)) {
+            let text = format!("the kernel of {host} also leads {vip} to {ip}");
+            let Some(silent) = self.cluster.hosts.iter().find(|it| it.reason.is_some()) else {
+                return self.fail(
+                    step,
+                    from,
+                    format!("{text}, which no container of the service has"),
+                    repair,
+                );
+            };
+            let text = format!(
+                "{text}, which may be on {}; that host does not answer",
+                silent.name
+            );
+            let mut unknown = failed(
+                step,
+                text,
+                Some(&silent.name),
+                "run: networkdb status --all",
+            );
+            unknown.result = Outcome::Unknown;
+            return Err(Box::new(unknown));
+        }
+        Ok(())
     }
 
     /// Explains a service whose containers get no requests.

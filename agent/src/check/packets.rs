@@ -91,7 +91,7 @@ impl Sockets {
                 }
             }
         });
-        // The sizes tell what is missing.
+        // The sizes show what is missing.
         drop(exchanged.await);
         received
     }

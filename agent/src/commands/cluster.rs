@@ -119,7 +119,7 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
     Ok(())
 }
 
-/// Asks the agent for the cluster.
+/// Requests the cluster from the agent.
 pub(super) async fn read(client: &Client, is_full: bool) -> Result<Cluster> {
     agent::call(client, &Cluster::get(is_full))
         .await

@@ -43,6 +43,7 @@ pub(crate) use self::tracker::{Located, Place};
 use crate::address::AddressState;
 use crate::containers::HostEndpoints;
 use crate::directory;
+use crate::process::heap::Heap;
 use crate::process::until_beat;
 
 /// Interval between two readings of the facts.
@@ -104,6 +105,7 @@ struct Watcher {
     host: Option<HostEndpoints>,
     /// Time until the next reading.
     pause: Duration,
+    heap: Heap,
 }
 
 impl Watcher {
@@ -114,12 +116,16 @@ impl Watcher {
             tracker,
             host: None,
             pause: PERIOD,
+            heap: Heap::default(),
         }
     }
 
     /// Reads the facts and returns the findings. Logs those that have appeared or ended.
     async fn evaluate(&mut self, is_full: bool) -> Result<Status, Closed> {
         let facts = self.reader.read(is_full).await?;
+        if self.heap.should_release(facts.node.memory) {
+            tokio::task::spawn_blocking(diagnostic::release_memory);
+        }
         let mut causes = causes(&facts);
         causes.extend(containers::causes(
             self.host.iter().flat_map(HostEndpoints::faults),

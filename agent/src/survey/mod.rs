@@ -57,7 +57,7 @@ pub(crate) struct Survey {
     reports: Reports,
 }
 
-/// How the hosts are asked.
+/// Options of a survey.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Depth {
     /// Each host first makes the checks that take long.

@@ -41,7 +41,7 @@ impl Reports {
         let slot = Arc::clone(self.0.lock().entry(peer.clone()).or_default());
         let (done, is_done) = tokio::sync::oneshot::channel();
         let (reports, db, own, since) = (self.clone(), db.clone(), Arc::clone(&slot), now());
-        // The request goes on after the wait, for the next call.
+        // The request continues after the wait, for the next call.
         tokio::spawn(async move {
             let started = own.refresh(&db, &peer, limit, since).await;
             drop((done, db));

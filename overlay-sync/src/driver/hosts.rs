@@ -229,7 +229,7 @@ impl Prober {
         Ok(now + PERIOD)
     }
 
-    /// Tells the data path which nodes answer neither gossip nor probes. A host that is cut off declares no other one down, so
+    /// Reports to the data path which nodes answer neither gossip nor probes. A host that is cut off declares no other one down, so
     /// their containers would keep their places in services.
     pub(super) fn report_unreachable(&mut self) -> Result<(), Closed> {
         let (lost, mut found) = (

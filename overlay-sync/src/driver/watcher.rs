@@ -142,6 +142,11 @@ impl TableWatcher {
         match event {
             Event::Watch(WatchEvent::Change(change)) => {
                 self.set_calm(false);
+                self.follow(&change.network, reconciler).await;
+                // Leaving deletes the entries of a network. Those events must not start it again.
+                if !self.attached.contains(&change.network) {
+                    return;
+                }
                 let key = if change.table == peer_table() {
                     RecordKey::Peer(change.key)
                 } else if change.table == endpoint_table() {
@@ -149,7 +154,6 @@ impl TableWatcher {
                 } else {
                     return self.configure(&change.network, reconciler);
                 };
-                self.follow(&change.network, reconciler).await;
                 self.refresh_record(&change.network, key, reconciler);
             }
             Event::Watch(WatchEvent::Resync) => self.resync(reconciler),

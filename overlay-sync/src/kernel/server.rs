@@ -108,7 +108,9 @@ impl Namespace {
                         socket_id,
                     });
                     match socket.dump(request, |_, answer| local_addrs(answer)) {
-                        Ok(addrs) => found.extend(addrs.into_iter().flatten().map(|addr| (protocol, addr))),
+                        Ok(addrs) => {
+                            found.extend(addrs.into_iter().flatten().map(|addr| (protocol, addr)))
+                        }
                         // The kernel lacks the module for UDP, or IPv6.
                         Err(_) if (protocol, family) != (Protocol::Tcp, AF_INET) => {}
                         Err(error) => return Err(error),
@@ -140,7 +142,10 @@ fn local_addrs(answer: &[u8]) -> Option<Vec<SocketAddr>> {
     let is_dual = attributes.any(|(kind, value)| kind == INET_DIAG_SKV6ONLY && value == [0]);
     let ipv4 = (is_dual && ip.is_unspecified()).then(|| IpAddr::from([0; 4]));
     let all = [ip.to_canonical()].into_iter().chain(ipv4);
-    Some(all.map(|ip| (ip, u16::from_be_bytes([high, low])).into()).collect())
+    Some(
+        all.map(|ip| (ip, u16::from_be_bytes([high, low])).into())
+            .collect(),
+    )
 }
 
 /// Returns the table that gives UDP replies the address at which their clients have asked.

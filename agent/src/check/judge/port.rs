@@ -56,7 +56,8 @@ impl<'a> Observed<'a> {
             .servers()
             .filter(|(kind, addr)| (*kind, addr.port()) == (protocol, port));
         let bound: Vec<IpAddr> = bound.map(|(_, addr)| addr.ip()).collect();
-        let receives = |it: &IpAddr| *it == ip || it.is_unspecified() && it.is_ipv6() == ip.is_ipv6();
+        let receives =
+            |it: &IpAddr| *it == ip || it.is_unspecified() && it.is_ipv6() == ip.is_ipv6();
         let is_listening = bound.iter().any(receives);
         let listen = format!(
             "let the server listen on {}",
@@ -97,13 +98,17 @@ impl<'a> Observed<'a> {
             Connected::Failed(error) => format!("fails: {error}"),
             Connected::Refused => format!("is refused: {FIREWALL} rejects it"),
             Connected::Timeout | Connected::Yes => {
-                format!("gets no answer: {FIREWALL} drops it, or the server accepts none")
+                format!(
+                    "gets no answer: {FIREWALL} drops it, the server accepts none, or a host damages TCP packets"
+                )
             }
         };
         let from = &self.way.from.name;
         (
             format!("{name} listens on {target}, but a connection {observed}"),
-            format!("allow {target} in the firewalls of {name} and {from}, or restart the server"),
+            format!(
+                "allow {target} in the firewalls of {name} and {from}, or restart the server; for the hosts, run: networkdb status --all"
+            ),
         )
     }
 

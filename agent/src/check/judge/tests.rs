@@ -84,7 +84,16 @@ fn received<'o>(observed: &'o mut Observed<'_>, at: usize) -> &'o mut Received {
 
 #[test]
 fn each_fault_has_its_step_and_host() {
-    let cases: [(Change, &str); 11] = [
+    let cases: [(Change, &str); 12] = [
+        (
+            |it| {
+                it.balancer = Some(Ok(Frontend::Targets(vec![
+                    [10, 0, 0, 3].into(),
+                    [10, 0, 0, 8].into(),
+                ])))
+            },
+            "balancer failed host1: the kernel of host1 also leads 10.0.0.99 to 10.0.0.8",
+        ),
         (|_| {}, "port ok : web1 accepts"),
         (
             |it| it.resolved = Some(Ok(Resolved::NoServer)),

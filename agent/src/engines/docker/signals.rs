@@ -1,4 +1,4 @@
-//! Tells a signal that stops a container from one that only notifies it.
+//! Distinguishes a signal that stops a container from one that only notifies it.
 
 /// Names of the signals from 1 on, as in signal(7).
 const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU \

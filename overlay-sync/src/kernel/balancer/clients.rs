@@ -1,7 +1,7 @@
 //! Lets backends see the address of a client that connects to a published port.
 //!
 //! The host that the client has chosen translates only the destination, so replies must return through it. The backend's
-//! host tells it by the MAC address of its bridge. It routes such frames instead of bridging them, and keeps a mark for
+//! host recognizes it by the MAC address of its bridge. It routes such frames instead of bridging them, and keeps a mark for
 //! that host in the tracked connection. The backend replies to its gateway, and the mark selects a route to the balancer
 //! of the first host.
 //!

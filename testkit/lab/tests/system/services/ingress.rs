@@ -95,15 +95,12 @@ fn published_port_is_removed_completely() -> Result<()> {
     })?;
     one.register(&bed, |_| ())?;
     until("the port to be open again", SOON, || is_open(&bed))?;
-    // Leaving the network removes everything from the host.
-    let left = bed.get(1, "/leavenetwork?nid=ov1")?;
-    ensure!(left == "OK", "{left}");
-    let traces = |host| run_in(&bed.hosts.namespace(host), "nft list ruleset; ip -o link");
-    until("the rules to be removed", SOON, || {
-        Ok(!traces(1)?.contains("networkdb"))
-    })?;
     // The cleanup command removes everything after a kill.
-    ensure!(traces(2)?.contains("networkdb-ingress"));
+    let traces =
+        |bed: &Overlay, host| run_in(&bed.hosts.namespace(host), "nft list ruleset; ip -o link");
+    until("the rules of the other host", SOON, || {
+        Ok(traces(&bed, 2)?.contains("networkdb-ingress"))
+    })?;
     bed.end(2, Signal::KILL)?;
     let mut cleanup = bed.on(2)?;
     cleanup.arg(lab::e2e::process::binary()?);
@@ -111,8 +108,14 @@ fn published_port_is_removed_completely() -> Result<()> {
     let output = cleanup.arg(bed.namespaces(2)).output()?;
     let text = String::from_utf8_lossy(&output.stdout);
     ensure!(text.contains("network ov1: removed"), "{output:?}");
-    let left = run_in(&bed.hosts.namespace(2), "nft list ruleset; ip -o link")?;
+    let left = traces(&bed, 2)?;
     ensure!(!left.contains("networkdb"), "{left}");
+    // Leaving the network removes everything from the host.
+    let left = bed.get(1, "/leavenetwork?nid=ov1")?;
+    ensure!(left == "OK", "{left}");
+    until("the rules to be removed", SOON, || {
+        Ok(!traces(&bed, 1)?.contains("networkdb"))
+    })?;
     Ok(())
 }
 

@@ -1,0 +1,39 @@
+//! Decides when free memory is returned to the system. The allocator keeps that of dropped tables otherwise.
+
+/// Bytes by which the tables must have shrunk.
+const SHRUNK_MIN: usize = 2 << 20;
+
+/// Number of readings at which memory is returned then. The data path drops its copy of the records a moment later.
+const RELEASES: u8 = 3;
+
+/// Follows the size of the tables.
+#[derive(Debug, Default)]
+pub(crate) struct Heap {
+    peak: usize,
+    pending: u8,
+}
+
+impl Heap {
+    /// Takes the size of the tables. Returns true if free memory should be returned now.
+    pub(crate) fn should_release(&mut self, bytes: usize) -> bool {
+        self.peak = self.peak.max(bytes);
+        if self.peak - bytes >= SHRUNK_MIN.max(self.peak / 4) {
+            (self.peak, self.pending) = (bytes, RELEASES);
+        }
+        let is_due = self.pending > 0;
+        self.pending = self.pending.saturating_sub(1);
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_released_after_the_tables_have_shrunk_much() {
+        let mut heap = Heap::default();
+        let released = [1, 0, 100, 90, 100, 10, 10, 10, 10].map(|it| heap.should_release(it << 20));
+        assert_eq!(released.map(u8::from), [0, 0, 0, 0, 0, 1, 1, 1, 0]);
+    }
+}
