@@ -17,7 +17,10 @@ impl Services {
     ) -> bool {
         let mut touched = BTreeSet::new();
         for (key, claim) in claims {
-            touched.extend(self.insert_claim(key, claim));
+            // A new watch repeats all records.
+            if self.claims.get(&key) != Some(&claim) {
+                touched.extend(self.insert_claim(key, claim));
+            }
         }
         self.update_services(&touched, now)
     }
