@@ -247,7 +247,9 @@ impl<K: Kernel> Reconciler<K> {
     }
 
     /// Adds many records of services.
-    pub(crate) fn set_claims(&mut self, network: &NetworkId, claims: Vec<(Key, ServiceClaim)>) {
+    pub(crate) fn set_claims(&mut self, network: &NetworkId, mut claims: Vec<(Key, ServiceClaim)>) {
+        // In the order of the table, each one would miss the cache.
+        claims.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         let now = self.clock.now();
         if let Some(network) = self.running_network(network)
             && let Some(sync) = &mut network.service_sync

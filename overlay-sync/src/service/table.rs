@@ -312,8 +312,11 @@ impl Services {
         self.claims.get(key)?.record.as_ref().ok()
     }
 
-    fn validate(&self, claim: &ServiceClaim) -> Result<EndpointRecord, ServiceRejection> {
-        let record = claim.record.clone()?;
+    fn validate<'a>(
+        &self,
+        claim: &'a ServiceClaim,
+    ) -> Result<&'a EndpointRecord, ServiceRejection> {
+        let record = claim.record.as_ref().map_err(Clone::clone)?;
         let ip = record.endpoint_ip;
         if self.subnet_of(ip).is_none() {
             return Err(ServiceRejection::NoSegment(ip));

@@ -88,7 +88,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("fdb", "peers in the kernel (root)", fdb::run),
     Row::new("services", "services in the kernel (root)", services::run),
     Row::new(
-        "many-services",
+        "balancing",
         "5,000 services of 50 (root)",
         many_services::run,
     ),
@@ -116,7 +116,7 @@ pub(crate) const ROOT_ROWS: [&str; 11] = [
     "ps",
     "fdb",
     "services",
-    "many-services",
+    "balancing",
     "traffic",
     "datapath",
     "attach",

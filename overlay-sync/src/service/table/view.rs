@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use networkdb::Key;
 
-use super::{FrontendRejection, Rank, Services, Standing};
+use super::{FrontendRejection, Rank, ServiceClaim, Services, Standing};
 use crate::record::PortConfig;
 use crate::service::{DefinedService, Forwarding, Frontend, Published, Target, VirtualService};
 
@@ -131,10 +131,15 @@ impl Services {
     ) -> (BTreeMap<IpAddr, Backend>, BTreeSet<IpAddr>) {
         let mut best: BTreeMap<IpAddr, (bool, Rank)> = BTreeMap::new();
         for key in keys {
-            let (Some(record), Some(rank)) = (self.record(key), self.rank(key)) else {
+            let Some(ServiceClaim {
+                record: Ok(record),
+                version,
+                ..
+            }) = self.claims.get(key)
+            else {
                 continue;
             };
-            let found = (!record.is_service_disabled, rank);
+            let found = (!record.is_service_disabled, (version.clone(), key.clone()));
             let known = best.get(&record.endpoint_ip);
             if known.is_none_or(|known| *known < found) {
                 best.insert(record.endpoint_ip, found);
@@ -143,7 +148,7 @@ impl Services {
         let mut backends = BTreeMap::new();
         let mut lost_addresses = BTreeSet::new();
         for (ip, (is_enabled, (_, key))) in best {
-            if self.owner_service(ip).is_some_and(|owner| owner != id) {
+            if self.contested_owner(ip).is_some_and(|owner| owner != id) {
                 lost_addresses.insert(ip);
                 continue;
             }
@@ -158,9 +163,9 @@ impl Services {
         (backends, lost_addresses)
     }
 
-    /// Returns the id of the service that has an endpoint address, which is that of its newest record.
-    fn owner_service(&self, ip: IpAddr) -> Option<&str> {
-        let keys = self.by_ip.get(&ip)?.iter();
+    /// Returns the id of the service that has an address of several records, which is that of the newest one.
+    fn contested_owner(&self, ip: IpAddr) -> Option<&str> {
+        let keys = self.by_ip.get(&ip).filter(|keys| keys.len() > 1)?.iter();
         let newest = keys.filter_map(|key| self.rank(key)).max()?;
         Some(self.record(&newest.1)?.service_id.as_str())
     }
