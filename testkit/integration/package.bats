@@ -96,6 +96,8 @@ shim() {
     power_off 1
     boot 1
     eventually finds web
+    # The agent probes with the rights of its unit.
+    eventually on 2 networkdb check web web
 }
 
 @test "nothing is left of a removed package" {
