@@ -524,7 +524,8 @@ fn full_notification_queue_requests_a_scan() -> Result<()> {
     let Some((mut bed, mut expected)) = Bed::with_device("full", Flavour::Quiet)? else {
         return Ok(());
     };
-    let mut notifications = bed.watch(1)?;
+    // An unrelated notification must not fill the queue again.
+    let mut notifications = bed.watch(64)?;
     for peer in 1..=20_000_u32 {
         let [_, _, a, b] = peer.to_be_bytes();
         expected.peer(peer, VTEP, &format!("10.5.{a}.{b}"));
@@ -539,21 +540,18 @@ fn full_notification_queue_requests_a_scan() -> Result<()> {
         mac: mac(20_000),
         row: None,
     };
-    until("a single notification", SOON, || {
-        // Each round fills the queue again, and the request for a scan follows a moment later.
-        stays("the queue is read", Duration::from_millis(300), || {
-            while notifications.try_recv().is_ok() {}
-            Ok(true)
-        })?;
-        bed.run(&format!(
-            "bridge fdb del {} dev vxlan{VNI} self",
-            mac(20_000)
-        ))?;
-        let found = notifications.blocking_recv();
-        bed.apply(&expected.ops[expected.ops.len() - 2..])?;
-        Ok(found.as_ref() == Some(&at_rest))
-    })?;
-    Ok(())
+    let mut is_quiet = || {
+        let quiet = stays("no notification", Duration::from_millis(300), || {
+            Ok(notifications.try_recv().is_err())
+        });
+        Ok(quiet.is_ok())
+    };
+    until("the end of the notifications", SOON, &mut is_quiet)?;
+    bed.run(&format!(
+        "bridge fdb del {} dev vxlan{VNI} self",
+        mac(20_000)
+    ))?;
+    wait_for_notification(&mut notifications, &at_rest)
 }
 
 /// A simulated host with a network.
