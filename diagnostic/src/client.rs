@@ -240,7 +240,12 @@ impl<T: DeserializeOwned> Call<T> {
         let body = if body.is_empty() { &b"null"[..] } else { body };
         serde_json::from_slice(body).map_err(|reason| ClientError::Unexpected {
             target: self.target.clone(),
-            reason,
+            reason: match body.starts_with(b"not implemented\n") {
+                true => serde::de::Error::custom(
+                    "this is the diagnostic server of Docker, not a networkdb agent",
+                ),
+                false => reason,
+            },
         })
     }
 }

@@ -131,7 +131,11 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 
 /// Returns the id of [`GROUP`] if it exists and this process is root or runs in it.
 fn group() -> io::Result<Option<u32>> {
-    let group = Group::from_name(GROUP)?.map(|group| group.gid);
+    let group = match Group::from_name(GROUP) {
+        // An image need not have `/etc/group`.
+        Err(nix::errno::Errno::ENOENT) => None,
+        found => found?.map(|group| group.gid),
+    };
     let may_share = |gid: &Gid| geteuid().is_root() || getegid() == *gid;
     Ok(group.filter(may_share).map(Gid::as_raw))
 }

@@ -13,6 +13,9 @@ use tokio::sync::mpsc::{Receiver, channel};
 use crate::authority::Authority;
 
 const READY: &str = "OK\nOK";
+const UNKNOWN: &str =
+    "not implemented\nUsage: URL path: /v1/node no method implemented check /help\n";
+const OF_DOCKER: &str = "The server is not networkdb, but Docker or one like it";
 const CLUSTER: &str = r#"{"message":"OK","details":{"size":3,"entries":[{"-=name":"28c235f6ca17","ip":"10.77.0.2"},{"-=name":"493fd2aef9fe","ip":"10.77.0.3"},{"-=name":"c28245a91a0f","ip":"10.77.0.1"}]}}"#;
 const NETWORK: &str = r#"{"message":"OK","details":{"size":2,"entries":[{"-=name":"c28245a91a0f","ip":"10.77.0.1"},{"-=name":"gone","ip":""}]}}"#;
 const NONE: &str = r#"{"message":"OK","details":{"size":0,"entries":null}}"#;
@@ -79,8 +82,7 @@ impl Script {
         tokio::spawn(async move {
             let mut silent = Vec::new();
             for reply in replies {
-                let (mut stream, _) = listener.accept().await.expect("a connection");
-                let head = read_head(&mut stream).await;
+                let (mut stream, head) = next_request(&listener).await;
                 let line = head.lines().next().unwrap_or_default();
                 sender.send(line.to_owned()).await.expect("a reader");
                 let text = match reply {
@@ -110,6 +112,19 @@ impl Script {
             targets.push(target.expect(&line).to_owned());
         }
         (outcome, targets)
+    }
+}
+
+/// Returns the next request with its head. Answers those for `/v1` as Docker does.
+async fn next_request(listener: &TcpListener) -> (TcpStream, String) {
+    loop {
+        let (mut stream, _) = listener.accept().await.expect("a connection");
+        let head = read_head(&mut stream).await;
+        if !head.starts_with("GET /v1/") {
+            return (stream, head);
+        }
+        let sent = stream.write_all(answer(200, UNKNOWN).as_bytes()).await;
+        sent.expect("it reads");
     }
 }
 
@@ -181,7 +196,7 @@ fn without_times(log: &str) -> String {
 /// Returns the first log lines of every run, followed by `rest`.
 fn log(port: u16, rest: &str) -> String {
     format!(
-        "level=info msg=\"Connecting to 127.0.0.1:{port} checking ready\"\nlevel=info msg=\"Fetch cluster peers\"\n{rest}"
+        "level=info msg=\"Connecting to 127.0.0.1:{port} checking ready\"\nlevel=info msg=\"{OF_DOCKER}\"\nlevel=info msg=\"Fetch cluster peers\"\n{rest}"
     )
 }
 
@@ -363,7 +378,7 @@ async fn joining_requires_the_environment_variable() {
 
 #[tokio::test]
 async fn joined_network_is_left() {
-    let replies = [READY, CLUSTER, "OK", NETWORK, NONE, "OK"].map(Reply::Ok);
+    let replies = [READY, CLUSTER, NONE, NONE, "OK", NETWORK, NONE, "OK"].map(Reply::Ok);
     let script = Script::start(replies.into()).await;
     let port = script.port;
     let (outcome, targets) = script.run("-a -net n -t sd", DISPOSABLE).await;
@@ -372,6 +387,8 @@ async fn joined_network_is_left() {
         [
             "/ready",
             "/clusterpeers?json",
+            "/gettable?nid=n&tname=endpoint_table&json",
+            "/gettable?nid=n&tname=overlay_peer_table&json",
             "/joinnetwork?nid=n",
             "/networkpeers?nid=n&json",
             "/gettable?nid=n&tname=endpoint_table&json",
@@ -388,6 +405,21 @@ level=info msg="Leave network:\"n\""
     );
     assert_eq!(outcome.log, expected);
     assert_eq!(outcome.code, Some(0));
+}
+
+#[tokio::test]
+async fn node_that_has_entries_is_neither_joined_nor_taken_out() {
+    for tables in [[ENDPOINTS, NONE], [NONE, ENDPOINTS]] {
+        let replies = [READY, CLUSTER, tables[0], tables[1], "OK", "OK"].map(Reply::Ok);
+        let script = Script::start(replies.into()).await;
+        let (outcome, targets) = script.run("-a -net n", DISPOSABLE).await;
+        assert!(outcome.log.ends_with("omit -a\"\n"), "{}", outcome.log);
+        assert!(
+            targets.iter().all(|it| !it.contains("network?")),
+            "{targets:?}"
+        );
+        assert_eq!(outcome.code, Some(1));
+    }
 }
 
 #[tokio::test]
@@ -425,7 +457,7 @@ level=fatal msg="Cannot fetch the network's peers" error="127.0.0.1:PORT: connec
 "#,
         ),
     ] {
-        let mut all = vec![Reply::Ok(READY), Reply::Ok(CLUSTER)];
+        let mut all = Vec::from([READY, CLUSTER, NONE, NONE].map(Reply::Ok));
         all.extend(replies);
         let script = Script::start(all).await;
         let expected = expected.replace("PORT", &script.port.to_string());
@@ -438,13 +470,20 @@ level=fatal msg="Cannot fetch the network's peers" error="127.0.0.1:PORT: connec
 
 #[tokio::test]
 async fn joined_network_is_left_on_interrupt() {
-    let mut replies: Vec<Reply> = [READY, CLUSTER, "OK"].map(Reply::Ok).into();
+    let mut replies: Vec<Reply> = [READY, CLUSTER, NONE, NONE, "OK"].map(Reply::Ok).into();
     replies.extend([Reply::Silence, Reply::Ok("OK")]);
     let mut script = Script::start(replies).await;
     let port = script.port;
     let args = format!("-port {port} -a -net n");
     let child = command(&args, DISPOSABLE).spawn().expect("it runs");
-    for target in ["ready", "clusterpeers", "joinnetwork", "networkpeers"] {
+    for target in [
+        "ready",
+        "clusterpeers",
+        "gettable",
+        "gettable",
+        "joinnetwork",
+        "networkpeers",
+    ] {
         let line = script.requests.recv().await.expect("a request");
         assert!(line.starts_with(&format!("GET /{target}")), "{line}");
     }
@@ -553,6 +592,13 @@ async fn our_server_is_compatible() {
     let db = node().await;
     let server = server(&db, |server| server).await;
     let port = server.local_addr().port();
+    let client = Client::new(ServerAddr::tcp("127.0.0.1", port));
+    let node = client.call(&diagnostic::api::Node::get()).await.unwrap();
+    let ours = format!(
+        "The server is networkdb {} on {}, which does not know the overlays of Docker",
+        node.version, node.hostname
+    );
+    let log = |port, rest: &str| log(port, rest).replace(OF_DOCKER, &ours);
     let outcome = run(&format!("-port {port} -a -net net -t sd"), DISPOSABLE).await;
     let expected = log(
         port,
@@ -563,7 +609,6 @@ level=info msg="Leave network:\"net\""
 "#,
     );
     assert_eq!((outcome.log, outcome.code), (expected, Some(0)));
-    let client = Client::new(ServerAddr::tcp("127.0.0.1", port));
     let entry = format!("/createentry?nid=net&tname=overlay_peer_table&key=k%201&value={PEER}");
     for target in ["/joinnetwork?nid=net", &entry] {
         let answer = client.get(target).await.unwrap();

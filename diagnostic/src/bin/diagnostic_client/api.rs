@@ -1,6 +1,7 @@
 //! Requests to a diagnostic server. Responses of Docker's servers and ours are parsed with the same leniency.
 
 use anyhow::{Result, bail, ensure};
+use diagnostic::api::Node;
 use diagnostic::{Answer, Client, ServerAddr, UNRESERVED};
 use percent_encoding::utf8_percent_encode;
 use serde::Deserialize;
@@ -79,6 +80,11 @@ impl Server {
             excerpt(&text)
         );
         Ok(())
+    }
+
+    /// Returns the node of a server of ours, `None` for any other. Both kinds use port 2000.
+    pub(crate) async fn our_node(&self) -> Option<Node> {
+        self.client.call(&Node::get()).await.ok()
     }
 
     /// Returns the members of the cluster.

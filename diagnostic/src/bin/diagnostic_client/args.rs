@@ -15,7 +15,8 @@ const NOTES: &str = "\
 Flags take one or two dashes, and their values follow a space or `=`. Parsing stops at the first argument that is not a
 flag. Log lines go to stderr. Exit codes: 0 success, 1 any error.
 
--a requires DIND_CLIENT in the environment, because leaving a network interrupts the data path of a live daemon.
+-a requires DIND_CLIENT in the environment, because leaving a network interrupts the data path of a live daemon. It
+stops if the node has entries of the network already.
 
 Examples:
   diagnosticClient -net ljsmtvd6kwa2395kofyf19vvx -t overlay -v

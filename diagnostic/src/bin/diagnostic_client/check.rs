@@ -16,6 +16,9 @@ use crate::record::{EndpointRecord, PeerRecord, address, decode, list};
 /// Longest line that is read from stdin.
 const LINE_BYTES_MAX: u64 = 1_024;
 
+/// The tables of containers: their names, and their hosts.
+const TABLES: [&str; 2] = ["endpoint_table", "overlay_peer_table"];
+
 /// Nodes of the cluster and of the network.
 #[derive(Debug, Default)]
 struct Nodes {
@@ -42,6 +45,13 @@ pub(crate) async fn run(args: &Args, server: &Server, log: &Logger) -> Result<()
     log.info(&format!("Connecting to {addr} checking ready"));
     let ready = server.ready().await;
     ready.with_context(|| format!("{addr} is not ready"))?;
+    log.info(&match server.our_node().await {
+        Some(node) => format!(
+            "The server is networkdb {} on {}, which does not know the overlays of Docker",
+            node.version, node.hostname
+        ),
+        None => "The server is not networkdb, but Docker or one like it".to_owned(),
+    });
     log.info("Fetch cluster peers");
     let cluster = server
         .cluster_peers()
@@ -54,8 +64,9 @@ pub(crate) async fn run(args: &Args, server: &Server, log: &Logger) -> Result<()
     if !args.join {
         return inspect(args, cluster, server, log).await;
     }
-    let mut signals = Signals::listen()?;
     let network = &args.network;
+    ensure_unused(network, server).await?;
+    let mut signals = Signals::listen()?;
     log.info(&format!("Join network:{}", quoted(network)));
     let joined = server.join(network).await;
     joined.with_context(|| format!("Cannot join network {}", quoted(network)))?;
@@ -77,6 +88,21 @@ pub(crate) async fn run(args: &Args, server: &Server, log: &Logger) -> Result<()
             Err(error)
         }
     }
+}
+
+/// Refuses a node that is in the network already. Docker would accept the join, and the leave would cut its containers off.
+async fn ensure_unused(network: &str, server: &Server) -> Result<()> {
+    for table in TABLES {
+        let entries = server.entries(TableAddress { network, table }).await;
+        ensure!(
+            entries
+                .with_context(|| format!("Cannot fetch {table}"))?
+                .is_empty(),
+            "The node is in network {} already, and -a would take it out; omit -a",
+            quoted(network)
+        );
+    }
+    Ok(())
 }
 
 /// Lists the peers of the network and checks the table.
@@ -101,8 +127,8 @@ async fn inspect(
     }
     let (table, describe): (_, fn(&str) -> Result<String>) = match args.table {
         Table::None => return Ok(()),
-        Table::Endpoints => ("endpoint_table", describe::<EndpointRecord>),
-        Table::Peers => ("overlay_peer_table", describe::<PeerRecord>),
+        Table::Endpoints => (TABLES[0], describe::<EndpointRecord>),
+        Table::Peers => (TABLES[1], describe::<PeerRecord>),
     };
     let table_address = TableAddress { network, table };
     log.info(&format!("Fetch {table} table and check owners"));
