@@ -8,6 +8,7 @@
 //! name or VNI. Afterwards the lower id counts on all hosts, and [`Networks::conflicts`] lists the other network.
 
 pub(crate) mod options;
+mod swarm;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,6 +23,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 pub use self::options::{NetworkOptions, OptionsError};
+pub use self::swarm::{SwarmNameError, SwarmNetwork};
 use crate::addresses::Subnets;
 use crate::underlay::{CLUSTER_RANGES, SUBNET_PREFIX, free_subnet, subnet_of, subnets_in};
 
@@ -250,10 +252,12 @@ impl NetworkDefinition {
     }
 
     fn name_conflict(&self, other: &Self) -> Option<Conflict> {
-        (self.name == other.name).then(|| Conflict::Name {
-            name: other.name.clone(),
-            id: other.id(),
-        })
+        if self.name == other.name {
+            let (name, id) = (other.name.clone(), other.id());
+            return Some(Conflict::Name { name, id });
+        }
+        let (taken, name) = (self.common_engine_name(other)?, other.name.clone());
+        Some(Conflict::EngineName { name, taken })
     }
 
     fn vni_conflict(&self, other: &Self) -> Option<Conflict> {
@@ -285,6 +289,14 @@ pub enum Conflict {
         name: Name,
         /// Id of the other network.
         id: NetworkId,
+    },
+    /// One of the two is for swarm, and its second name is that of the other one.
+    #[error("network {name} has the name {taken} in Docker")]
+    EngineName {
+        /// Name of the other network.
+        name: Name,
+        /// The name that both would have.
+        taken: String,
     },
     /// It has the same VNI.
     #[error("network {name} has the VNI {vni}")]

@@ -33,6 +33,8 @@ pub enum Capability {
     Addresses,
     /// The host opens the published ports of defined services.
     Services,
+    /// The host gives the networks for swarm their [names](crate::definitions::SwarmNetwork) in Docker.
+    Swarm,
 }
 
 /// Value of the record of a host.
@@ -84,7 +86,7 @@ pub struct UpgradeNeeded {
 
 impl Capability {
     /// Capabilities of this version.
-    const ALL: [Self; 2] = [Self::Addresses, Self::Services];
+    const ALL: [Self; 3] = [Self::Addresses, Self::Services, Self::Swarm];
 
     /// Returns the name that records have.
     #[must_use]
@@ -92,6 +94,7 @@ impl Capability {
         match self {
             Self::Addresses => "addresses",
             Self::Services => "services",
+            Self::Swarm => "swarm",
         }
     }
 
@@ -102,6 +105,7 @@ impl Capability {
                 "older agents ignore address ranges and could give out an address twice"
             }
             Self::Services => "older agents do not open the ports of services",
+            Self::Swarm => "older agents give the name of the network in swarm to a local one",
         }
     }
 }

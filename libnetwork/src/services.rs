@@ -15,7 +15,7 @@ use serde_json::Value;
 pub use self::check::{Check, CheckError};
 #[doc(hidden)]
 pub use self::member::LABEL_PREFIX;
-pub(crate) use self::member::{Member, read_labels};
+pub(crate) use self::member::{Labels, Member, read_labels};
 pub(crate) use self::ports::{HostPort, host_port, host_port_text, port_owners};
 pub use self::ports::{PortsError, checked_ports, parse_ports, ports_text};
 use crate::addresses::Subnets;

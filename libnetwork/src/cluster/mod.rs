@@ -115,13 +115,19 @@ pub enum CreateError {
     /// The options do not fit the subnets of the network.
     #[error(transparent)]
     Options(#[from] OptionsError),
+    /// Swarm does not accept the name.
+    #[error(transparent)]
+    SwarmName(#[from] crate::definitions::SwarmNameError),
+    /// An existing network could not be given to swarm.
+    #[error(transparent)]
+    Change(#[from] Box<ChangeError>),
     /// No service of the network can have the requested VIP.
     #[error("{0}")]
     Vip(String),
     /// An endpoint has the requested VIP.
     #[error(transparent)]
     VipInUse(FixedAddressError),
-    /// Old hosts would give the requested VIP to a container.
+    /// Old hosts would give the requested VIP to a container, or break the network in swarm.
     #[error(transparent)]
     Upgrade(#[from] UpgradeNeeded),
     /// The host has to choose a value, and all are in use.

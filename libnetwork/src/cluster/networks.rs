@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use networkdb::{Closed, Entry, Mirror, NetworkError, WriteError};
+use networkdb::{Closed, Entry, Mirror, NetworkError, NetworkId, WriteError};
 use overlay_sync::Vni;
 use overlay_sync::kernel::routes::Routes;
 use tracing::warn;
 
 use super::{ChangeError, CreateError, Created, Definitions, Proposal, Undefined};
 use crate::addresses::Subnets;
-use crate::definitions::{Name, NetworkDefinition, NetworkOptions, Networks, check_removal};
-use crate::hosts::Hosts;
+use crate::definitions::{
+    Name, NetworkDefinition, NetworkOptions, Networks, SwarmNetwork, check_removal,
+};
+use crate::hosts::{Capability, Hosts};
 
 /// A network to create. The host chooses what is not given.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -48,7 +50,7 @@ impl NewNetwork {
     /// Chooses what was not given. `occupied` has the addresses that default subnets avoid.
     fn propose(
         &self,
-        options: &NetworkOptions,
+        (options, swarm): (&NetworkOptions, Option<&SwarmNetwork>),
         known: &Networks,
         (hosts, occupied): (&Hosts, &[IpNet]),
     ) -> Result<Proposal<NetworkDefinition>, CreateError> {
@@ -78,7 +80,8 @@ impl NewNetwork {
             labels,
             unknown: BTreeMap::new(),
         };
-        let definition = with_default_mtu(definition.with_options(options)?, hosts);
+        let definition = definition.with_options(options)?.with_swarm(swarm);
+        let definition = with_default_mtu(definition, hosts);
         definition.config()?;
         if let Some(conflict) = known.conflict(&definition) {
             return Err(conflict.into());
@@ -132,6 +135,60 @@ impl Definitions {
         &self,
         new: &NewNetwork,
         options: &NetworkOptions,
+    ) -> Result<Created<NetworkDefinition>, CreateError> {
+        self.define_network(new, (options, None)).await
+    }
+
+    /// Creates a network that the services of Docker swarm can use, like [`Definitions::create_network_with`].
+    ///
+    /// An existing network keeps its name in the engines. Swarm gets it as `NAME-swarm`.
+    pub async fn create_swarm_network(
+        &self,
+        new: &NewNetwork,
+        options: &NetworkOptions,
+    ) -> Result<Created<NetworkDefinition>, CreateError> {
+        let swarm = SwarmNetwork::new(new.name.to_string())?;
+        self.attach().await?;
+        self.settled_hosts().await?.require(Capability::Swarm)?;
+        let mut created = self.define_network(new, (options, Some(&swarm))).await?;
+        let found = &created.definition;
+        let has_options = *options == NetworkOptions::default()
+            || found.options().has_addresses_of(options, found.subnets);
+        if found.swarm().is_none() && has_options {
+            let swarm = SwarmNetwork::new(format!("{}-swarm", new.name))?;
+            let changed = found.clone().with_swarm(Some(&swarm));
+            if let Some(conflict) = self.known_networks().conflict(&changed) {
+                return Err(conflict.into());
+            }
+            let id = changed.id();
+            let written = self.change_swarm(&id, |known| known.or(Some(swarm.clone())));
+            created.definition = written.await.map_err(Box::new)?;
+        }
+        Ok(created)
+    }
+
+    /// Replaces what a network has in swarm.
+    pub(crate) async fn change_swarm(
+        &self,
+        id: &NetworkId,
+        change: impl Fn(Option<SwarmNetwork>) -> Option<SwarmNetwork>,
+    ) -> Result<NetworkDefinition, ChangeError> {
+        loop {
+            let (record, definition) = self.network_record(id.as_str())?;
+            let swarm = change(definition.swarm());
+            let changed = definition.with_swarm(swarm.as_ref());
+            match self.networks.update_if(&record, &changed.encode()).await {
+                Ok(_) => return Ok(changed),
+                Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    async fn define_network(
+        &self,
+        new: &NewNetwork,
+        options: (&NetworkOptions, Option<&SwarmNetwork>),
     ) -> Result<Created<NetworkDefinition>, CreateError> {
         self.attach().await?;
         let hosts = self.settled_hosts().await?;

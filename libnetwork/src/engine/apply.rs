@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use networkdb::{BoxError, NetworkId};
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::plan::{Action, Step, argument};
-use super::{EngineError, Reconciler, Settings};
+use super::{EngineError, Reconciler, Settings, SwarmChange};
 use crate::addresses::Subnets;
 use crate::cluster::{ChangeError, NetworkSettings, NewNetwork};
 use crate::controller::{Endpoint, Identity, delete};
@@ -31,6 +31,13 @@ impl Reconciler {
                 self.bind(id, network.id());
             }
             Action::RemoveNetwork(id) => self.remove_network(&id).await?,
+            Action::Swarm(change) => engine.change_swarm(&change).await?,
+            Action::RemoveConfig(id) => self.remove_config(&id).await?,
+            Action::ShareId(network, id) => {
+                let definitions = &self.0.definitions;
+                let shared = definitions.change_swarm(&network, |it| Some(it?.with_id(&id)));
+                drop(shared.await?);
+            }
             Action::Define(id, name, settings) => self.define(id, name, settings).await?,
             Action::Undefine(id, network) => self.undefine(id, network).await?,
             Action::ForgetRequest(id) => delete(&self.0.requested, &id).await?,
@@ -89,6 +96,19 @@ impl Reconciler {
             Err(EngineError::NoAnswer(_)) => {}
         }
         removed
+    }
+
+    /// Removes a config network. After a crash, Docker refuses that for ever.
+    pub(super) async fn remove_config(&self, id: &str) -> Result<(), EngineError> {
+        match self.remove_network(id).await {
+            Err(EngineError::Refused(error)) => {
+                debug!(id, error, "a config network stays in the engine");
+                let dropped = &mut self.state().memory.dropped;
+                dropped.insert(id.to_owned(), self.now());
+                Ok(())
+            }
+            removed => removed,
+        }
     }
 
     fn bind(&self, id: String, network: NetworkId) {
@@ -180,10 +200,14 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
     let retried = || "remove the cause; the agent tries again".to_owned();
     let (text, remedy) = match &step.action {
         Action::Report(fault) => return fault.clone(),
-        Action::CreateNetwork(_) => (
+        Action::CreateNetwork(network) => (
             format!("network {name} is missing in {engine}"),
-            format!("remove the cause, or run `networkdb network rm {name}`"),
+            format!(
+                "remove the cause, or run `networkdb network rm {}`",
+                network.name
+            ),
         ),
+        Action::Swarm(change) => (failed_change(engine, name, change), retried()),
         Action::Define(id, ..) => (
             format!("network {name} of {engine} is missing in the cluster"),
             format!(
@@ -191,7 +215,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
                 argument(name, id)
             ),
         ),
-        Action::RemoveNetwork(_) => (
+        Action::RemoveNetwork(_) | Action::RemoveConfig(_) => (
             format!("network {name:?} cannot be removed from {engine}"),
             retried(),
         ),
@@ -199,7 +223,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
             format!("network {name} cannot be removed from the cluster"),
             retried(),
         ),
-        Action::ForgetRequest(_) | Action::Hold(_) | Action::Unhold(_) => (
+        Action::ForgetRequest(_) | Action::Hold(_) | Action::Unhold(_) | Action::ShareId(..) => (
             format!("the state of network {name} cannot be updated"),
             retried(),
         ),
@@ -228,4 +252,21 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
         ),
     };
     Fault::new(step.subject.clone(), format!("{text}: {error}"), remedy)
+}
+
+fn failed_change(engine: &str, name: &str, change: &SwarmChange) -> String {
+    match change {
+        SwarmChange::EnablePlugin => {
+            format!(
+                "tasks of swarm cannot use the networks of the cluster, because {engine} lacks our plugin"
+            )
+        }
+        SwarmChange::RemovePlugin => {
+            format!("our plugin for swarm cannot be removed from {engine}")
+        }
+        SwarmChange::CreateGlobal(_) => format!("network {name} is missing in swarm"),
+        SwarmChange::CreateConfig(_) | SwarmChange::CreateStandIn(_) => {
+            format!("network {name} for swarm is missing on this host")
+        }
+    }
 }

@@ -29,7 +29,9 @@ use async_trait::async_trait;
 
 pub use self::reconciler::Reconciler;
 pub use self::requests::{NetworkRequest, RequestError};
-pub use self::snapshot::{Attachment, Container, Health, Network, Settings, Snapshot};
+pub use self::snapshot::{
+    Attachment, Container, Health, Network, Role, Settings, Snapshot, Swarm, Task,
+};
 use crate::NetworkDefinition;
 
 /// A container engine of this host. Networks and containers are given by their ids in the engine.
@@ -47,7 +49,8 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Waits until the next snapshot may differ from the last one. Must be safe to cancel.
     async fn changed(&self);
 
-    /// Creates the copy of a network, and returns its id. Fails if a network has the name.
+    /// Creates the copy of a network with its [local name](NetworkDefinition::local_name), and returns its id. Fails if a network
+    /// has that name.
     async fn create_network(&self, network: &NetworkDefinition) -> Result<String, EngineError>;
 
     /// Removes a network. Fails if running containers use it.
@@ -58,6 +61,28 @@ pub trait Engine: fmt::Debug + Send + Sync {
 
     /// Connects a stopped container to the network that has the name of one that was removed. Its settings stay.
     async fn reconnect(&self, container: &str, network_name: &str) -> Result<(), EngineError>;
+
+    /// Changes what networks for swarm need. An engine that has no swarm gets only [`SwarmChange::CreateStandIn`].
+    async fn change_swarm(&self, _change: &SwarmChange) -> Result<(), EngineError> {
+        let text = format!("{} has no networks for swarm", self.name());
+        Err(EngineError::Refused(text))
+    }
+}
+
+/// A change of an engine for the networks that swarm uses.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum SwarmChange {
+    /// Install and enable the plugin, as far as that is not done.
+    EnablePlugin,
+    /// Remove the plugin, also if it is in use.
+    RemovePlugin,
+    /// Create the network with the settings for this node.
+    CreateConfig(NetworkDefinition),
+    /// Create the network of the swarm.
+    CreateGlobal(NetworkDefinition),
+    /// Create a second copy with the name that the network has in swarm, on a host outside of it.
+    CreateStandIn(NetworkDefinition),
 }
 
 /// Why a call of an engine failed.

@@ -16,7 +16,7 @@ use tracing::debug;
 use super::apply::fault;
 use super::plan::{Facts, Memory, Pool, Requested, plan};
 use super::schedule::Schedule;
-use super::{Engine, Network, Snapshot};
+use super::{Engine, Network, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint};
 use crate::fault::{Fault, Subject};
@@ -235,7 +235,21 @@ impl Reconciler {
         let (engine, controller) = (&self.0.engine, &self.0.controller);
         let snapshot = engine.observe(true).await?.unwrap_or_default();
         let mut errors = Vec::new();
-        for network in snapshot.networks.iter().filter(|it| it.is_ours) {
+        let (global, local): (Vec<&Network>, _) =
+            snapshot.networks.iter().partition(|it| it.is_global);
+        let running = snapshot.containers.iter().filter(|it| it.is_running);
+        for network in global.iter().filter(|it| it.is_ours) {
+            let mut users = running.clone();
+            match users.find(|it| it.attachments.iter().any(|it| it.is_in(network))) {
+                Some(user) => errors.push(format!(
+                    "network {}: container {} uses it",
+                    network.name, user.name
+                )),
+                // Swarm keeps it for the services on other nodes, and the other managers create it again.
+                None => drop(self.remove_network(&network.id).await),
+            }
+        }
+        for network in local.iter().filter(|it| it.is_ours) {
             let removed = self.remove_network(&network.id).await;
             errors.extend(
                 removed
@@ -245,6 +259,15 @@ impl Reconciler {
         }
         if !errors.is_empty() {
             return Err(errors.join("; ").into());
+        }
+        for config in local
+            .iter()
+            .filter(|it| it.is_config && it.copy_of.is_some())
+        {
+            self.remove_config(&config.id).await?;
+        }
+        if snapshot.swarm.plugin.is_some() {
+            engine.change_swarm(&SwarmChange::RemovePlugin).await?;
         }
         for network in controller.held(engine.name()) {
             controller.unhold(engine.name(), &network).await?;

@@ -24,6 +24,47 @@ pub struct Snapshot {
     pub removed: BTreeSet<String>,
     /// The containers, stopped ones included.
     pub containers: Vec<Container>,
+    /// Its place in a swarm.
+    pub swarm: Swarm,
+}
+
+/// The place of an engine in a swarm of Docker.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Swarm {
+    /// Its role.
+    pub role: Role,
+    /// State of the plugin through which swarm uses our driver: `None` if it is missing, true if it is enabled.
+    pub plugin: Option<bool>,
+    /// The running nodes that have not reported the plugin, each with its role. Only a manager knows them.
+    pub without_plugin: Vec<(String, Role)>,
+    /// Why the role is unknown.
+    pub error: Option<String>,
+}
+
+/// Role of an engine in a swarm.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum Role {
+    /// It is in no swarm.
+    #[default]
+    Outside,
+    /// It cannot change the swarm. This includes a manager without a quorum.
+    Worker,
+    /// It can change the swarm.
+    Manager,
+    /// The engine has not reported it.
+    Unknown,
+}
+
+/// The service of swarm that a container is a task of.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Task {
+    /// Name of the service.
+    pub service: String,
+    /// Its name within its stack.
+    pub short_name: Option<String>,
 }
 
 /// A network of an engine.
@@ -40,6 +81,10 @@ pub struct Network {
     pub copy_of: Option<NetworkId>,
     /// The engine gives it to other hosts itself, as Docker does in a swarm.
     pub is_global: bool,
+    /// It only holds the settings of a global network.
+    pub is_config: bool,
+    /// Name of the network that holds its settings.
+    pub config_from: Option<String>,
     /// Containers on networks of the cluster reach the outside through it, so it must not overlap those.
     pub is_gateway: bool,
     /// A tool creates it from a file, and does not compare an existing network with that file.
@@ -84,6 +129,8 @@ pub struct Container {
     pub is_refused: bool,
     /// Its labels that begin with `networkdb.`.
     pub labels: BTreeMap<String, String>,
+    /// Its service in swarm.
+    pub task: Option<Task>,
     /// It has started, is healthy if the engine checks that, and is neither paused nor being stopped.
     pub is_ready: bool,
     /// Its health; `None` if it just runs and the engine does not check it.

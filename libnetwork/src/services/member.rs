@@ -27,6 +27,9 @@ pub(crate) struct Labels {
     pub(crate) ports: Vec<PortConfig>,
     /// Replaces the check of the service for this container.
     pub(crate) check: Option<Check>,
+    /// Further names of the service.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) aliases: Vec<Name>,
 }
 
 /// Reads the labels of a container. Returns its service if it has one, and an error for each label that has no effect.

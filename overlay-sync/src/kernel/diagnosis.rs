@@ -1,14 +1,17 @@
-//! Reads the state of a container, and opens sockets in it, to find out why it does not reach another one.
+//! Reads the state of any namespace, and opens sockets in it, to find out why one container does not reach another one.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
+use netlink_packet_route::link::InfoKind;
 use socket2::{Domain, SockFilter, Socket, Type};
 
 use super::container::Namespace;
 use super::netlink::kernel_error;
 use super::socket::RequestError;
-use super::{KernelError, addresses, links, netns};
+use super::{FdbRow, KernelError, NeighbourRow, addresses, links, netns, rows};
+use crate::mac::Mac;
 
 /// State of an interface of a container.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -24,7 +27,62 @@ pub struct InterfaceState {
     pub route: Option<String>,
 }
 
+/// A VXLAN device of any program.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Tunnel {
+    /// Its name.
+    pub name: String,
+    /// The addresses of its bridge.
+    pub gateways: Vec<ipnet::IpNet>,
+    /// Its forwarding rows.
+    pub fdb: BTreeMap<Mac, FdbRow>,
+    /// Its neighbours.
+    pub neighbours: BTreeMap<IpAddr, NeighbourRow>,
+}
+
 impl Namespace {
+    /// Returns the VXLAN devices.
+    #[doc(hidden)]
+    pub fn tunnels(&mut self) -> Result<Vec<Tunnel>, KernelError> {
+        let mut read = || {
+            let nets = addresses::list(&mut self.socket, None)?;
+            let mut tunnels = Vec::new();
+            for link in links::list(&mut self.socket, InfoKind::Vxlan)? {
+                let of_bridge = nets.iter().filter(|(index, _)| *index == link.master);
+                tunnels.push(Tunnel {
+                    gateways: of_bridge.map(|(_, net)| *net).collect(),
+                    fdb: rows::fdb(&mut self.socket, link.index)?.0,
+                    neighbours: rows::neighbours(&mut self.socket, link.index)?,
+                    name: link.name,
+                });
+            }
+            Ok::<_, RequestError>(tunnels)
+        };
+        read().map_err(|error| kernel_error("read the VXLAN devices".to_owned(), error))
+    }
+
+    /// Returns the addresses, each with the name of its interface.
+    #[doc(hidden)]
+    pub fn all_addresses(&mut self) -> Result<BTreeMap<IpAddr, String>, KernelError> {
+        let mut read = || {
+            let links = links::list_all(&mut self.socket)?;
+            let nets = addresses::list(&mut self.socket, None)?.into_iter();
+            let named = nets.filter_map(|(index, net)| {
+                let link = links.iter().find(|link| link.index == index)?;
+                Some((net.addr(), link.name.clone()))
+            });
+            Ok::<_, RequestError>(named.collect())
+        };
+        read().map_err(|error| kernel_error("read the addresses".to_owned(), error))
+    }
+
+    /// Runs `work` on a thread in the namespace. Programs that it starts are there, too.
+    #[doc(hidden)]
+    pub fn inside<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        netns::inside(self.file(), work)
+    }
+
     /// Returns the state of an interface and the route to a peer, or `None` if the interface does not exist.
     #[doc(hidden)]
     pub fn interface_state(

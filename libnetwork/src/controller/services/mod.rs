@@ -21,7 +21,7 @@ use tracing::info;
 use self::backend::Backend;
 use self::plan::{Census, Known, Step, network_name};
 use super::{AttachError, Controller, Endpoint, Identity};
-use crate::cluster::{Definitions, NewService, ServiceSettings, VipRequest, services_of};
+use crate::cluster::{Definitions, NewService, VipRequest, services_of};
 use crate::definitions::{Name, Networks};
 use crate::fault::{Fault, Subject};
 use crate::hosts::Capability;
@@ -264,14 +264,11 @@ impl Keeper {
 
     async fn apply(&mut self, key: &str, step: Step) -> Result<(), BoxError> {
         match (step, self.known.by_key.get(key)) {
-            (Step::Define(network, name, ports), _) => {
+            (Step::Define(network, name, settings), _) => {
                 let new = NewService {
                     network: network.to_string(),
                     vip: VipRequest::Any,
-                    settings: ServiceSettings {
-                        ports,
-                        ..ServiceSettings::default()
-                    },
+                    settings,
                     name,
                 };
                 let options = ServiceOptions {

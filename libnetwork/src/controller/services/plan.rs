@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use networkdb::NetworkId;
 use overlay_sync::record::PortConfig;
 
+use crate::cluster::ServiceSettings;
 use crate::definitions::{Name, Networks};
 use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Subject};
@@ -29,7 +30,7 @@ pub(super) type Census = BTreeMap<NetworkId, BTreeMap<String, Vec<Vec<PortConfig
 /// A change of a service that labels define.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Step {
-    Define(NetworkId, Name, Vec<PortConfig>),
+    Define(NetworkId, Name, ServiceSettings),
     SetPorts(Vec<PortConfig>),
     /// It has no containers.
     End,
@@ -136,7 +137,11 @@ impl Plan {
         let mut wanted = labels.ports.clone();
         wanted.retain(|port| known.rival(&key, port).is_none());
         let Some(service) = known.by_key.get(&key) else {
-            let define = Step::Define(endpoint.network.clone(), name.clone(), wanted);
+            let settings = ServiceSettings {
+                aliases: labels.aliases.clone(),
+                ports: wanted,
+            };
+            let define = Step::Define(endpoint.network.clone(), name.clone(), settings);
             self.steps.entry(key).or_insert(define);
             return;
         };

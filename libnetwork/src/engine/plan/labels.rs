@@ -1,9 +1,10 @@
-//! Decides the service of a container by its labels.
+//! Decides the service of a container by its labels. A task of swarm needs none.
 
 use super::{Facts, Plan, SHORTLY};
+use crate::definitions::Name;
 use crate::engine::{Attachment, Container};
 use crate::fault::{Fault, Subject};
-use crate::services::{Member, read_labels};
+use crate::services::{LABEL_PREFIX, Labels, Member, read_labels};
 
 /// Returns the place of a container in a service of one of its networks. It has one in each, but publishes ports only in the
 /// first: a port belongs to one service.
@@ -12,7 +13,7 @@ pub(super) fn member(
     container: &Container,
     attachment: &Attachment,
 ) -> Option<Member> {
-    let (service, mut labels) = read_labels(&container.labels).0?;
+    let (service, mut labels) = read(container).0?;
     if first_network(facts, container) != Some(attachment) {
         labels.ports.clear();
     }
@@ -25,7 +26,10 @@ pub(super) fn member(
 
 /// Reports the labels of a running container that have no effect.
 pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
-    let (member, mut errors) = read_labels(&container.labels);
+    if container.labels.is_empty() {
+        return;
+    }
+    let (member, mut errors) = read(container);
     if member.is_some() && first_network(facts, container).is_none() {
         errors.push("it is in no network of the cluster, so it is in no service".to_owned());
     }
@@ -35,6 +39,25 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
         let fault = Fault::new(Subject::Service(container.name.clone()), text, remedy);
         plan.report(format!("labels/{}", container.id), fault, SHORTLY);
     }
+}
+
+/// Reads the labels of a container. Without another service, a task is in the one with the name that it has in swarm.
+fn read(container: &Container) -> (Option<(Name, Labels)>, Vec<String>) {
+    let key = format!("{LABEL_PREFIX}service");
+    let task = container.task.as_ref();
+    let Some(task) = task.filter(|_| !container.labels.contains_key(&key)) else {
+        return read_labels(&container.labels);
+    };
+    let mut labels = container.labels.clone();
+    labels.insert(key, task.service.clone());
+    let (mut member, errors) = read_labels(&labels);
+    if let Some((_, labels)) = &mut member {
+        let short_name = task.short_name.clone();
+        labels
+            .aliases
+            .extend(short_name.and_then(|it| it.try_into().ok()));
+    }
+    (member, errors)
 }
 
 /// Returns the first of a container's networks that have our driver, by name. Internal ones are the last.

@@ -6,6 +6,7 @@ mod containers;
 mod labels;
 mod names;
 mod networks;
+mod swarm;
 #[cfg(test)]
 mod tests;
 
@@ -19,7 +20,7 @@ use networkdb::{Key, NetworkId};
 use overlay_sync::Mac;
 use serde::{Deserialize, Serialize};
 
-use super::{Settings, Snapshot};
+use super::{Settings, Snapshot, SwarmChange};
 use crate::controller::{Endpoint, Identity};
 use crate::definitions::{Name, NetworkDefinition, Networks};
 use crate::dns::View;
@@ -130,6 +131,12 @@ pub(super) enum Action {
     CreateNetwork(NetworkDefinition),
     /// Remove a network from the engine.
     RemoveNetwork(String),
+    /// Change what networks for swarm need.
+    Swarm(SwarmChange),
+    /// Remove the settings of a network of swarm, if the engine allows that.
+    RemoveConfig(String),
+    /// Tell the cluster the id that a network has in swarm.
+    ShareId(NetworkId, String),
     /// Create a network of the engine in the cluster.
     Define(String, Name, Settings),
     /// Remove a network from the cluster that a user has removed from the engine.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use networkdb::NetworkId;
 
+use super::swarm::{self, is_for_swarm};
 use super::{Action, CREATION, Facts, LATE, Plan, Pool, Requested, SHORTLY, UNFINISHED, argument};
 use crate::definitions::{Name, NetworkDefinition};
 use crate::engine::{Container, Network, Settings};
@@ -36,6 +37,7 @@ struct Found<'a> {
 pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     let leaving = removals(facts, plan);
     let ours = facts.snapshot.networks.iter().filter(|it| it.is_ours);
+    let ours = ours.filter(|it| !is_for_swarm(facts, it));
     let mut ours: Vec<Found<'_>> = ours.map(|network| Found::new(facts, network)).collect();
     // Of several networks with one name, the first one stays.
     ours.sort_by_key(|it| (!it.is_pinned, it.network.copy_of.is_some()));
@@ -61,6 +63,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             plan_missing(facts, definition, plan);
         }
     }
+    swarm::plan(facts, &mut wanted, plan);
     gateway_overlaps(facts, plan);
     for id in facts.requested.keys() {
         if facts.snapshot.networks.iter().all(|it| it.id != *id) {
@@ -74,7 +77,8 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     holds(facts, &wanted, plan);
 }
 
-/// Removes the networks from the cluster that users have removed from the engine, and returns them.
+/// Removes the networks from the cluster that users have removed from the engine, and returns them. Those for swarm stay: a
+/// service without tasks needs its network, and nodes are often pruned.
 fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
     let (memory, snapshot) = (facts.memory, facts.snapshot);
     let is_present = |id: &String| snapshot.networks.iter().any(|it| it.id == *id);
@@ -88,6 +92,7 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
         if is_removed
             && !others.any(|(other, (of, _))| of == network && is_present(other))
             && let Some(definition) = facts.definitions.find(network.as_str())
+            && definition.swarm().is_none()
         {
             let (name, action) = (
                 definition.name.as_str(),
@@ -102,7 +107,8 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
 
 /// Creates the copy of a network, unless another network of the engine is in the way.
 fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Plan) {
-    let (engine, name) = (facts.engine, definition.name.as_str());
+    let (engine, local_name, id) = (facts.engine, definition.local_name(), definition.id());
+    let name = local_name.as_str();
     let mut missing = |reason: String, remedy: String| {
         let text = format!("network {name} is missing in {engine}: {reason}");
         plan.report(key(name), Fault::new(subject(name), text, remedy), SHORTLY);
@@ -114,7 +120,8 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
         return missing("it has no IPv4 subnet".to_owned(), remedy);
     };
     let mut networks = facts.snapshot.networks.iter();
-    let has_pool = |it: &Network| it.is_ours && it.settings.pool() == Some(pool);
+    let has_pool =
+        |it: &Network| it.is_ours && it.settings.pool() == Some(pool) && !is_for_swarm(facts, it);
     if let Some(other) = networks.find(|it| it.name == name || has_pool(it)) {
         let reason = match other.name == name {
             true => format!("{engine} has another network with that name"),
@@ -122,11 +129,12 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
         };
         let other = argument(&other.name, &other.id);
         let remedy = format!(
-            "run `{engine} network rm {other}` on this host, or `networkdb network rm {name}`"
+            "run `{engine} network rm {other}` on this host, or `networkdb network rm {}`",
+            definition.name
         );
         return missing(reason, remedy);
     }
-    let (id, memory) = (definition.id(), facts.memory);
+    let memory = facts.memory;
     let mut earlier = memory
         .bound
         .iter()
@@ -153,7 +161,7 @@ fn gateway_overlaps(facts: Facts<'_>, plan: &mut Plan) {
     for gateway in networks.iter().filter(|it| it.is_gateway) {
         for network in networks
             .iter()
-            .filter(|it| it.is_ours && !it.settings.internal)
+            .filter(|it| it.is_ours && !it.settings.internal && !is_for_swarm(facts, it))
         {
             if let Some((own, theirs)) = network.settings.overlap(&gateway.settings.subnets) {
                 let (name, other) = (&network.name, &gateway.name);
@@ -241,7 +249,8 @@ impl<'a> Found<'a> {
         }
         // Docker before version 25 can create two networks with one name at the same moment.
         let is_second = plan.bound.values().any(|other| other == id);
-        let has_lost_name = facts.definitions.find(name) != Some(definition);
+        let has_lost_name = facts.definitions.find(definition.name.as_str()) != Some(definition)
+            || *name != definition.local_name();
         plan.bound.insert(network.id.clone(), id.clone());
         let remove = Action::RemoveNetwork(network.id.clone());
         if let Some(reason) = &network.unsupported {
@@ -413,15 +422,15 @@ fn is_copy(own: &Settings, wanted: &Settings) -> bool {
     own == *wanted
 }
 
-fn uses(container: &Container, network: &Network) -> bool {
+pub(super) fn uses(container: &Container, network: &Network) -> bool {
     container.attachments.iter().any(|it| it.is_in(network))
 }
 
 /// Returns the key of all steps for networks with a name, so that they run one after the other.
-fn key(name: &str) -> String {
+pub(super) fn key(name: &str) -> String {
     format!("network/{name}")
 }
 
-fn subject(name: &str) -> Subject {
+pub(super) fn subject(name: &str) -> Subject {
     Subject::Network(name.to_owned())
 }

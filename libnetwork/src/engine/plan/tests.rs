@@ -6,6 +6,8 @@ use super::*;
 use crate::dns::Origin;
 use crate::engine::{Attachment, Container, Network};
 
+mod swarm;
+
 /// The facts of a host whose cluster has the network `app`.
 struct Host {
     snapshot: Snapshot,

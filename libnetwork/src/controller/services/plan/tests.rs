@@ -51,7 +51,7 @@ fn labels_define_a_service_with_the_ports_that_are_free() {
         &[member("80:8,81:9")],
         None,
     );
-    assert!(matches!(step, Some(Step::Define(_, _, free)) if free == ports("80:8")));
+    assert!(matches!(step, Some(Step::Define(_, _, free)) if free.ports == ports("80:8")));
     assert!(
         faults.ends_with("c1: port 81/tcp belongs to service db of network app"),
         "{faults}"

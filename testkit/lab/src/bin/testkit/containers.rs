@@ -18,8 +18,8 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Programs that the images contain.
 const PROGRAMS: [&str; 4] = ["networkdb", "networkdb-test", "diagnosticClient", "ssd"];
 
-/// Images that contain only those programs; `support` needs a base image of a distribution.
-const TARGETS: [&str; 4] = ["networkdb", "client", "ssd", "e2e"];
+/// Images that contain only those programs; the others need a base image of a distribution.
+const TARGETS: [&str; 3] = ["networkdb", "client", "e2e"];
 
 /// Target triple of the programs.
 const TRIPLE: &str = "x86_64-unknown-linux-gnu";
