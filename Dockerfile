@@ -1,17 +1,20 @@
-# Images of the programs. Most contain one static program and nothing else.
+# Images of the programs.
 #
-#   docker build -t networkdb .                          the agent
-#   docker build -t networkdb-client --target client .   diagnosticClient
-#   docker build -t networkdb-ssd --target ssd .         ssd
-#   docker build -t networkdb-support --target support . networkdb support, with the tools that it runs
-#   docker build -t networkdb-datapath --target datapath . the agent, with nft for load balancing
-#   docker build -t networkdb-e2e --target e2e .         networkdb-test, server and client
+#   docker build -t networkdb .                                 the agent
+#   docker build -t networkdb-datapath --target datapath .      the agent, with nft for load balancing
+#   docker build -t networkdb-client --target client .          diagnosticClient
+#   docker build -t networkdb-diagnostic --target diagnostic .  a shell, diagnosticClient, and an agent that only observes
+#   docker build -t networkdb-ssd --target ssd .                ssd
+#   docker build -t networkdb-support --target support .        networkdb support, with the tools that it runs
+#   docker build -t networkdb-e2e --target e2e .                networkdb-test, server and client
 #
-# BuildKit builds only the stages that a target needs. To build without a registry, put the static programs into
-# ./programs and pass --build-arg PROGRAMS=given. Then only `support` and `datapath` need a base image: SUPPORT_IMAGE.
+# BuildKit builds only the stages that a target needs. To build without a registry, put the programs into ./programs and pass
+# --build-arg PROGRAMS=given. SUPPORT_IMAGE is the base of the images with tools. The others are empty: BARE_IMAGE can name one with
+# the libraries of programs that are not static.
 
 ARG RUST_IMAGE=rust:1.95-slim-bookworm
 ARG SUPPORT_IMAGE=debian:bookworm-slim
+ARG BARE_IMAGE=scratch
 ARG PROGRAMS=built
 
 FROM ${RUST_IMAGE} AS built
@@ -32,27 +35,38 @@ WORKDIR /empty
 FROM ${PROGRAMS} AS programs
 
 # The test service gossips on eth0 and serves HTTP on the given port. It needs no privileges.
-FROM scratch AS e2e
+FROM ${BARE_IMAGE} AS e2e
 COPY --from=programs /programs/networkdb-test /networkdb-test
 USER 65532:65532
 ENTRYPOINT ["/networkdb-test"]
 
-FROM scratch AS client
+FROM ${BARE_IMAGE} AS client
 COPY --from=programs /programs/diagnosticClient /diagnosticClient
 USER 65532:65532
 ENTRYPOINT ["/diagnosticClient"]
 
-# ssd gets all data from the agent and needs no privileges.
-FROM scratch AS ssd
+# `kill -HUP 1` starts the agent, and `networkdb up --join TOKEN` joins it to a cluster.
+FROM ${SUPPORT_IMAGE} AS diagnostic
+COPY --from=programs /programs/networkdb /programs/diagnosticClient /usr/local/bin/
+COPY agent/docker/diagnostic.sh /usr/local/bin/
+ENV DIND_CLIENT=true NETWORKDB_OBSERVER=true
+WORKDIR /usr/local/bin
+ENTRYPOINT ["diagnostic.sh"]
+
+# For the overlays of Docker, ssd runs as root and reads the rules in their namespaces.
+FROM ${SUPPORT_IMAGE} AS ssd
+RUN command -v iptables-save || { apt-get update && apt-get install -y --no-install-recommends iptables \
+    && rm -rf /var/lib/apt/lists/*; }
 COPY --from=programs /programs/ssd /ssd
-USER 65532:65532
 ENTRYPOINT ["/ssd"]
 
-# Runs as root, because it reads the network namespaces and kernel tables of the host.
+# Runs as root, because it reads the network namespaces and kernel tables of the host. With `-v /var/run:/var/run`, the archive is
+# written there.
 FROM ${SUPPORT_IMAGE} AS support
-RUN apt-get update && apt-get install -y --no-install-recommends iproute2 nftables ipvsadm iptables conntrack \
-    && rm -rf /var/lib/apt/lists/*
+RUN command -v ipvsadm || { apt-get update && apt-get install -y --no-install-recommends iproute2 nftables ipvsadm iptables conntrack \
+    procps kmod && rm -rf /var/lib/apt/lists/*; }
 COPY --from=programs /programs/networkdb /usr/local/bin/networkdb
+WORKDIR /var/run
 ENTRYPOINT ["networkdb", "support"]
 
 # The agent for --data-path on. Runs as root; load balancing needs nft.
@@ -66,7 +80,7 @@ CMD ["agent", "--help"]
 
 # The agent runs as an unprivileged user. Only --data-path on needs root with NET_ADMIN, SYS_ADMIN and NET_RAW
 # (--user 0 --privileged).
-FROM scratch AS networkdb
+FROM ${BARE_IMAGE} AS networkdb
 COPY --from=programs /programs/networkdb /networkdb
 COPY --from=programs --chown=65532:65532 /empty /var/lib/networkdb
 USER 65532:65532

@@ -1,6 +1,7 @@
 //! Access to the parts that connect containers, for routes and findings. The [daemon](crate::daemon) starts them one by one.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use agent::api::definitions::NetworkDefinition;
 use diagnostic::api::Problem;
@@ -13,7 +14,7 @@ use networkdb::{Key, NetworkId, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::sync::watch;
 
-use crate::engines::docker::Docker;
+use crate::engines::docker::{Docker, ID_MIN};
 
 /// The parts that have started.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +35,8 @@ pub(crate) struct HostEndpoints {
     pub(crate) definitions: Definitions,
     pub(crate) has_state_dir: bool,
     pub(crate) has_data_path: bool,
+    /// Unix socket of the diagnostic server.
+    pub(crate) socket: Option<PathBuf>,
     pub(crate) started: watch::Receiver<Started>,
 }
 
@@ -98,7 +101,7 @@ impl HostEndpoints {
             .collect()
     }
 
-    /// Returns the id of a network of the cluster for its name, or for its id in Docker.
+    /// Returns the id of a network of the cluster for its name, or for its id in Docker or in swarm.
     pub(crate) fn network_id(&self, name: &str) -> Option<NetworkId> {
         let is_attached = |id: &NetworkId| self.db.is_attached(id);
         // Other programs can use networks that are not defined, with any id.
@@ -106,7 +109,15 @@ impl HostEndpoints {
             return None;
         }
         let defined = self.definitions.known_networks();
-        let defined = defined.find(name).map(|network| network.id());
+        let is_named = |network: &&libnetwork::NetworkDefinition| {
+            network.swarm().is_some_and(|swarm| {
+                let has_id =
+                    name.len() >= ID_MIN && swarm.ids.iter().any(|id| id.starts_with(name));
+                has_id || swarm.name.as_str() == name || network.local_name() == name
+            })
+        };
+        let found = defined.find(name).or_else(|| defined.iter().find(is_named));
+        let defined = found.map(|network| network.id());
         defined.or_else(|| self.started.borrow().docker.as_ref()?.network(name))
     }
 

@@ -121,6 +121,7 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
         definitions: known,
         has_state_dir: keeps_state,
         has_data_path: data_path.is_some(),
+        socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
     };
     let for_containers = |it: &mut RunningDataPath| (it.source().path, it.take_shim());
@@ -337,7 +338,12 @@ async fn serve_containers(
             .follow_mtus(definitions.clone(), path.clone()),
     );
     let services = controller.clone().serve_services(definitions.clone(), path);
-    let docker = of_docker.map(|(shim, held)| (Docker::new(&controller, definitions, shim), held));
+    let docker = of_docker.map(|(shim, held)| {
+        (
+            Docker::new(&controller, definitions, shim, host.socket.clone()),
+            held,
+        )
+    });
     started.send_modify(|it| {
         it.controller = Some(controller.clone());
         it.docker = docker.as_ref().map(|(docker, _)| docker.clone());

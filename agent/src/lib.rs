@@ -1,12 +1,18 @@
 //! Types and calls that the programs `networkdb` and `ssd` and the system tests share.
 
 pub mod api;
+#[doc(hidden)]
+pub mod overlays;
 
 use std::time::Duration;
 
 use diagnostic::{Call, Client, ClientError};
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
+
+/// A second name of the agent's socket, in a directory that the container of `ssd` mounts.
+#[doc(hidden)]
+pub const SHARED_SOCKET: &str = "/var/run/docker/netns/networkdb.sock";
 
 /// Longest time for which a command waits for an agent that has just started, and the pause between two requests.
 const START_WAIT: Duration = Duration::from_secs(10);

@@ -84,6 +84,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Leave(args)) => return block_on(leave::run(&args)),
         Some(Command::Keygen) => keygen()?,
         Some(Command::Shim) => shim::run()?,
+        Some(Command::SwarmPlugin) => return block_on(engines::docker::swarm::forwarder::run()),
         Some(Command::Manual(args)) => write_manual(&args.dir)?,
         Some(Command::Engine(args)) => return block_on(engine::run(&args.action)),
         Some(Command::Network(args)) => return block_on(network::run(&args.action)),

@@ -51,6 +51,14 @@ pub struct NetworkDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub default_mtu: Option<u32>,
+    /// Its name in Docker swarm; absent if services of swarm do not use it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub swarm_name: Option<String>,
+    /// With `swarm_name`: the name under which Docker connects containers to it without a manager.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub local_name: Option<String>,
     /// Problems of a network that was just created or changed; absent if there are none, and in other answers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
@@ -103,6 +111,9 @@ pub struct NetworkRequest {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub aux_addresses: BTreeMap<String, IpAddr>,
+    /// Services of Docker swarm can use it. On a node of the swarm, the answer waits up to 45 s for that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub swarm: bool,
 }
 
 impl NetworkList {
@@ -128,6 +139,8 @@ impl NetworkDetails {
             aux_addresses: options.reserved,
             driver_options: options.driver,
             default_mtu: None,
+            swarm_name: None,
+            local_name: None,
             warnings: Vec::new(),
         }
     }
@@ -208,8 +221,11 @@ impl From<NetworkDefinition> for NetworkDetails {
 impl From<libnetwork::NetworkDefinition> for NetworkDetails {
     fn from(definition: libnetwork::NetworkDefinition) -> Self {
         let (options, default_mtu) = (definition.options(), definition.default_mtu());
+        let swarm = definition.swarm();
         Self {
             default_mtu,
+            local_name: swarm.as_ref().map(|_| definition.local_name()),
+            swarm_name: swarm.map(|swarm| swarm.name.into()),
             ..Self::new(definition.into(), options)
         }
     }
@@ -229,6 +245,7 @@ impl From<NewNetwork> for NetworkRequest {
             ip_ranges: Vec::new(),
             gateways: Vec::new(),
             aux_addresses: BTreeMap::new(),
+            swarm: false,
         }
     }
 }

@@ -170,6 +170,9 @@ pub(crate) enum Command {
     /// Standard input must be a listening Unix socket of the type SOCK_SEQPACKET. Exit codes: 0 nothing left to hold; 1 the
     /// input is not such a socket.
     Shim,
+    /// Run the plugin for swarm; Docker starts it
+    #[command(hide = true)]
+    SwarmPlugin,
 }
 
 #[derive(Clone, Debug, clap::Args)]

@@ -65,6 +65,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     };
     let mut new = NetworkRequest::from(new);
     (new.ip_ranges, new.gateways) = (args.ip_ranges.clone(), args.gateways.clone());
+    new.swarm = args.swarm;
     for (name, ip) in &args.aux_addresses {
         if new.aux_addresses.insert(name.clone(), *ip).is_some() {
             exit_with_usage(format!("--aux-address: the name {name:?} is given twice"));
@@ -78,6 +79,12 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     };
     if let Some(reason) = network.lacks(&wanted) {
         return Err(Refused(reason).into());
+    }
+    if let (Some(swarm), Some(local)) = (&network.swarm_name, &network.local_name) {
+        print_error(&format!(
+            "services use it with `--network {swarm}`. On a node of the swarm, `docker run --network {swarm}` needs a manager; \
+             `--network {local}` does not"
+        ));
     }
     print_written(&network, args.output)
 }
@@ -193,6 +200,9 @@ impl Inspected<'_> {
             print_line(&format!("  MTU:      {mtu}"));
         }
         print_line(&format!("  internal: {}", network.internal));
+        if let (Some(swarm), Some(local)) = (&details.swarm_name, &details.local_name) {
+            print_line(&format!("  swarm:    {swarm}; without a manager: {local}"));
+        }
         if !network.icc {
             print_line("  icc:      false");
         }

@@ -109,6 +109,25 @@ pub(super) fn ignored_by_old_hosts(
     }
 }
 
+/// Finds networks for swarm while `old` hosts are members. These have joined later, or were downgraded.
+pub(super) fn swarm_on_old_hosts(
+    networks: &Networks,
+    old: &UpgradeNeeded,
+    causes: &mut Vec<Cause>,
+) {
+    for network in networks.iter().filter(|it| it.swarm().is_some()) {
+        let (name, hosts) = (&network.name, old.host_list());
+        let text = format!(
+            "tasks of swarm cannot use network {name} on hosts with an older version: {hosts}"
+        );
+        let (subject, remedy) = (
+            format!("{}/swarm", network.id()),
+            "upgrade networkdb on these hosts",
+        );
+        causes.push(Cause::new(Kind::Definition, subject, text, remedy).after(RECORD_SECONDS));
+    }
+}
+
 /// Finds endpoints with an auxiliary address, which an old host has given out, or with the VIP of a service that cannot move.
 pub(super) fn misplaced(
     network: &NetworkDefinition,

@@ -90,6 +90,9 @@ pub(super) fn walk(
             definitions::ignored_by_old_hosts(network, &unprotected, &old, &mut facts.causes);
         }
     }
+    if let Err(old) = hosts.require(Capability::Swarm) {
+        definitions::swarm_on_old_hosts(&networks, &old, &mut facts.causes);
+    }
     facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
     definitions::conflicts(&networks, &mut facts.causes);
     definitions::orphans(&networks, &services, &mut facts.causes);

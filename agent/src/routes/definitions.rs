@@ -88,7 +88,7 @@ async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkList>,
     request_body = NetworkRequest, responses(
     (status = 200, description = "The network exists.", body = NetworkDetails),
     (status = 201, description = "The network was created.", body = NetworkDetails),
-    (status = 409, description = "Another network has the name, the VNI or some of the addresses; or hosts would ignore the address options.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another network has the name, the VNI or some of the addresses; or older hosts would ignore the address options or `swarm`.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
@@ -98,36 +98,18 @@ async fn create_network(
     State(all): State<Networks>,
     JsonBody(request): JsonBody<NetworkRequest>,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
-    let (new, options) = request.into_parts();
+    let (is_for_swarm, (new, options)) = (request.swarm, request.into_parts());
     let has_options = options != NetworkOptions::default();
     if has_options {
         check_options(&all.definitions, &new, &options).await?;
     }
     if new.driver != definitions::overlay() {
-        return create_on_host(&all, new).await;
+        return match is_for_swarm {
+            true => Err(Problem::shape("swarm: needs the driver overlay")),
+            false => create_on_host(&all, new).await,
+        };
     }
-    if !new.icc {
-        return Err(Problem::shape(
-            "icc: only a network of this host can separate its containers",
-        ));
-    }
-    if let Some(other) = all.host.network(new.name.as_str()) {
-        return Err(Problem::defined(format!(
-            "this host has a network {}",
-            other.name
-        )));
-    }
-    if all
-        .host
-        .docker()
-        .is_ok_and(|it| it.has_swarm_network(new.name.as_str()))
-    {
-        // Its workers would get ours first, and then refuse the tasks of swarm.
-        return Err(Problem::defined(format!(
-            "swarm has a network {}",
-            new.name
-        )));
-    }
+    check_for_cluster(&all.host, &new)?;
     let wanted = NetworkSettings {
         mtu: new.mtu,
         internal: new.internal,
@@ -140,7 +122,10 @@ async fn create_network(
         subnets: new.subnets,
         settings,
     };
-    let created = all.definitions.create_network_with(&new, &options).await;
+    let created = match is_for_swarm {
+        true => all.definitions.create_swarm_network(&new, &options).await,
+        false => all.definitions.create_network_with(&new, &options).await,
+    };
     let (created, unstored) = match created {
         Err(CreateError::Consent(ConsentError::Write(WriteError::NotStored { reason }))) => {
             let definition = all.definitions.network(new.name.as_str()).await;
@@ -158,7 +143,33 @@ async fn create_network(
     }
     let mut details = with_warnings(&all.definitions, &created.definition, unstored).await?;
     details.warnings.extend(details.lacks(&wanted));
+    if is_for_swarm && let Ok(docker) = all.host.docker() {
+        details
+            .warnings
+            .extend(docker.await_swarm(&created.definition).await);
+    }
     Ok((reply::<_, NetworkDetails>(created).0, Json(details)))
+}
+
+/// Refuses what a network of the cluster cannot have.
+fn check_for_cluster(host: &HostEndpoints, new: &definitions::NewNetwork) -> Result<(), Problem> {
+    let name = new.name.as_str();
+    if !new.icc {
+        return Err(Problem::shape(
+            "icc: only a network of this host can separate its containers",
+        ));
+    }
+    if let Some(other) = host.network(name) {
+        return Err(Problem::defined(format!(
+            "this host has a network {}",
+            other.name
+        )));
+    }
+    if host.docker().is_ok_and(|it| it.has_swarm_network(name)) {
+        // Its workers would get ours first, and then refuse the tasks of swarm.
+        return Err(Problem::defined(format!("swarm has a network {name}")));
+    }
+    Ok(())
 }
 
 /// Creates a network of this host.
@@ -330,11 +341,13 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
     match error {
         CreateError::Undefined(error) => Problem::undefined(error),
         CreateError::Config(error) => Problem::shape(error),
-        CreateError::Vip(_) | CreateError::ReservedName(_) | CreateError::Options(_) => {
-            Problem::shape(error)
-        }
+        CreateError::Vip(_)
+        | CreateError::ReservedName(_)
+        | CreateError::Options(_)
+        | CreateError::SwarmName(_) => Problem::shape(error),
         CreateError::Consent(ConsentError::Write(error)) => error.into(),
         CreateError::Attach(error) => error.into(),
+        CreateError::Change(error) => change_problem(*error),
         CreateError::VipInUse(error) => Problem::address_taken(error),
         CreateError::Upgrade(error) => Problem::upgrade_needed(error),
         CreateError::Closed(error) => error.into(),

@@ -94,6 +94,9 @@ impl HostEndpoints {
             Some(docker) => {
                 if let Err(error) = docker.remove().await {
                     warn!(%error, "cannot remove the networks from Docker");
+                    if let Err(error) = docker.remove_plugin().await {
+                        warn!(%error, "cannot remove the plugin for swarm from Docker");
+                    }
                 }
             }
             None => {}

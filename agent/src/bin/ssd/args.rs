@@ -16,6 +16,10 @@ use diagnostic::flags::{self, ServerArgs};
 /// bytes, big-endian), the key, and the same for the value. Keys of all tables that differ from those of this node are
 /// listed. Needs no data path.
 ///
+/// An overlay of Docker's own driver needs no agent, but root and Docker's socket. ssd compares Docker's view with IPVS, the rules
+/// of published ports and the forwarding entries, and on a manager with the tasks. It changes nothing, and prints the command that
+/// repairs each difference. There, gossip-consistency needs a manager: it runs an image with ssd once on each node.
+///
 /// Exit codes: 0 no findings; 1 findings, or different nodes; 2 wrong usage; 3 a check failed.
 #[derive(Debug, Parser)]
 #[command(name = "ssd", version = env!("NETWORKDB_VERSION"))]
@@ -28,7 +32,10 @@ pub(crate) struct Args {
     pub(crate) command: Option<Command>,
     #[command(flatten)]
     pub(crate) server: ServerArgs,
-    /// Repair the differences, and check again
+    /// Image with ssd for gossip-consistency on an overlay of Docker [default: that of this container, else networkdb-ssd]
+    #[arg(long, value_name = "IMAGE")]
+    pub(crate) image: Option<String>,
+    /// Repair the differences, and check again; not for the overlays of Docker
     #[arg(long)]
     pub(crate) repair: bool,
     /// Print one JSON document instead of text

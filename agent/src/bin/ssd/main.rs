@@ -1,10 +1,11 @@
 //! `ssd`, the Swarm service driller: compares the services in the tables with the load balancing of the kernel, or the
 //! contents of a network's nodes. It prints the lines of Docker's script of the same name.
 //!
-//! All data comes from the agent of this host, so `ssd` needs no privileges. `verify` and `gossip` evaluate its answers, and
-//! `print` formats the results.
+//! For our networks all data comes from the agent of this host, so `ssd` needs no privileges. `verify` and `gossip` evaluate its
+//! answers, and `print` formats the results. `docker` checks the overlays of Docker's own driver.
 
 mod args;
+mod docker;
 mod gossip;
 mod print;
 mod verify;
@@ -13,16 +14,18 @@ mod verify;
 mod tests;
 
 use std::io::Write as _;
+use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use agent::api::definitions::NetworkDefinition;
 use agent::api::{Services, Status, balanced, repair_services};
-use anyhow::{Context as _, Result, bail};
+use agent::{SHARED_SOCKET, overlays};
+use anyhow::{Context as _, Result, anyhow, bail};
 use diagnostic::api::{Consistency, Node};
-use diagnostic::{Client, ClientError};
+use diagnostic::{Client, ClientError, ServerAddr};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::args::{Args, Command};
 use self::gossip::{GossipCheck, TABLE};
@@ -32,6 +35,9 @@ use self::verify::NetworkCheck;
 const ATTEMPTS: usize = 3;
 /// Delay between checks: longer than a change takes to reach the kernel or the other nodes.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// Longest wait for an agent that may not be needed.
+const AGENT_MAX: Duration = Duration::from_secs(3);
 
 /// Result of a run, which determines the exit code.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -57,21 +63,56 @@ impl From<Verdict> for ExitCode {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let mut args = Args::read();
-    let agent = match args.server.client() {
-        Ok(client) => client.with_keep_alive(),
-        Err(error) => {
-            print_error(&error.to_string());
-            return Verdict::Unchecked.into();
-        }
-    };
-    match run(&agent, &mut args).await {
-        Ok(verdict) => verdict.into(),
-        Err(error) => {
-            print_error(&agent::describe(&agent, &error));
-            Verdict::Unchecked.into()
-        }
+    let verdict = dispatch(Args::read()).await.unwrap_or_else(|error| {
+        print_error(&format!("{error:#}"));
+        Verdict::Unchecked
+    });
+    verdict.into()
+}
+
+/// Asks the agent, unless the network is an overlay of Docker.
+async fn dispatch(mut args: Args) -> Result<Verdict> {
+    if let (Ok(node), Some(network)) = (std::env::var(overlays::nodes::NODE), &args.network) {
+        return docker::answer(network, &node).await;
     }
+    let (is_given, mut agent) = (args.server.agent.is_some(), args.server.client()?);
+    if !is_given
+        && matches!(agent.addr(), ServerAddr::Tcp(..))
+        && UnixStream::connect(SHARED_SOCKET).is_ok()
+    {
+        agent = Client::new(ServerAddr::Unix(SHARED_SOCKET.into()));
+    }
+    let (agent, mut of_docker) = (agent.with_keep_alive(), String::new());
+    let has_network = || timeout(AGENT_MAX, has_network(&agent, args.network.as_deref()));
+    if !is_given && has_network().await != Ok(true) {
+        match docker::select(args.network.as_deref()).await {
+            Ok(selected) => {
+                print_error(&format!("asking Docker at {}", overlays::SOCKET));
+                return selected.run(&args).await;
+            }
+            Err(error) => of_docker = format!("\nssd: Docker: {error:#}"),
+        }
+    } else if !is_given {
+        print_error(&format!("asking the networkdb agent at {}", agent.addr()));
+    }
+    match run(&agent, &mut args).await {
+        Ok(verdict) => Ok(verdict),
+        Err(error) => Err(anyhow!("{}{of_docker}", agent::describe(&agent, &error))),
+    }
+}
+
+/// Returns true if an agent answers, and has the network if one is given.
+async fn has_network(agent: &Client, network: Option<&str>) -> bool {
+    let Some(network) = network else {
+        return agent.call(&Node::get()).await.is_ok();
+    };
+    let has_ingress = |it: Services| it.networks.iter().any(|it| it.ingress);
+    agent.call(&NetworkDefinition::get(network)).await.is_ok()
+        || agent
+            .call(&diagnostic::api::Network::get(network))
+            .await
+            .is_ok()
+        || network == "ingress" && agent.call(&Services::get()).await.is_ok_and(has_ingress)
 }
 
 async fn run(agent: &Client, args: &mut Args) -> Result<Verdict> {

@@ -32,15 +32,7 @@ pub(crate) fn network(check: &NetworkCheck) -> Vec<String> {
         return lines;
     }
     let results = results(check);
-    let mut containers = container_names(check);
-    if containers.len() > 1 && containers.len() * results.len() > REPEATED_MAX {
-        containers = vec![format!(
-            "{} and {} more",
-            containers[0],
-            containers.len() - 1
-        )];
-    }
-    for container in containers {
+    for container in abridged(container_names(check), results.len()) {
         lines.push(format!("Verifying container {container}..."));
         lines.extend(results.iter().cloned());
     }
@@ -56,6 +48,18 @@ pub(crate) fn network(check: &NetworkCheck) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Returns one name for all containers if each would repeat many lines.
+pub(crate) fn abridged(containers: Vec<String>, lines: usize) -> Vec<String> {
+    match containers.len() > 1 && containers.len() * lines > REPEATED_MAX {
+        true => vec![format!(
+            "{} and {} more",
+            containers[0],
+            containers.len() - 1
+        )],
+        false => containers,
+    }
 }
 
 /// Returns the containers to print results for. All containers of a host share one namespace, so their results are the

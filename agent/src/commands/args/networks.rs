@@ -62,6 +62,10 @@ pub(crate) struct CreateNetworkArgs {
     /// Containers reach nothing outside of the network
     #[arg(long)]
     pub(crate) internal: bool,
+    /// Services of Docker swarm can use it. In Docker it is then also NAME-local, which needs no manager; an existing network keeps
+    /// its name, and swarm gets it as NAME-swarm
+    #[arg(long)]
+    pub(crate) swarm: bool,
     /// Containers reach each other; false only with --driver bridge
     #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
     pub(crate) icc: bool,

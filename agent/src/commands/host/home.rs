@@ -157,7 +157,7 @@ impl Home {
                 "network-diagnostic-port",
                 free_port(DIAGNOSTIC_PORT, Ipv4Addr::LOCALHOST)?.into(),
             ),
-            ("data-path", json!("on")),
+            ("data-path", json!(if is_observer() { "off" } else { "on" })),
             ("join", json!([])),
         ];
         Ok(Config::from_iter(
@@ -188,6 +188,11 @@ impl Home {
         drop(fs::remove_dir(&self.0));
         Ok(())
     }
+}
+
+/// Returns true in the diagnostic image. Its agent has no data path, so it changes nothing on its host.
+pub(super) fn is_observer() -> bool {
+    std::env::var_os("NETWORKDB_OBSERVER").is_some()
 }
 
 /// Returns the settings that joining hosts inherit. A token cannot set others, such as paths.

@@ -38,6 +38,15 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     let token = token_input::token(args)?;
     check_root("up")?;
     let home = Home::default();
+    if home::is_observer()
+        && token
+            .as_ref()
+            .is_some_and(|it| home.check_token(it).is_err())
+    {
+        // It has no data, and its first `up` has only started the diagnostic server.
+        home.client().call(&agent::api::leave(false)).await?;
+        super::remove()?;
+    }
     start(&home, args, token.as_ref(), &[]).await?;
     let has_joined = token.is_none() || wait_for_member(&home).await;
     let hint = match service::has_systemd() {
@@ -46,7 +55,14 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     };
     print_line(&format!("This host is up.{hint}"));
     print_line(&describe_address(&home).await?);
-    connect_engines(&home).await;
+    if home::is_observer() {
+        let port = home.settings().network_diagnostic_port.unwrap_or_default();
+        print_line(&format!(
+            "It only observes. Its diagnostic server listens on port {port}."
+        ));
+    } else {
+        connect_engines(&home).await;
+    }
     let has_findings = print_findings(&home).await;
     if let Some(token) = token.filter(|_| !has_joined) {
         let members = token.members.join(" or ");
@@ -57,6 +73,9 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
             ),
         });
         return Ok(ExitCode::FAILURE);
+    }
+    if home::is_observer() {
+        return Ok(ExitCode::SUCCESS);
     }
     print_line(
         "Traffic of containers between hosts is not encrypted yet.\n\nTo add another host, run this there. It calls sudo itself:",
@@ -259,6 +278,7 @@ async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
     loop {
         match agent::call(&home.client(), &AttachedEndpoints::get()).await {
             Ok(_) => return Ok(()),
+            Err(ClientError::Refused(_)) if home::is_observer() => return Ok(()),
             Err(ClientError::Refused(problem)) => bail!("{problem}"),
             Err(_) if waited < START_MAX => started.check(home)?,
             Err(error) => {

@@ -15,9 +15,10 @@ const NAMESPACES_MAX: usize = 500;
 const LOG_LINES: usize = 2_000;
 
 /// Directories of named network namespaces, with their names in the archive.
-const NAMESPACE_DIRS: [(&str, &str); 2] = [
+const NAMESPACE_DIRS: [(&str, &str); 3] = [
     ("netns", "/var/run/netns"),
     ("docker", "/var/run/docker/netns"),
+    ("networkdb", "/var/run/networkdb/netns"),
 ];
 
 /// A named network namespace.
@@ -140,7 +141,8 @@ fn namespaces_in(dirs: &[(&str, PathBuf)], own: Option<(u64, u64)>) -> Namespace
             let Some(identity) = identity(&file) else {
                 continue;
             };
-            if !seen.insert(identity) {
+            // The file of an ended namespace remains, but is on another device.
+            if own.is_some_and(|own| own.0 != identity.0) || !seen.insert(identity) {
                 continue;
             }
             if all.found.len() == NAMESPACES_MAX {

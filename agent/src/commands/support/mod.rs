@@ -1,17 +1,18 @@
 //! `networkdb support`: collects diagnostic data of the agent and of this host in one archive, and prints a summary.
 //!
 //! `collect` stores the responses of the agent, `host` lists the commands for the kernel state, and `command` runs them.
-//! `scrub` removes keys from every text. `summary` prints the findings of the agent.
+//! `docker` adds the networks of Docker. `scrub` removes keys from every text. `summary` prints the findings of the agent.
 
 mod archive;
 mod collect;
 mod command;
+mod docker;
 mod host;
 mod scrub;
 mod summary;
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -52,7 +53,8 @@ async fn collect(args: &SupportArgs) -> Result<ExitCode> {
     let stamp = stamp(time);
     let name = format!("networkdb-support-{}-{stamp}", names::file(&host));
     let output = args.output.clone();
-    let output = output.unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
+    // In a container, the user does not know the current directory.
+    let output = output.map_or_else(|| std::path::absolute(format!("{name}.tar.gz")), Ok)?;
     let mut archive = Archive::create(&output, &top(&output, &name), time, scrubber(args)?)?;
     let mut facts = Facts::default();
 
@@ -63,6 +65,7 @@ async fn collect(args: &SupportArgs) -> Result<ExitCode> {
     if let Some(path) = &args.config {
         add_config(path, &mut archive, &mut facts)?;
     }
+    docker::add(&mut archive, &mut facts, args.redact).await?;
     add_host(&mut archive, &mut facts).await?;
     if archive.omitted() > 0 {
         let count = archive.omitted();

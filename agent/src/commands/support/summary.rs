@@ -29,6 +29,8 @@ pub(super) struct Facts {
     pub(super) networks: Vec<NetworkFacts>,
     /// The findings of the agent.
     pub(super) findings: Vec<Finding>,
+    /// The differences in the overlays of Docker.
+    pub(super) of_docker: Vec<String>,
     pub(super) host: HostFacts,
 }
 
@@ -128,7 +130,7 @@ pub(super) fn exit_code(facts: &Facts) -> u8 {
     let is_silent = |(_, peer): (&str, &CheckedPeer)| peer.outcome == OutcomeName::Failed;
     if facts.unreachable.is_some() {
         3
-    } else if !facts.findings.is_empty() {
+    } else if !facts.findings.is_empty() || !facts.of_docker.is_empty() {
         1
     } else if !facts.unanswered.is_empty() || facts.peers().any(is_silent) {
         3
@@ -149,16 +151,18 @@ pub(super) fn render(head: &str, facts: &Facts, redact: bool) -> String {
         };
         lines.push(format!("FLAG {}", line(&finding.to_string())));
     }
+    let of_docker = facts.of_docker.iter().take(LINES_MAX);
+    lines.extend(of_docker.map(|it| format!("FLAG {}", line(it))));
     let remarks = remarks(facts);
     for remark in remarks.iter().take(LINES_MAX) {
         lines.push(format!("INFO {remark}"));
     }
-    for count in [facts.findings.len(), remarks.len()] {
+    for count in [facts.findings.len(), facts.of_docker.len(), remarks.len()] {
         if let Some(more @ 1..) = count.checked_sub(LINES_MAX) {
             lines.push(format!("INFO and {more} more"));
         }
     }
-    lines.push(match facts.findings.len() {
+    lines.push(match facts.findings.len() + facts.of_docker.len() {
         1 => "1 finding\n".into(),
         count => format!("{count} findings\n"),
     });

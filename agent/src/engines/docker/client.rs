@@ -9,7 +9,8 @@ use bollard::{API_DEFAULT_VERSION, body_full};
 use bytes::Bytes;
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
-use libnetwork::engine::{Engine, EngineError, Snapshot};
+use libnetwork::cluster::Definitions;
+use libnetwork::engine::{Engine, EngineError, Snapshot, SwarmChange};
 use networkdb::Table;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -30,13 +31,15 @@ pub(super) struct Client {
     changed: Arc<Notify>,
     /// The subnets of networks for which the user gave only a size, by id. Docker before version 29 shows them as `0.0.0.0/24`.
     subnets: Table<Vec<IpNet>>,
+    definitions: Definitions,
 }
 
 impl Client {
-    pub(super) fn new(subnets: Table<Vec<IpNet>>) -> Self {
+    pub(super) fn new(subnets: Table<Vec<IpNet>>, definitions: &Definitions) -> Self {
         Self {
             observer: Mutex::default(),
             changed: Arc::default(),
+            definitions: definitions.clone(),
             subnets,
         }
     }
@@ -111,6 +114,10 @@ impl Engine for Client {
         let Some(daemon) = self.running()? else {
             return Ok(None);
         };
+        let known = self.definitions.known_networks();
+        daemon
+            .swarm
+            .set_wanted(known.iter().any(|it| it.swarm().is_some()));
         let mut snapshot = daemon.snapshot(refresh).await.map_err(failure)?;
         for network in &mut snapshot.networks {
             if let Ok(Some(stored)) = self.subnets.get(&network.id) {
@@ -174,9 +181,13 @@ impl Engine for Client {
         daemon.container_changed(container);
         connected.map_err(failure)
     }
+
+    async fn change_swarm(&self, change: &SwarmChange) -> Result<(), EngineError> {
+        self.apply_to_swarm(change).await
+    }
 }
 
-fn failure(error: Error) -> EngineError {
+pub(super) fn failure(error: Error) -> EngineError {
     if let Error::DockerResponseServerError { message, .. } = error {
         return EngineError::Refused(message);
     }

@@ -10,10 +10,11 @@ use bollard::models::{
 };
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
-use libnetwork::engine::{Attachment, Container, Health, Network, Settings};
+use libnetwork::engine::{Attachment, Container, Health, Network, Settings, Task};
 use libnetwork::services::LABEL_PREFIX;
 use serde_json::{Value, json};
 
+use super::swarm::PLUGIN;
 use super::{DRIVER, REFUSED, options, process};
 
 /// Texts in Docker's errors that mean that a container could not start because of a driver: in refusals of this agent and of
@@ -34,7 +35,13 @@ pub(super) fn network(found: models::Network) -> Network {
     network.id = found.id.unwrap_or_default();
     network.name = found.name.unwrap_or_default();
     network.is_global = found.scope.as_deref() == Some("swarm");
-    network.is_ours = found.driver.as_deref() == Some(DRIVER) && !network.is_global;
+    network.is_ours =
+        found.driver.as_deref() == Some(if network.is_global { PLUGIN } else { DRIVER });
+    network.is_config = found.config_only == Some(true);
+    network.config_from = found
+        .config_from
+        .and_then(|it| it.network)
+        .filter(|it| !it.is_empty());
     network.is_gateway = network.name == GATEWAY;
     let settings = &mut network.settings;
     settings.internal = found.internal == Some(true);
@@ -114,7 +121,7 @@ pub(super) fn copy(network: &NetworkDefinition) -> Value {
         pool
     });
     json!({
-        "Name": network.name,
+        "Name": network.local_name(),
         "Driver": DRIVER,
         // Without it, Docker before version 25 creates a second network with the name.
         "CheckDuplicate": true,
@@ -123,6 +130,43 @@ pub(super) fn copy(network: &NetworkDefinition) -> Value {
         "IPAM": {"Driver": DRIVER, "Config": pools.collect::<Vec<_>>()},
         "Options": options::of_copy(&network.id(), &settings),
         "Labels": settings.labels,
+    })
+}
+
+/// Returns the same for the copy that has the name of the network in swarm.
+pub(super) fn stand_in(network: &NetworkDefinition) -> Value {
+    let mut request = copy(network);
+    request["Name"] = json!(network.swarm().map(|it| it.name));
+    let pools = request["IPAM"]["Config"]
+        .as_array_mut()
+        .into_iter()
+        .flatten();
+    for pool in pools.filter_map(Value::as_object_mut) {
+        // Docker would request them like the address of a container. No container gets them in any case.
+        pool.remove("AuxiliaryAddresses");
+    }
+    request
+}
+
+/// Returns the same for the network from which swarm takes the settings on this node.
+pub(super) fn config(network: &NetworkDefinition) -> Value {
+    let mut request = stand_in(network);
+    request["Name"] = json!(network.config_name());
+    (request["Driver"], request["Internal"]) = (json!("null"), json!(false));
+    request["ConfigOnly"] = json!(true);
+    request
+}
+
+/// Returns the same for the network of the swarm.
+pub(super) fn global(network: &NetworkDefinition) -> Value {
+    json!({
+        "Name": network.swarm().map(|it| it.name),
+        "Driver": PLUGIN,
+        "CheckDuplicate": true,
+        "Scope": "swarm",
+        "Attachable": true,
+        "Internal": network.internal,
+        "ConfigFrom": {"Network": network.config_name()},
     })
 }
 
@@ -198,9 +242,11 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
     let is_well = matches!(container.health, None | Some(Health::Healthy));
     container.is_ready = container.is_running && is_well;
     let labels = found.config.and_then(|it| it.labels).into_iter().flatten();
-    container.labels = labels
-        .filter(|(key, _)| key.starts_with(LABEL_PREFIX))
-        .collect();
+    container.labels = labels.collect();
+    container.task = task(&container.labels);
+    container
+        .labels
+        .retain(|key, _| key.starts_with(LABEL_PREFIX));
     container.is_refused =
         has_policy && state.running != Some(true) && REFUSALS.iter().any(|it| error.contains(it));
     container.attachments = attachments(settings.networks.into_iter().flatten());
@@ -211,6 +257,17 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         container.error = container.namespace.is_none().then(error);
     }
     (container, has_policy)
+}
+
+/// Returns the service of swarm in the labels of a container.
+fn task(labels: &BTreeMap<String, String>) -> Option<Task> {
+    let mut task = Task::default();
+    task.service
+        .clone_from(labels.get("com.docker.swarm.service.name")?);
+    let stack = labels.get("com.docker.stack.namespace");
+    let short_name = stack.and_then(|it| task.service.strip_prefix(it)?.strip_prefix('_'));
+    task.short_name = short_name.map(str::to_owned);
+    Some(task)
 }
 
 /// Describes the networks of a container, sorted by name.

@@ -185,7 +185,7 @@ impl Docker {
             .options
             .iter()
             .any(|it| it.contains_key(ADDRESS_TYPE));
-        if is_gateway || ip.is_some() && self.is_new(pool).await? {
+        if is_gateway || self.is_auxiliary(pool, ip).await? {
             // The definition of the network keeps containers from it.
             let ip = ip
                 .or_else(|| first_address(pool))
@@ -223,10 +223,15 @@ impl Docker {
         Ok(Address { address })
     }
 
-    /// Returns true while Docker creates its first network with a subnet. A second one is refused.
-    async fn is_new(&self, pool: IpNet) -> Result<bool> {
-        if !self.ipam.new.lock().contains_key(&pool) {
+    /// Returns true for an address that Docker requests while it creates a network. Only networks for swarm share their subnet.
+    async fn is_auxiliary(&self, pool: IpNet, ip: Option<IpAddr>) -> Result<bool> {
+        let Some(ip) = ip.filter(|_| self.ipam.new.lock().contains_key(&pool)) else {
             return Ok(false);
+        };
+        let known = self.definitions.known_networks();
+        let mut for_swarm = known.iter().filter(|it| it.swarm().is_some());
+        if for_swarm.any(|it| it.options().reserved.values().any(|other| *other == ip)) {
+            return Ok(true);
         }
         let snapshot = self.client.observe(false).await?.unwrap_or_default();
         let mut networks = snapshot.networks.iter();

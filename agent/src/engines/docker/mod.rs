@@ -11,6 +11,7 @@
 //! | `observer` | follows Docker's networks and containers |
 //! | `describe`, `options` | convert Docker's descriptions and options |
 //! | `process` | finds the daemon |
+//! | `swarm` | the plugin through which services of swarm use the networks |
 //!
 //! Docker requests an address before it names the container. So the endpoint begins in the namespace of the host. Docker moves its
 //! interface into the container, and the endpoint follows.
@@ -25,21 +26,23 @@ mod options;
 mod plugin;
 mod process;
 mod signals;
+pub(crate) mod swarm;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent::SHARED_SOCKET;
 use agent::api::engines::{Engine as Status, EngineState};
 use anyhow::{Result, anyhow};
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::Endpoint;
-use libnetwork::engine::Reconciler;
+use libnetwork::engine::{Reconciler, SwarmChange};
 use libnetwork::{Controller, Fault, Subject};
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::shim::{Entry, Shim};
@@ -47,7 +50,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tracing::info;
+use tracing::{debug, info};
 
 use self::client::Client;
 use self::ipam::Ipam;
@@ -57,7 +60,7 @@ pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 const REFUSED: &str = "networkdb agent";
 
 /// Length of the ids in the output of Docker.
-const ID_MIN: usize = 12;
+pub(crate) const ID_MIN: usize = 12;
 
 /// Name of our driver, and of its socket.
 const DRIVER: &str = "networkdb";
@@ -96,6 +99,8 @@ pub(crate) struct Docker {
     /// Why Docker cannot reach this process.
     unreachable: Arc<Mutex<Option<String>>>,
     shim: Shim,
+    /// Unix socket of the diagnostic server.
+    socket: Option<PathBuf>,
 }
 
 /// Returns the entry with Docker's socket if systemd has passed it to the shim.
@@ -117,11 +122,16 @@ impl Docker {
     }
 
     /// Creates the engine. [`Docker::run`] connects it.
-    pub(crate) fn new(controller: &Controller, definitions: &Definitions, shim: Shim) -> Self {
+    pub(crate) fn new(
+        controller: &Controller,
+        definitions: &Definitions,
+        shim: Shim,
+        socket: Option<PathBuf>,
+    ) -> Self {
         let setting = controller.table("engines");
         let stored = setting.get(DRIVER).ok().flatten();
         let is_connected = stored.is_none_or(|stored| stored.value);
-        let client = Arc::new(Client::new(controller.table("docker-subnets")));
+        let client = Arc::new(Client::new(controller.table("docker-subnets"), definitions));
         Self {
             reconciler: Reconciler::new(client.clone(), controller, definitions),
             definitions: definitions.clone(),
@@ -134,6 +144,7 @@ impl Docker {
             client,
             setting,
             shim,
+            socket,
         }
     }
 
@@ -187,9 +198,28 @@ impl Docker {
     /// Reports to the shim that this process runs, for example after a suspension.
     async fn report_life(&self) {
         loop {
+            if let Err(error) = self.share_socket() {
+                debug!(%error, "ssd in a container needs --net=host");
+            }
             sleep(LIFE_PERIOD).await;
             self.shim.set_text(plugin::AGENT, String::new());
         }
+    }
+
+    /// Links the socket of the diagnostic server into the directory that `ssd` mounts into its container.
+    fn share_socket(&self) -> io::Result<()> {
+        let shared = Path::new(SHARED_SOCKET);
+        let Some((socket, dir)) = self.socket.as_ref().zip(shared.parent()) else {
+            return Ok(());
+        };
+        let inode = fs::metadata(socket)?.ino();
+        if fs::metadata(shared).is_ok_and(|it| it.ino() == inode) || !process::runs_here() {
+            return Ok(());
+        }
+        fs::create_dir_all(dir)?;
+        // If it is not missing, the next call fails.
+        drop(fs::remove_file(shared));
+        fs::hard_link(socket, shared)
     }
 
     /// Gives the networks of the cluster to Docker again.
@@ -210,17 +240,30 @@ impl Docker {
     /// Removes the networks of the cluster from Docker. After an error, Docker is paused.
     pub(crate) async fn remove(&self) -> Result<()> {
         self.pause().await;
+        if let Ok(daemon) = self.client.daemon() {
+            // After an error, the last reading counts.
+            drop(daemon.swarm.read_plugin().await);
+        }
         self.reconciler
             .clear()
             .await
             .map_err(|error| anyhow!(error))?;
         self.setting.put(DRIVER, &false).await?;
+        fs::remove_file(SHARED_SOCKET).unwrap_or_default();
         let socket = self.shim.text(plugin::SOCKET);
         if socket.is_some_and(|text| text != OF_SYSTEMD) {
             self.shim.remove(plugin::SOCKET);
             fs::remove_file(SOCKET).unwrap_or_default();
         }
         Ok(())
+    }
+
+    /// Removes the plugin, also if tasks use it. Swarm then schedules none of them here.
+    pub(crate) async fn remove_plugin(&self) -> Result<()> {
+        Ok(self
+            .client
+            .apply_to_swarm(&SwarmChange::RemovePlugin)
+            .await?)
     }
 
     /// Returns the state of Docker, `None` if it does not run on this host.
@@ -232,6 +275,13 @@ impl Docker {
         let version = timeout(VERSION_MAX, self.client.version()).await;
         let version = version.ok().and_then(Result::ok);
         let is_connected = *self.is_connected.borrow();
+        // A network for swarm has two names.
+        let ours = self
+            .reconciler
+            .networks()
+            .into_iter()
+            .filter(|(it, _)| it.is_ours);
+        let ours = ours.map(|(it, of)| of.map_or(it.id, |id| id.to_string()));
         Some(Status {
             name: "docker".to_owned(),
             version: version.unwrap_or_else(|| "(starting)".to_owned()),
@@ -239,12 +289,7 @@ impl Docker {
                 true => EngineState::Connected,
                 false => EngineState::Removed,
             },
-            networks: self
-                .reconciler
-                .networks()
-                .iter()
-                .filter(|(it, _)| it.is_ours)
-                .count(),
+            networks: ours.collect::<BTreeSet<_>>().len(),
             endpoints: self.reconciler.endpoints().len(),
         })
     }
@@ -261,10 +306,10 @@ impl Docker {
             .1
     }
 
-    /// Returns true if a network of swarm has a name.
+    /// Returns true if a network of swarm with another driver has a name.
     pub(crate) fn has_swarm_network(&self, name: &str) -> bool {
         let mut networks = self.reconciler.networks().into_iter();
-        networks.any(|(it, _)| it.is_global && it.name == name)
+        networks.any(|(it, _)| it.is_global && !it.is_ours && it.name == name)
     }
 
     /// Waits until the latest changes in Docker have their effect.

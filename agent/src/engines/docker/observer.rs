@@ -18,10 +18,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
+use super::swarm::Follower;
 use super::{describe, signals};
 
-/// The events that change networks and containers.
-const EVENTS: [&str; 12] = [
+/// The events that change networks, containers and plugins.
+const EVENTS: [&str; 15] = [
+    "enable",
+    "disable",
+    "remove",
     "create",
     "start",
     "die",
@@ -42,6 +46,9 @@ const INSPECTIONS_MAX: u32 = 64;
 /// Longest wait for the first description of all containers.
 const FIRST_INSPECTIONS: Duration = Duration::from_secs(1);
 
+/// Longest wait for the list of networks in a swarm, if no event has announced a change. A manager without a quorum takes 20 s.
+const SWARM_LIST_MAX: Duration = Duration::from_secs(1);
+
 /// Number of removed networks that are remembered.
 const REMOVED_MAX: usize = 1_024;
 
@@ -57,6 +64,7 @@ pub(super) struct Observer {
     pub(super) api: bollard::Docker,
     /// Directory of the daemon in `/proc`.
     pub(super) process: PathBuf,
+    pub(super) swarm: Arc<Follower>,
     changed: Arc<Notify>,
     inspections: Semaphore,
     state: Mutex<State>,
@@ -102,6 +110,7 @@ impl Observer {
         let observer = Arc::new(Self {
             inspections: Semaphore::new(INSPECTIONS_MAX as usize),
             state: Mutex::default(),
+            swarm: Follower::new(api.clone(), Arc::clone(&changed)),
             api,
             process,
             changed,
@@ -116,7 +125,10 @@ impl Observer {
     }
 
     async fn follow(self: Arc<Self>, since: i64) {
-        let filters = [("type", &["container", "network"][..]), ("event", &EVENTS)];
+        let filters = [
+            ("type", &["container", "network", "plugin"][..]),
+            ("event", &EVENTS),
+        ];
         let filters = filters.map(|(name, values)| {
             (
                 name.to_owned(),
@@ -165,6 +177,9 @@ impl Observer {
     fn take(self: &Arc<Self>, event: EventMessage) {
         let actor = event.actor.unwrap_or_default();
         let id = actor.id.unwrap_or_default();
+        if event.typ == Some(EventMessageTypeEnum::PLUGIN) {
+            return self.swarm.refresh();
+        }
         if event.typ != Some(EventMessageTypeEnum::NETWORK) {
             return self.inspect(&mut self.state.lock(), id);
         }
@@ -177,6 +192,8 @@ impl Observer {
             removed.push_front(id);
         }
         self.networks_changed();
+        // A host that joins or leaves a swarm has no other event than that of the ingress network.
+        self.swarm.refresh();
     }
 
     /// Lists the networks again for the next snapshot.
@@ -274,17 +291,21 @@ impl Observer {
         let is_first = !self.state.lock().is_listed;
         if refresh || is_first {
             self.list_containers().await?;
-            self.state.lock().networks_listed = 0;
+            self.swarm.refresh();
         }
-        let (asked, is_current) = {
-            let mut state = self.state.lock();
-            (state.tick(), state.networks_listed > state.networks_changed)
+        let (is_current, is_in_swarm) = {
+            let state = self.state.lock();
+            let is_in_swarm = state.networks.iter().any(|it| it.is_global);
+            (state.networks_listed > state.networks_changed, is_in_swarm)
         };
-        if !is_current {
-            let found = self.api.list_networks(None).await?;
-            let mut state = self.state.lock();
-            state.networks = found.into_iter().map(describe::network).collect();
-            state.networks_listed = asked;
+        if !is_current || refresh && !is_in_swarm {
+            self.list_networks().await?;
+        } else if refresh {
+            let this = Arc::clone(self);
+            let listed = tokio::spawn(async move { this.list_networks().await });
+            if let Ok(Ok(listed)) = timeout(SWARM_LIST_MAX, listed).await {
+                listed?;
+            }
         }
         if is_first {
             // Those that take longer follow as changes.
@@ -303,6 +324,7 @@ impl Observer {
             .retain(|_, it| it.is_inspecting || it.container.is_some());
         snapshot.instance = self.process.display().to_string();
         snapshot.networks = state.networks.clone();
+        snapshot.swarm = self.swarm.known();
         snapshot.removed = state.removed.iter().cloned().collect();
         let containers = state.containers.iter().filter_map(|(id, known)| {
             let mut container = known.container.clone()?;
@@ -314,6 +336,17 @@ impl Observer {
         });
         snapshot.containers = containers.collect();
         Ok(snapshot)
+    }
+
+    async fn list_networks(&self) -> Result<(), Error> {
+        let asked = self.state.lock().tick();
+        let found = self.api.list_networks(None).await?;
+        let mut state = self.state.lock();
+        if asked > state.networks_listed {
+            state.networks = found.into_iter().map(describe::network).collect();
+            state.networks_listed = asked;
+        }
+        Ok(())
     }
 
     /// Inspects the containers that differ from Docker's list, and forgets those that it lacks.

@@ -138,20 +138,37 @@ impl Plugin {
             let _context = runtime.enter();
             UnixListener::from_std(socket)?
         };
-        let task = runtime.spawn(serve(listener, Arc::clone(&self.agent)));
+        let agent = Arc::clone(&self.agent);
+        let answer = move |call, body| answer(Arc::clone(&agent), call, body);
+        let task = runtime.spawn(serve(listener, answer));
         self.runtime = Some((runtime, task.abort_handle()));
         Ok(())
     }
 }
 
-async fn serve(listener: UnixListener, agent: Arc<Agent>) {
+/// Answers calls for ever. `answer` gets the name and the body of each.
+pub(super) async fn serve<F>(
+    listener: UnixListener,
+    answer: impl Fn(String, Bytes) -> F + Clone + Send + Sync + 'static,
+) where
+    F: Future<Output = Response<Full<Bytes>>> + Send,
+{
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(PAUSE).await;
             continue;
         };
-        let agent = Arc::clone(&agent);
-        let service = service_fn(move |request| answer(Arc::clone(&agent), request));
+        let answer = answer.clone();
+        let service = service_fn(move |request: Request<Incoming>| {
+            let answer = answer.clone();
+            async move {
+                let call = request.uri().path().trim_start_matches('/').to_owned();
+                Ok::<_, Infallible>(match receive(request.into_body()).await {
+                    Some(body) => answer(call, body).await,
+                    None => too_large(),
+                })
+            }
+        });
         tokio::spawn(async move {
             let served = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             // An error means that Docker has closed the connection.
@@ -160,18 +177,16 @@ async fn serve(listener: UnixListener, agent: Arc<Agent>) {
     }
 }
 
-async fn answer(
-    agent: Arc<Agent>,
-    request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
-    let call = request.uri().path().trim_start_matches('/').to_owned();
-    let Some(body) = receive(request.into_body()).await else {
-        let error = anyhow!("the request is larger than {BODY_MAX} bytes");
-        let mut response = Response::new(Full::from(refusal(&error)));
-        *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
-        return Ok(response);
-    };
-    let content = match call.as_str() {
+fn too_large() -> Response<Full<Bytes>> {
+    let error = anyhow!("the request is larger than {BODY_MAX} bytes");
+    let mut response = Response::new(Full::from(refusal(&error)));
+    *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
+    response
+}
+
+/// Returns the answer to a call that does not need the agent.
+pub(super) fn fixed_answer(call: &str) -> Option<Value> {
+    Some(match call {
         "Plugin.Activate" => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
         "NetworkDriver.GetCapabilities" => json!({"Scope": "local"}),
         "IpamDriver.GetCapabilities" => json!({}),
@@ -185,9 +200,18 @@ async fn answer(
         | "NetworkDriver.DeleteEndpoint"
         | "NetworkDriver.ProgramExternalConnectivity"
         | "NetworkDriver.RevokeExternalConnectivity" => json!({}),
+        _ => return None,
+    })
+}
+
+async fn answer(agent: Arc<Agent>, call: String, body: Bytes) -> Response<Full<Bytes>> {
+    if let Some(content) = fixed_answer(&call) {
+        return Response::new(Full::from(content.to_string()));
+    }
+    match call.as_str() {
         "IpamDriver.ReleaseAddress" | "IpamDriver.ReleasePool" => {
             agent.release(call, body);
-            json!({})
+            Response::new(Full::from("{}"))
         }
         "IpamDriver.RequestPool"
         | "IpamDriver.RequestAddress"
@@ -195,18 +219,15 @@ async fn answer(
         | "NetworkDriver.CreateEndpoint"
         | "NetworkDriver.Join" => {
             let answer = agent.request(&call, &body).await;
-            return Ok(Response::new(Full::from(
-                answer.unwrap_or_else(|error| refusal(&error)),
-            )));
+            Response::new(Full::from(answer.unwrap_or_else(|error| refusal(&error))))
         }
         _ => {
             let unknown = Full::from(json!({"Err": "unknown call"}).to_string());
             let mut response = Response::new(unknown);
             *response.status_mut() = StatusCode::NOT_FOUND;
-            return Ok(response);
+            response
         }
-    };
-    Ok(Response::new(Full::from(content.to_string())))
+    }
 }
 
 /// Returns a body, `None` if it is too large. One that breaks off is empty.

@@ -1,0 +1,112 @@
+//! Adds Docker's view of its networks, and checks its overlays as `ssd` does.
+//!
+//! Containers, services and tasks are left out: their environment often has secrets.
+
+use std::os::unix::net::UnixStream;
+
+use agent::overlays::{self, SOCKET};
+use anyhow::Result;
+use diagnostic::{Client, ServerAddr, UNRESERVED};
+use percent_encoding::utf8_percent_encode;
+use serde_json::Value;
+
+use super::archive::Archive;
+use super::summary::Facts;
+use super::{piece, progress};
+use crate::names;
+
+/// Does nothing on a host without Docker.
+pub(super) async fn add(archive: &mut Archive, facts: &mut Facts, redact: bool) -> Result<()> {
+    if UnixStream::connect(SOCKET).is_err() {
+        return Ok(());
+    }
+    progress(&format!("reading Docker at {SOCKET}"));
+    store("version", "/version", archive, facts).await?;
+    let Some(networks) = store("networks", "/networks", archive, facts).await? else {
+        return Ok(());
+    };
+    for network in networks.as_array().into_iter().flatten() {
+        let [name, id] = ["Name", "Id"].map(|key| network[key].as_str().unwrap_or_default());
+        let file = format!("networks/{}", names::file(&format!("{name}-{id:.12}")));
+        let target = format!(
+            "/networks/{}?verbose={}",
+            utf8_percent_encode(id, UNRESERVED),
+            !redact
+        );
+        store(&file, &target, archive, facts).await?;
+    }
+    if let Err(error) = check_overlays(archive, facts, redact).await {
+        facts
+            .unanswered
+            .push(("the overlays of Docker".to_owned(), format!("{error:#}")));
+    }
+    Ok(())
+}
+
+/// Stores an answer with all its members, also those that no version of bollard knows, and returns it.
+async fn store(
+    file: &str,
+    target: &str,
+    archive: &mut Archive,
+    facts: &mut Facts,
+) -> Result<Option<Value>> {
+    let (client, source) = (
+        Client::new(ServerAddr::Unix(SOCKET.into())),
+        format!("Docker {target}"),
+    );
+    let answer = client.get(target).await.map_err(anyhow::Error::from);
+    match answer.and_then(|it| Ok(serde_json::from_slice::<Value>(&it.body)?)) {
+        Ok(value) => {
+            archive.add(&piece(
+                &format!("docker/{file}.json"),
+                &source,
+                format!("{value:#}\n"),
+            ))?;
+            Ok(Some(value))
+        }
+        Err(error) => {
+            facts.unanswered.push((source, format!("{error:#}")));
+            Ok(None)
+        }
+    }
+}
+
+async fn check_overlays(archive: &mut Archive, facts: &mut Facts, redact: bool) -> Result<()> {
+    let docker = overlays::connect()?;
+    let networks = overlays::list(&docker).await?;
+    for report in overlays::check(&docker, &networks).await? {
+        let findings = &mut facts.of_docker;
+        let subject = format!("overlay {} of Docker", names::shown(&report.network));
+        facts.cut.extend(
+            report
+                .unchecked
+                .iter()
+                .map(|it| format!("{subject}: not checked: {it}")),
+        );
+        if redact {
+            let count = report.differences.len();
+            findings.extend(
+                (count > 0).then(|| format!("{subject} has {count} differences; ssd lists them")),
+            );
+            continue;
+        }
+        for it in &report.differences {
+            let service = it
+                .service
+                .as_ref()
+                .map(|name| format!("service {name}: "))
+                .unwrap_or_default();
+            findings.push(format!(
+                "{subject}: {service}{}; run: {}",
+                it.text, it.repair
+            ));
+        }
+        let path = format!("docker/ssd/{}.json", names::file(&report.network));
+        archive.add(&piece(
+            &path,
+            "ssd --json",
+            serde_json::to_string_pretty(&report)?,
+        ))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,125 @@
+//! Puts the plugin into Docker, and takes it out. It is a copy of this program, so no registry is needed.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use bollard::body_full;
+use bollard::errors::Error;
+use bollard::query_parameters::{CreatePluginOptions, EnablePluginOptions, RemovePluginOptions};
+use libnetwork::engine::EngineError;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+use serde_json::json;
+use tar::{Builder, Header};
+use tokio::task::spawn_blocking;
+use tracing::info;
+
+use super::super::client::failure;
+use super::PLUGIN;
+use super::forwarder::{HOST_DIR, SOCKET_DIR, SOCKET_NAME};
+
+/// This program, also after an upgrade has replaced its file.
+const PROGRAM: &str = "/proc/self/exe";
+
+/// Longest wait for Docker, which compresses the files.
+const CREATION_MAX: Duration = Duration::from_secs(300);
+
+/// Returns `None` if the plugin is missing, and true if it is enabled.
+pub(super) async fn state(api: &bollard::Docker) -> Result<Option<bool>, Error> {
+    match api.inspect_plugin(PLUGIN).await {
+        Ok(plugin) => Ok(Some(plugin.enabled)),
+        Err(Error::DockerResponseServerError {
+            status_code: 404, ..
+        }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Installs and enables the plugin, as far as that is not done.
+pub(super) async fn enable(api: &bollard::Docker) -> Result<(), EngineError> {
+    let state = state(api).await.map_err(failure)?;
+    if state.is_none() {
+        let archive = spawn_blocking(archive)
+            .await
+            .unwrap_or_else(|it| Err(it.into()));
+        let archive = archive.map_err(|error| EngineError::Refused(format!("{error:#}")))?;
+        let (api, name) = (api.clone().with_timeout(CREATION_MAX), PLUGIN.to_owned());
+        let created = api.create_plugin(CreatePluginOptions { name }, body_full(archive.into()));
+        created.await.map_err(failure)?;
+    }
+    if state != Some(true) {
+        let options = EnablePluginOptions { timeout: 30 };
+        api.enable_plugin(PLUGIN, Some(options))
+            .await
+            .map_err(failure)?;
+        info!(plugin = PLUGIN, "plugin for swarm enabled in Docker");
+    }
+    Ok(())
+}
+
+/// Removes the plugin, if Docker has it.
+pub(super) async fn remove(api: &bollard::Docker) -> Result<(), EngineError> {
+    let options = RemovePluginOptions { force: true };
+    // bollard expects a body, which Docker does not send.
+    let removed = api.remove_plugin(PLUGIN, Some(options)).await;
+    if state(api).await.map_err(failure)?.is_some() {
+        removed.map_err(failure)?;
+    }
+    Ok(())
+}
+
+/// Returns the files of the plugin as a tar archive.
+fn archive() -> Result<Vec<u8>> {
+    let config = json!({
+        "description": "Networks of NetworkDB for swarm. The agent installs and removes this plugin.",
+        "documentation": "man:networkdb(1)",
+        "entrypoint": ["/networkdb", "swarm-plugin"],
+        "workdir": "/",
+        "network": {"type": "none"},
+        "interface": {"types": ["docker.networkdriver/1.0"], "socket": SOCKET_NAME},
+        // bollard cannot read a plugin in which a list is null.
+        "mounts": [{"source": SOCKET_DIR, "destination": HOST_DIR, "type": "bind", "options": ["bind", "ro"], "settable": []}],
+        "env": [],
+        "args": {"settable": [], "value": []},
+        "linux": {"capabilities": [], "devices": []},
+    });
+    let mut tar = Builder::new(Vec::new());
+    // Docker refuses files that an earlier attempt has left in its store.
+    let nonce = SysRng.try_next_u64()?.to_string();
+    for (path, text) in [("config.json", config.to_string()), ("rootfs/nonce", nonce)] {
+        tar.append_data(&mut header(text.len() as u64), path, text.as_bytes())?;
+    }
+    let libraries = libraries()?;
+    let libraries = libraries.iter().map(|path| (path.as_str(), path.as_str()));
+    for (from, to) in libraries.chain([(PROGRAM, "/networkdb")]) {
+        let file = File::open(from).with_context(|| format!("cannot read {from}"))?;
+        let path = Path::new("rootfs").join(to.trim_start_matches('/'));
+        tar.append_data(&mut header(file.metadata()?.len()), path, file)?;
+    }
+    Ok(tar.into_inner()?)
+}
+
+fn header(size: u64) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_size(size);
+    header.set_mode(0o755);
+    header
+}
+
+/// Returns the shared libraries of this program, as `ldd` does. A static one prints its version instead.
+fn libraries() -> Result<Vec<String>> {
+    let mut command = Command::new(PROGRAM);
+    command.env_clear().env("LD_TRACE_LOADED_OBJECTS", "1");
+    let listed = command.arg("--version").output();
+    let listed = listed
+        .context("cannot list the libraries of this program")?
+        .stdout;
+    let listed = String::from_utf8_lossy(&listed);
+    let paths = listed
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'));
+    Ok(paths.map(str::to_owned).collect())
+}

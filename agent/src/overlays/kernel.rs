@@ -1,0 +1,278 @@
+//! Reads the namespaces in which Docker keeps an overlay.
+//!
+//! | file | content |
+//! |---|---|
+//! | `1-ID` | VXLAN devices with a neighbour and a forwarding entry for each remote endpoint |
+//! | `lb_ID`, `ingress_sbox` | the load balancer: VIPs, rules that mark packets, and an IPVS service for each mark |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use bollard::Docker;
+use overlay_sync::kernel::container::Namespace;
+use overlay_sync::kernel::diagnosis::Tunnel;
+use overlay_sync::program;
+
+use super::view::View;
+
+/// Directory of Docker's namespaces.
+const DIR: &str = "/var/run/docker/netns";
+
+/// Docker uses the `iptables` of its host. A container has another one, so both backends are read.
+const BACKENDS: [&str; 2] = ["iptables-nft", "iptables-legacy"];
+
+/// The parts that could be read.
+#[derive(Debug, Default)]
+pub(super) struct Kernel {
+    pub(super) tunnels: Option<(PathBuf, Vec<Tunnel>)>,
+    pub(super) balancer: Option<Balancer>,
+    pub(super) host: Option<Host>,
+    /// The rules of this node's tasks with published ports, by endpoint.
+    pub(super) tasks: BTreeMap<String, Rules>,
+    /// Namespaces that do not exist.
+    pub(super) missing: Vec<&'static str>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Balancer {
+    /// Its addresses, each with its interface.
+    pub(super) addresses: BTreeMap<IpAddr, String>,
+    /// The weights of the backends, by mark. `None` if the kernel has no IPVS.
+    pub(super) ipvs: Option<BTreeMap<u32, BTreeMap<IpAddr, u32>>>,
+    pub(super) rules: Rules,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Host {
+    /// Names of the VXLAN devices.
+    pub(super) tunnels: Vec<String>,
+    pub(super) rules: Rules,
+}
+
+/// The rules of iptables in a namespace.
+#[derive(Debug, Default)]
+pub(super) struct Rules {
+    /// `None` for the host.
+    pub(super) namespace: Option<PathBuf>,
+    /// The program that changes them.
+    pub(super) program: &'static str,
+    /// The words of each rule, beginning with `-A`.
+    pub(super) all: Vec<Vec<String>>,
+}
+
+impl Kernel {
+    /// Reads what it can, and adds the other parts to `unchecked`.
+    pub(super) async fn read(
+        docker: &Docker,
+        view: &View,
+        unchecked: &mut BTreeSet<String>,
+    ) -> Self {
+        let mut kernel = Self::default();
+        let mut note = |what: &str, read: Result<()>| {
+            unchecked.extend(read.err().map(|error| format!("{what}: {error:#}")));
+        };
+        note("this host", kernel.read_host(view));
+        if !view.is_attached() {
+            return kernel;
+        }
+        note("the forwarding entries", kernel.read_tunnels(view));
+        if view.services.values().any(|it| it.vip.is_some()) || view.is_ingress {
+            note("the load balancer", kernel.read_balancer(view));
+        } else {
+            // Without VIPs it does no harm that this fails.
+            drop(kernel.read_balancer(view));
+        }
+        for task in view
+            .containers
+            .iter()
+            .filter(|it| view.is_ingress && !it.is_balancer())
+        {
+            let read = read_task(docker, &task.id).await;
+            let read = read.map(|rules| drop(kernel.tasks.insert(task.endpoint.clone(), rules)));
+            note(&format!("the rules of task {}", task.name), read);
+        }
+        kernel
+    }
+
+    fn read_host(&mut self, view: &View) -> Result<()> {
+        let mut host = open("/proc/self/ns/net".as_ref())?;
+        let is_host = host.has_interface("docker_gwbridge")? || host.has_interface("docker0")?;
+        ensure!(is_host, "this is not its network namespace; add --net=host");
+        let tunnels = host.tunnels()?.into_iter().map(|it| it.name).collect();
+        let rules = match view.is_ingress {
+            true => Rules::read(&host, None)?,
+            false => Rules::default(),
+        };
+        self.host = Some(Host { tunnels, rules });
+        Ok(())
+    }
+
+    fn read_tunnels(&mut self, view: &View) -> Result<()> {
+        let is_wanted = |name: &str| {
+            let parts = name.split_once('-');
+            parts.is_some_and(|(number, id)| {
+                number.parse::<u32>().is_ok() && view.id.starts_with(id)
+            })
+        };
+        match find(is_wanted)? {
+            Some((path, mut namespace)) => self.tunnels = Some((path, namespace.tunnels()?)),
+            None => self.missing.push("VXLAN devices"),
+        }
+        Ok(())
+    }
+
+    fn read_balancer(&mut self, view: &View) -> Result<()> {
+        let wanted = match view.is_ingress {
+            true => "ingress_sbox".to_owned(),
+            false => format!("lb_{:.9}", view.id),
+        };
+        let Some((path, mut namespace)) = find(|name| name == wanted)? else {
+            self.missing.push("load balancer");
+            return Ok(());
+        };
+        let ipvs = match namespace.inside(|| fs::read_to_string("/proc/thread-self/net/ip_vs")) {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            text => Some(parse_ipvs(&text.context("IPVS")?)),
+        };
+        self.balancer = Some(Balancer {
+            addresses: namespace.all_addresses()?,
+            rules: Rules::read(&namespace, Some(path))?,
+            ipvs,
+        });
+        Ok(())
+    }
+}
+
+async fn read_task(docker: &Docker, container: &str) -> Result<Rules> {
+    let found = docker.inspect_container(container, None).await?;
+    let key = found.network_settings.and_then(|it| it.sandbox_key);
+    let key = PathBuf::from(key.unwrap_or_default());
+    let path = Path::new(DIR).join(key.file_name().context("it has no namespace")?);
+    Rules::read(&open(&path)?, Some(path))
+}
+
+/// Opens the namespace with a name. Files of ended ones remain.
+fn find(is_wanted: impl Fn(&str) -> bool) -> Result<Option<(PathBuf, Namespace)>> {
+    let entries = fs::read_dir(DIR).with_context(|| format!("run as root, and mount {DIR}"))?;
+    let mut failure = None;
+    for entry in entries.flatten() {
+        if entry.file_name().to_str().is_some_and(&is_wanted) {
+            match open(&entry.path()) {
+                Ok(namespace) => return Ok(Some((entry.path(), namespace))),
+                Err(error) => failure = Some(error),
+            }
+        }
+    }
+    failure.map_or(Ok(None), Err)
+}
+
+fn open(path: &Path) -> Result<Namespace> {
+    Namespace::open(path).map_err(|error| {
+        let advice = if error.kind() == ErrorKind::PermissionDenied {
+            "run as root, in a container with --privileged".to_owned()
+        } else if error.kind() == ErrorKind::InvalidInput {
+            "it has ended, or is newer than the container of this program".to_owned()
+        } else {
+            error.to_string()
+        };
+        anyhow!("{}: {advice}", path.display())
+    })
+}
+
+/// Parses `/proc/net/ip_vs`: lines such as `FWM  00000101 rr` and `  -> 0A000103:0000  Masq  1  0  0`.
+pub(super) fn parse_ipvs(text: &str) -> BTreeMap<u32, BTreeMap<IpAddr, u32>> {
+    let (mut services, mut mark) = (BTreeMap::<u32, BTreeMap<IpAddr, u32>>::new(), None);
+    let hex = |text: &str| u32::from_str_radix(text.split(':').next()?, 16).ok();
+    for line in text.lines() {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["FWM", number, ..] => {
+                mark = hex(number);
+                services.extend(mark.map(|mark| (mark, BTreeMap::new())));
+            }
+            ["->", address, _, weight, ..] => {
+                if let (Some(mark), Some(ip), Ok(weight)) = (mark, hex(address), weight.parse()) {
+                    services
+                        .entry(mark)
+                        .or_default()
+                        .insert(Ipv4Addr::from(ip).into(), weight);
+                }
+            }
+            _ => mark = None,
+        }
+    }
+    services
+}
+
+impl Rules {
+    fn read(namespace: &Namespace, path: Option<PathBuf>) -> Result<Self> {
+        let installed = |names: &[&'static str]| -> Vec<_> {
+            let find = |name: &&'static str| Some((*name, program::find(&format!("{name}-save"))?));
+            names.iter().filter_map(find).collect()
+        };
+        let mut programs = installed(&BACKENDS);
+        if programs.is_empty() {
+            programs = installed(&["iptables"]);
+        }
+        let (mut best, mut failure) = (None::<Self>, "iptables-save is not installed".to_owned());
+        for (name, program) in programs {
+            let output =
+                namespace.inside(|| -> io::Result<_> { program::command(&program).output() })?;
+            let rules = Self::parse(name, &String::from_utf8_lossy(&output.stdout));
+            if !output.status.success() {
+                failure = format!(
+                    "{name}-save: {}",
+                    String::from_utf8_lossy(&output.stderr).trim()
+                );
+            } else if best.as_ref().is_none_or(|it| it.rank() < rules.rank()) {
+                best = Some(rules);
+            }
+        }
+        match best {
+            Some(rules) => Ok(Self {
+                namespace: path,
+                ..rules
+            }),
+            None => bail!(failure),
+        }
+    }
+
+    pub(super) fn parse(program: &'static str, text: &str) -> Self {
+        let lines = text.lines().filter(|line| line.starts_with("-A "));
+        let words = |line: &str| line.split_whitespace().map(str::to_owned).collect();
+        Self {
+            namespace: None,
+            all: lines.map(words).collect(),
+            program,
+        }
+    }
+
+    /// Is highest for the backend that Docker uses.
+    fn rank(&self) -> (usize, usize) {
+        let of_docker = self
+            .all
+            .iter()
+            .filter(|rule| rule.iter().any(|it| it.starts_with("DOCKER")));
+        (of_docker.count(), self.all.len())
+    }
+
+    /// Returns the rules that have all these options, each with its value.
+    pub(super) fn with<'a>(
+        &'a self,
+        options: &'a [(&str, &str)],
+    ) -> impl Iterator<Item = &'a Vec<String>> {
+        self.all.iter().filter(move |rule| {
+            let mut options = options.iter();
+            options.all(|(name, value)| option(rule, name) == Some(value))
+        })
+    }
+}
+
+/// Returns the value of an option of a rule.
+pub(super) fn option<'a>(rule: &'a [String], name: &str) -> Option<&'a str> {
+    let mut words = rule.iter().skip_while(|word| *word != name);
+    words.nth(1).map(String::as_str)
+}

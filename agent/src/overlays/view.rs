@@ -1,0 +1,235 @@
+//! What Docker knows of an overlay on this node, and what a manager knows of its tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result};
+use bollard::Docker;
+use bollard::errors::Error;
+use bollard::models::{self, NetworkInspect, ServiceInfo, TaskState};
+use bollard::query_parameters::InspectNetworkOptions;
+use ipnet::IpNet;
+
+/// A network with the driver `overlay`.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Overlay {
+    pub id: String,
+    pub name: String,
+    pub is_ingress: bool,
+}
+
+/// The answer of `docker network inspect --verbose`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct View {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) is_ingress: bool,
+    pub(super) subnets: Vec<IpNet>,
+    /// Number of nodes that are attached.
+    pub(super) peers: usize,
+    /// The endpoints of this node.
+    pub(super) containers: Vec<Container>,
+    /// The endpoints of all nodes. Those that are no tasks are in the service without a name.
+    pub(super) services: BTreeMap<String, Service>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Container {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) endpoint: String,
+    pub(super) ip: IpAddr,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Service {
+    /// `None` in the endpoint mode `dnsrr`.
+    pub(super) vip: Option<IpAddr>,
+    /// Firewall mark of its IPVS service on this node.
+    pub(super) mark: u32,
+    /// Published and target ports. Docker does not name the protocol.
+    pub(super) ports: Vec<(u16, u16)>,
+    pub(super) tasks: Vec<Task>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Task {
+    pub(super) name: String,
+    pub(super) endpoint: String,
+    pub(super) ip: IpAddr,
+    /// Tunnel address of its node.
+    pub(super) host: Option<IpAddr>,
+}
+
+/// The tasks that a manager knows.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Tasks {
+    /// Those in the network that run and should go on, by id, each with its service.
+    pub(super) running: BTreeMap<String, String>,
+    /// Ids of all that have not ended.
+    pub(super) alive: BTreeSet<String>,
+    /// Services with tasks that have not got their addresses.
+    pub(super) waiting: BTreeSet<String>,
+}
+
+/// Returns the overlays, the ingress network last. A worker has one only while its containers use it.
+pub async fn list(docker: &Docker) -> Result<Vec<Overlay>> {
+    let all = docker.list_networks(None).await?.into_iter();
+    let overlays = all.filter(|it| it.driver.as_deref() == Some("overlay"));
+    let overlays = overlays.map(|it| Overlay {
+        id: it.id.unwrap_or_default(),
+        name: it.name.unwrap_or_default(),
+        is_ingress: it.ingress == Some(true),
+    });
+    let mut overlays: Vec<Overlay> = overlays.collect();
+    overlays.sort_by_key(|it| (it.is_ingress, it.name.clone()));
+    Ok(overlays)
+}
+
+impl View {
+    pub(super) async fn read(docker: &Docker, network: &Overlay) -> Result<Self> {
+        let options = InspectNetworkOptions {
+            verbose: true,
+            scope: None,
+        };
+        let found = match docker.inspect_network(&network.id, Some(options)).await {
+            // Its last container has left this node.
+            Err(Error::DockerResponseServerError {
+                status_code: 404, ..
+            }) => NetworkInspect::default(),
+            found => found?,
+        };
+        Self::new(network, found)
+    }
+
+    pub(super) fn new(network: &Overlay, found: NetworkInspect) -> Result<Self> {
+        let containers = found.containers.into_iter().flatten();
+        let containers = containers.filter_map(|(id, it)| {
+            Some(Container {
+                name: it.name?,
+                endpoint: it.endpoint_id?,
+                ip: it.ipv4_address?.parse::<IpNet>().ok()?.addr(),
+                id,
+            })
+        });
+        let mut containers: Vec<Container> = containers.collect();
+        containers.sort_by(|one, other| one.name.cmp(&other.name));
+        let services = found.services.into_iter().flatten().map(|(name, it)| {
+            let service = serde_json::from_value(it).context("a service of the network")?;
+            Ok((name, Service::new(service)))
+        });
+        let pools = found.ipam.and_then(|it| it.config).into_iter().flatten();
+        Ok(Self {
+            id: network.id.clone(),
+            name: network.name.clone(),
+            is_ingress: network.is_ingress,
+            subnets: pools.filter_map(|it| it.subnet?.parse().ok()).collect(),
+            peers: found.peers.map_or(0, |it| it.len()),
+            services: services.collect::<Result<_>>()?,
+            containers,
+        })
+    }
+
+    pub(super) fn is_attached(&self) -> bool {
+        !self.containers.is_empty()
+    }
+
+    pub(super) fn is_local(&self, task: &Task) -> bool {
+        self.containers
+            .iter()
+            .any(|it| it.endpoint == task.endpoint)
+    }
+
+    /// Returns all endpoints, each with the name of its service.
+    pub(super) fn tasks(&self) -> impl Iterator<Item = (&str, &Task)> {
+        let services = self.services.iter();
+        services.flat_map(|(name, it)| it.tasks.iter().map(|task| (name.as_str(), task)))
+    }
+}
+
+impl Container {
+    /// Returns true for the endpoint of this node's load balancer.
+    pub(super) fn is_balancer(&self) -> bool {
+        self.id.starts_with("lb-") || self.id == "ingress-sbox"
+    }
+}
+
+impl Service {
+    fn new(found: ServiceInfo) -> Self {
+        // As in `Target: 80, Publish: 8080`.
+        let ports = found.ports.into_iter().flatten().filter_map(|text| {
+            let (target, published) = text.strip_prefix("Target: ")?.split_once(", Publish: ")?;
+            Some((published.parse().ok()?, target.parse().ok()?))
+        });
+        let tasks = found.tasks.into_iter().flatten().filter_map(|it| {
+            Some(Task {
+                name: it.name?,
+                endpoint: it.endpoint_id?,
+                ip: it.endpoint_ip?.parse().ok()?,
+                host: it.info.and_then(|it| it.get("Host IP")?.parse().ok()),
+            })
+        });
+        Self {
+            vip: found.vip.and_then(|it| it.parse().ok()),
+            mark: found
+                .local_lb_index
+                .and_then(|it| it.try_into().ok())
+                .unwrap_or_default(),
+            ports: ports.collect(),
+            tasks: tasks.collect(),
+        }
+    }
+}
+
+impl Task {
+    /// Returns its id, the last part of a name such as `web.1.ID`.
+    pub(super) fn id(&self) -> &str {
+        self.name.rsplit('.').next().unwrap_or_default()
+    }
+}
+
+impl Tasks {
+    /// Returns `None` on a worker.
+    pub(super) async fn read(docker: &Docker, network: &str) -> Result<Option<Self>> {
+        let all = match docker.list_tasks(None).await {
+            Err(error) if is_no_manager(&error) => return Ok(None),
+            all => all?,
+        };
+        let services = docker.list_services(None).await?.into_iter();
+        let names = services.filter_map(|it| Some((it.id?, it.spec?.name?)));
+        Ok(Some(Self::new(all, &names.collect(), network)))
+    }
+
+    fn new(all: Vec<models::Task>, services: &BTreeMap<String, String>, network: &str) -> Self {
+        let mut tasks = Self::default();
+        for task in all {
+            let (id, state) = (
+                task.id.unwrap_or_default(),
+                task.status.and_then(|it| it.state),
+            );
+            let mut networks = task.spec.and_then(|it| it.networks).into_iter().flatten();
+            let is_wanted = task.desired_state == Some(TaskState::RUNNING)
+                && networks.any(|it| it.target.as_deref() == Some(network));
+            let service = task.service_id.and_then(|id| services.get(&id).cloned());
+            match (state, service.filter(|_| is_wanted)) {
+                (Some(TaskState::RUNNING), Some(service)) => {
+                    drop(tasks.running.insert(id.clone(), service))
+                }
+                (Some(TaskState::NEW), Some(service)) => drop(tasks.waiting.insert(service)),
+                _ => {}
+            }
+            if matches!(
+                state,
+                Some(TaskState::READY | TaskState::STARTING | TaskState::RUNNING)
+            ) {
+                tasks.alive.insert(id);
+            }
+        }
+        tasks
+    }
+}
+
+/// Returns true if Docker has refused a request because this node is no manager.
+pub(super) fn is_no_manager(error: &Error) -> bool {
+    matches!(error, Error::DockerResponseServerError { status_code: 503, message } if message.contains("not a swarm manager"))
+}
