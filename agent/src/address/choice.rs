@@ -174,7 +174,10 @@ impl HostView {
             })
         };
         let kept = last.and_then(|last| self.find(last.ip));
-        if let Some(kept) = kept.filter(|it| it.matches(wanted)) {
+        // Several interfaces can have one address.
+        let is_kept =
+            |it: &&Local| last.is_some_and(|last| last.ip == it.net.addr()) && it.matches(wanted);
+        if let Some(kept) = self.addresses.iter().find(is_kept) {
             return Some(usable(kept));
         }
         // An address of other settings is not waited for.

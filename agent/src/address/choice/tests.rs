@@ -151,6 +151,12 @@ fn traffic_of_a_private_network_does_not_move_to_the_default_route() {
 }
 
 #[test]
+fn address_of_two_interfaces_is_kept() {
+    let both = "eth1 10.0.0.3/24, eth0 10.0.0.3/32";
+    assert_eq!(choices("eth0", &[both, both]), "10.0.0.3 10.0.0.3");
+}
+
+#[test]
 fn configured_address_that_the_host_had_is_not_taken_for_a_translated_one() {
     let (first, both) = (
         "eth0* 10.0.0.2/24",
