@@ -64,7 +64,8 @@ is_repaired 'MARK rule for published port 8080/tcp' 'REDIRECT rule' 'SNAT rule' 
 docker service update -q --no-resolve-image --force web &
 update=$!
 while kill -0 $update 2>/dev/null; do
-    ssd --net=host networkdb-ssd ov2 >/tmp/found || { cat /tmp/found; exit 1; }
+    # A container does not see the namespaces of tasks that are newer than itself, and says so with the exit code 3.
+    ssd --net=host networkdb-ssd ov2 >/tmp/found || [ $? = 3 ] || { cat /tmp/found; exit 1; }
 done
 wait $update
 

@@ -56,6 +56,7 @@ e2e() {
     "${client[@]}" join-network testdb 8000 test
     "${client[@]}" network-peers testdb 8000 test 3 10
     "${client[@]}" write-delete-unique-keys testdb 8000 test tableBla 3 10
+    # shellcheck disable=SC2016 # The shell of the host expands it.
     port=$(at 1 sh -c 'docker port $(docker ps -q -f name=testdb) 8000' | awk -F : '{ print $NF; exit }')
     gets "$port" '/gettable?nid=test&tname=table_name' 'total entries: 0'
     service rm testdb
@@ -120,6 +121,7 @@ e2e() {
 @test "the image with a shell starts its server at SIGHUP, joins the cluster and leaves it" {
     inside=(at 1 docker exec net-diagnostic sh -c)
     at 1 docker container run --name net-diagnostic -d "${PRIVILEGED[@]}" --network host networkdb-diagnostic
+    # shellcheck disable=SC2016 # The shell of the host expands it.
     eventually "${inside[@]}" 'cat /proc/*/comm | { while read -r name; do [ "$name" != sleep ] || exit 0; done; exit 1; }'
     "${inside[@]}" 'kill -HUP 1'
     # The agent of this host has port 2000.

@@ -71,7 +71,12 @@ fn record(service: &str, vip: Ipv4Addr, ip: Ipv4Addr, slot: u8) -> EndpointRecor
 fn ssd(bed: &Overlay, binary: &Path, args: &[&str]) -> Result<(String, Option<i32>)> {
     let output = bed.on(1)?.arg(binary).args(args).output()?;
     let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(error.is_empty(), "{error}");
+    ensure!(
+        error
+            .lines()
+            .all(|it| it.starts_with("ssd: asking the networkdb agent")),
+        "{error}"
+    );
     let text = String::from_utf8(output.stdout)?;
     Ok((text, output.status.code()))
 }
