@@ -7,6 +7,8 @@
 //! A signature covers its purpose, the cluster's name and the signed parts with their lengths. It is therefore valid for
 //! one purpose in one cluster only.
 
+mod attestation;
+
 use std::cmp::Ordering;
 use std::fmt;
 use std::net::SocketAddr;
@@ -16,6 +18,7 @@ use bytes::Bytes;
 use ed25519_compact::{KeyPair, PublicKey, Seed};
 use sha2::{Digest as _, Sha256};
 
+pub use self::attestation::{Attestation, ExchangeKey};
 use crate::id::{Epoch, NodeId, NodeName, NodeTag};
 
 /// Ed25519 signature.
@@ -30,6 +33,8 @@ pub(crate) enum Purpose {
     Attachment,
     /// The answer to another process that uses the same key.
     Proof,
+    /// An [`Attestation`].
+    Attestation,
 }
 
 impl Purpose {
@@ -38,6 +43,7 @@ impl Purpose {
             Self::Node => b"networkdb 2 node",
             Self::Attachment => b"networkdb 2 attachment",
             Self::Proof => b"networkdb 2 proof",
+            Self::Attestation => b"networkdb 2 attestation",
         }
     }
 

@@ -179,6 +179,12 @@ impl Keyring {
         self.keys.iter().find(|key| key.id == id)
     }
 
+    /// Lists all keys, the primary first.
+    #[doc(hidden)]
+    pub fn keys(&self) -> impl Iterator<Item = &GossipKey> {
+        self.keys.iter()
+    }
+
     /// Lists the ids of all keys, the primary first.
     #[doc(hidden)]
     pub fn ids(&self) -> impl Iterator<Item = KeyId> + '_ {

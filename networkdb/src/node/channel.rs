@@ -134,10 +134,12 @@ pub(super) async fn serve(
     mut seals: Seals,
     context: &Context,
 ) {
+    let key = seals.1.key();
     loop {
         let served = tokio::select! {
             biased;
             () = context.events.closed() => return,
+            () = context.key_removed(key) => return,
             served = timeout(IDLE_TIMEOUT, serve_one(&mut socket, &mut seals, context)) => served,
         };
         // A channel that has lost its place to another stream ends after its request.
@@ -172,7 +174,36 @@ async fn serve_one(
 #[cfg(all(test, feature = "test-util"))]
 mod tests {
     use super::*;
+    use crate::keyring::{GossipKey, Keyring};
+    use crate::node::NodeConfig;
     use crate::node::test::Cluster;
+
+    #[tokio::test]
+    async fn open_channel_ends_with_its_gossip_key() {
+        let [old, new] = [(); 2].map(|()| GossipKey::generate().to_base64());
+        let ring = |text: &str| Keyring::parse(text).unwrap();
+        let config = NodeConfig {
+            bind: ([127, 0, 0, 1], 0).into(),
+            keyring: Some(ring(&old)),
+            ..NodeConfig::default()
+        };
+        let thief = NetworkDb::start(config.clone()).await.unwrap();
+        let host = NetworkDb::start(config).await.unwrap();
+        let mut requests = host.accept_requests().await.unwrap();
+        tokio::spawn(async move {
+            while let Some(request) = requests.recv().await {
+                request.respond(Bytes::new());
+            }
+        });
+        let (id, addr) = (host.id().clone(), host.advertised_addr());
+        let channel = thief.open_channel(&Peer { id, addr }).await.unwrap();
+        host.set_keyring(ring(&format!("{new}\n{old}")))
+            .await
+            .unwrap();
+        let (_, channel) = channel.request(b"x").await.unwrap();
+        host.set_keyring(ring(&new)).await.unwrap();
+        assert!(channel.request(b"x").await.is_err());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn requests_reach_the_program_of_another_node() {

@@ -350,7 +350,7 @@ impl Driver {
             Command::QueueSnapshots => self.queue_snapshots(&engine),
             Command::SetKeyring(keyring, to) => {
                 self.socket.seal().set_keyring(keyring.clone());
-                *self.context.keyring.write() = Some(keyring);
+                self.context.keyring.send_replace(Some(keyring));
                 reply(to, ());
             }
             Command::NetworkStats(network, to) => reply(to, engine.network_stats(&network)),
@@ -395,7 +395,7 @@ impl Driver {
             cluster: self.context.cluster.clone(),
             epoch: engine.epoch(),
             has_left: engine.has_left(),
-            is_sealed: self.context.keyring.read().is_some(),
+            is_sealed: self.context.keyring.borrow().is_some(),
             health_score: engine.health_score(),
             memory: engine.memory().0,
             memory_max: engine.memory().1,

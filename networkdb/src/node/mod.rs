@@ -17,6 +17,7 @@ use tokio::task::coop::consume_budget;
 use crate::config::{CheckedConfig, Config};
 use crate::engine::{Lookup, NetworkError, OWN_ADDRESS, RemovalError, Roster, Store, WriteError};
 use crate::id::{Key, NetworkId, NodeId, NodeName, TableName};
+use crate::identity::NodeKey;
 use crate::keyring::Keyring;
 use crate::stats::Stats;
 
@@ -199,6 +200,8 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
 #[derive(Clone, Debug)]
 pub struct NetworkDb {
     id: NodeId,
+    key: Arc<NodeKey>,
+    keyring: watch_channel::Receiver<Option<Keyring>>,
     bound: SocketAddr,
     advertised: SocketAddr,
     store: Arc<Store>,
@@ -558,9 +561,21 @@ impl NetworkDb {
     }
 
     /// Replaces the gossip keys of a node that was started with keys. The node then encrypts with the new primary key
-    /// and accepts only keys of the new keyring.
+    /// and accepts only keys of the new keyring. Streams of other keys end.
     pub async fn set_keyring(&self, keyring: Keyring) -> Result<(), Closed> {
         self.request(|to| Command::SetKeyring(keyring, to)).await
+    }
+
+    /// Returns the gossip keys, now and after each change.
+    #[must_use]
+    pub fn keyring(&self) -> watch_channel::Receiver<Option<Keyring>> {
+        self.keyring.clone()
+    }
+
+    /// Returns the key of this node.
+    #[must_use]
+    pub fn key(&self) -> &NodeKey {
+        &self.key
     }
 
     /// Returns the counters of this node.

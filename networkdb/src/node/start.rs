@@ -18,9 +18,11 @@ use super::shared::SharedEngine;
 use super::state_dir::{LastRun, StateDirError};
 use super::table_limits::TableLimits;
 use super::{BindError, Closed, NetworkDb, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
+use crate::config::CheckedConfig;
 use crate::engine::{Engine, Identity, Persistent};
 use crate::id::{NameError, NodeName};
 use crate::identity::NodeKey;
+use crate::keyring::Keyring;
 use crate::sync::{Mutex, RwLock};
 use crate::wire::frame::DatagramSeal;
 
@@ -116,6 +118,34 @@ fn choose_identity(
     })
 }
 
+/// Checks the settings, and returns those of the protocol.
+fn check(config: &NodeConfig) -> Result<CheckedConfig, StartError> {
+    let protocol = config.protocol.clone().check();
+    let protocol = protocol.map_err(|error| StartError::setting("protocol", error))?;
+    if config.keyring.is_none() && !config.insecure_gossip && !config.bind.ip().is_loopback() {
+        return Err(StartError::Insecure(config.bind));
+    }
+    seeds::check(&config.join)?;
+    Ok(protocol)
+}
+
+fn new_engine(
+    protocol: CheckedConfig,
+    identity: &Identity,
+    config: &NodeConfig,
+    host: &Host,
+) -> Engine {
+    let seed = u64::from_le_bytes(host.random_bytes());
+    let mut engine = Engine::new(protocol, identity, seed, driver::now());
+    if config.join.is_empty() {
+        engine.set_bootstrap(Vec::new(), driver::now());
+    }
+    for record in host.records() {
+        engine.restore(record, driver::now());
+    }
+    engine
+}
+
 fn random_name(host: &Host) -> NodeName {
     use std::fmt::Write as _;
     let mut id = String::new();
@@ -160,12 +190,7 @@ impl NetworkDb {
         host: Host,
         config: NodeConfig,
     ) -> Result<(Self, JoinHandle<()>), StartError> {
-        let protocol = config.protocol.clone().check();
-        let protocol = protocol.map_err(|error| StartError::setting("protocol", error))?;
-        if config.keyring.is_none() && !config.insecure_gossip && !config.bind.ip().is_loopback() {
-            return Err(StartError::Insecure(config.bind));
-        }
-        seeds::check(&config.join)?;
+        let protocol = check(&config)?;
         let advertised = address::choose_advertised(config.bind.ip(), config.advertise)
             .map_err(|error| StartError::setting("advertise", error))?;
         let (files, last_run) = match &config.state_dir {
@@ -179,14 +204,7 @@ impl NetworkDb {
         let (socket, listener, bound) = host.bind(config.bind).await.map_err(StartError::bind)?;
         let advertised = SocketAddr::new(advertised, bound.port());
         let identity = choose_identity(&config, last_run, files.as_ref(), advertised, &host)?;
-        let seed = u64::from_le_bytes(host.random_bytes());
-        let mut engine = Engine::new(protocol.clone(), &identity, seed, driver::now());
-        if config.join.is_empty() {
-            engine.set_bootstrap(Vec::new(), driver::now());
-        }
-        for record in host.records() {
-            engine.restore(record, driver::now());
-        }
+        let engine = new_engine(protocol.clone(), &identity, &config, &host);
         let (store, roster) = (Arc::clone(engine.store()), Arc::clone(engine.roster()));
         let engine = Arc::new(SharedEngine::new(engine));
         let disk = files.map(|files| Disk::start(files, &identity, &engine));
@@ -210,8 +228,11 @@ impl NetworkDb {
                 id.clone(),
             ),
         ));
+        let keyring = watch::Sender::new(config.keyring.clone());
         let db = Self {
             id,
+            key: Arc::new(identity.key),
+            keyring: keyring.subscribe(),
             bound,
             advertised,
             store,
@@ -226,14 +247,20 @@ impl NetworkDb {
             protocol,
         };
         let sockets = (host, socket, listener);
-        let driver = spawn(config, engine, sockets, commands_waiting, (disk, stopped));
+        let driver = spawn(
+            (config, keyring),
+            engine,
+            sockets,
+            commands_waiting,
+            (disk, stopped),
+        );
         Ok((db, driver))
     }
 }
 
 /// Spawns the tasks of a node: receiver, listener and driver. Returns the driver.
 fn spawn(
-    config: NodeConfig,
+    (config, keyring): (NodeConfig, watch::Sender<Option<Keyring>>),
     engine: Arc<SharedEngine>,
     (host, socket, listener): (Host, DatagramSocket, StreamListener),
     commands: mpsc::Receiver<Command>,
@@ -253,7 +280,7 @@ fn spawn(
         cluster,
         tag,
         bound: config.bind.ip(),
-        keyring: RwLock::new(config.keyring),
+        keyring,
         events: events.clone(),
         refusals: Arc::clone(&refusals),
         admission: Mutex::new(Admission::new(config.protocol.streams_max)),

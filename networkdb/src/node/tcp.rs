@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
@@ -24,7 +24,7 @@ use super::host::{Host, Listener, Stream};
 use super::refusals::{Limit, Refusals};
 use crate::engine::StreamId;
 use crate::id::NodeTag;
-use crate::keyring::Keyring;
+use crate::keyring::{KeyId, Keyring};
 use crate::sync::{Mutex, RwLock};
 use crate::wire::frame::{HELLO_BYTES, Hello, SealError, StreamSeal, TAG_BYTES};
 
@@ -49,13 +49,25 @@ pub(crate) struct Context {
     pub tag: NodeTag,
     /// Address of the listener.
     pub bound: IpAddr,
-    pub keyring: RwLock<Option<Keyring>>,
+    pub keyring: watch::Sender<Option<Keyring>>,
     pub events: mpsc::Sender<Event>,
     pub refusals: Arc<Refusals>,
     pub admission: Mutex<Admission<AbortHandle>>,
     pub receive_budget: Arc<Semaphore>,
     /// Takes the requests of channels.
     pub requests: RwLock<Option<mpsc::Sender<ChannelRequest>>>,
+}
+
+impl Context {
+    /// Waits until a gossip key is removed. Its streams must end then, because a thief may hold one open.
+    pub(super) async fn key_removed(&self, key: Option<KeyId>) {
+        let lacks = |ring: &Option<Keyring>| {
+            let both = ring.as_ref().zip(key);
+            both.is_some_and(|(ring, key)| ring.key(key).is_none())
+        };
+        // This value has the sender, so the wait does not fail.
+        drop(self.keyring.subscribe().wait_for(lacks).await);
+    }
 }
 
 /// Returns the budget of received frames.
@@ -98,6 +110,8 @@ pub(super) enum ConnectionError {
     Seal(#[from] SealError),
     #[error("no answer within {PROOF_TIMEOUT:?}")]
     Timeout,
+    #[error("its gossip key was removed")]
+    KeyRemoved,
 }
 
 /// Seals for sending and receiving.
@@ -174,7 +188,9 @@ async fn run_incoming(
             context.refusals.report(peer, error, now());
             return;
         }
-        Ok(Err(ConnectionError::Io(_) | ConnectionError::Timeout)) => return,
+        Ok(Err(
+            ConnectionError::Io(_) | ConnectionError::Timeout | ConnectionError::KeyRemoved,
+        )) => return,
         Err(_) => {
             context.refusals.limit_reached(Limit::ProofTime, now());
             return;
@@ -207,7 +223,7 @@ async fn accept_hello(
     socket.set_nodelay()?;
     let nonce = context.host.random_bytes();
     let answered = read_hello(socket).await.and_then(|opening| {
-        let keyring = context.keyring.read();
+        let keyring = context.keyring.borrow();
         let answered = Hello::answer(
             &opening,
             context.tag,
@@ -347,7 +363,7 @@ async fn send_hello<S: Stream>(
 ) -> Result<(S, Seals), ConnectionError> {
     let mut socket = connecting.await?;
     socket.set_nodelay()?;
-    let keyring = context.keyring.read().clone();
+    let keyring = context.keyring.borrow().clone();
     let nonce = context.host.random_bytes();
     let opening = Hello::opening(&context.cluster, keyring.as_ref(), called, nonce);
     socket.write_all(opening.as_bytes()).await?;
@@ -378,7 +394,7 @@ async fn run(
     queue: FrameQueue,
     context: &Context,
 ) -> Result<End, ConnectionError> {
-    let (reader, writer) = socket.split();
+    let (key, (reader, writer)) = (incoming.key(), socket.split());
     // Ends with the reading side. If writing fails, the reading side also sees the broken connection, and returns it.
     let exchange = async {
         let reading = async { Err::<Infallible, _>(read(id, reader, incoming, context).await) };
@@ -392,6 +408,7 @@ async fn run(
     tokio::pin!(exchange);
     tokio::select! {
         biased;
+        () = context.key_removed(key) => Err(ConnectionError::KeyRemoved),
         _ = queue.closed => timeout(CLOSE_TIMEOUT, exchange).await.unwrap_or(Ok(End::Closed)),
         ended = &mut exchange => ended,
     }

@@ -154,6 +154,7 @@ fn stream_seals(
         let purpose = [PURPOSE, &[direction], cluster.as_bytes()].concat();
         StreamSeal {
             cipher: Some(Cipher::new(key, &salt, &purpose)),
+            key: Some(key.id()),
             counter: 0,
         }
     };
@@ -167,6 +168,8 @@ fn stream_seals(
 #[derive(Default)]
 pub struct StreamSeal {
     cipher: Option<Cipher>,
+    /// The gossip key that the cipher is derived from.
+    key: Option<KeyId>,
     /// Number of messages so far, the proof included.
     counter: u64,
 }
@@ -181,6 +184,12 @@ impl std::fmt::Debug for StreamSeal {
 }
 
 impl StreamSeal {
+    /// Returns the id of its gossip key.
+    #[must_use]
+    pub fn key(&self) -> Option<KeyId> {
+        self.key
+    }
+
     /// Returns the proof, unless it was returned before or this node has no gossip keys. [`Self::seal`] adds it to the
     /// first frame.
     pub fn prove(&mut self) -> Vec<u8> {
