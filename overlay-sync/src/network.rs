@@ -11,6 +11,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::desired::Underlay;
+use crate::kernel::wireguard;
 use crate::record::{cidr, unusable_reason};
 use crate::service::{Forwarding, Scheduler};
 use crate::vni::Vni;
@@ -241,8 +242,14 @@ impl NetworkConfig {
 
     /// Returns the MTU of the network's devices, in bytes.
     pub(crate) fn effective_mtu(&self, underlay: &Underlay) -> u32 {
-        let available = overlay_mtu(underlay.mtu, underlay.local.is_ipv6(), 0);
-        self.mtu.unwrap_or(available)
+        self.mtu.unwrap_or_else(|| self.available_mtu(underlay))
+    }
+
+    /// Returns the largest MTU that an underlay allows, in bytes.
+    pub(crate) fn available_mtu(&self, underlay: &Underlay) -> u32 {
+        let is_v6 = underlay.local.is_ipv6();
+        let encryption = self.encrypted.then(|| wireguard::overhead(is_v6));
+        overlay_mtu(underlay.mtu, is_v6, encryption.unwrap_or_default())
     }
 
     /// Returns the smallest allowed MTU, in bytes.

@@ -11,7 +11,7 @@ use super::{
     Claim, Claimant, Desired, DesiredSegment, Origin, Overlay, OverlayError, Rejection, Underlay,
 };
 use crate::kernel::Device;
-use crate::network::{NetworkConfig, SegmentConfig, overlay_mtu};
+use crate::network::{NetworkConfig, SegmentConfig};
 use crate::record::PeerRecord;
 use crate::service::source;
 use crate::vni::Vni;
@@ -138,7 +138,7 @@ pub(super) fn without_endpoints(
     config: &NetworkConfig,
     underlay: &Underlay,
 ) -> Result<Desired, OverlayError> {
-    let available = overlay_mtu(underlay.mtu, underlay.local.is_ipv6(), 0);
+    let available = config.available_mtu(underlay);
     let mtu = config.effective_mtu(underlay);
     if mtu > available {
         return Err(OverlayError::MtuTooLarge {

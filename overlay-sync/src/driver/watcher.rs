@@ -276,7 +276,7 @@ impl TableWatcher {
     }
 
     /// Passes the configuration of a network to the reconciler: the one that is defined for the cluster, else the local one,
-    /// else the one in the table.
+    /// else the one in the table. A local one does not turn off the encryption of the one in the table.
     fn configure<K: Kernel>(&mut self, network: &NetworkId, reconciler: &mut Reconciler<K>) {
         if let Some(defined) = self.definitions.get(network).cloned() {
             if reconciler.attach(network, Some(defined)) {
@@ -291,7 +291,12 @@ impl TableWatcher {
         {
             warn!(%network, "local network configuration differs from the one in the table; using the local one");
         }
-        if reconciler.attach(network, local.cloned().or(published)) {
+        let is_encrypted = published.as_ref().is_some_and(|it| it.encrypted);
+        let mut config = local.cloned().or(published);
+        if let Some(config) = &mut config {
+            config.encrypted |= is_encrypted;
+        }
+        if reconciler.attach(network, config) {
             self.start(network, reconciler);
         }
     }

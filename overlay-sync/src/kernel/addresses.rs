@@ -90,6 +90,21 @@ pub(super) fn parse_address(payload: &[u8]) -> Option<(u32, IpNet)> {
     Some((u32::from_ne_bytes([a, b, c, d]), net))
 }
 
+/// Returns the MTU of the interface that sends from a tunnel address. `is_translated` says that a router has the address.
+pub(super) fn underlay_mtu(
+    socket: &mut Socket,
+    local: IpAddr,
+    is_translated: bool,
+) -> Result<u32, RequestError> {
+    mtu_of(socket, local).or_else(|error| {
+        // Behind NAT and without a default route, no interface stands for the address.
+        let links = links::list_all(socket)?.into_iter();
+        let links = links.filter(|link| link.is_up && link.index != links::LOOPBACK);
+        let largest = links.map(|link| link.mtu).max();
+        largest.filter(|_| is_translated).ok_or(error)
+    })
+}
+
 /// Adds an address that is usable at once. Same as `ip addr replace NET dev DEV nodad`.
 pub(super) fn add_address(index: u32, net: IpNet) -> Request {
     Request {
@@ -136,19 +151,32 @@ pub(super) fn link_local(address: &[u8]) -> Option<IpNet> {
 
 /// Adds a default route. Same as `ip route add default via GATEWAY dev DEV`.
 pub(super) fn default_route(index: u32, gateway: IpAddr) -> Request {
+    new_default_route(index, gateway.is_ipv6(), Some(gateway))
+}
+
+/// Adds a default route without a gateway, unless it exists. Same as `ip route add default dev DEV`.
+pub(super) fn link_route(index: u32, is_v6: bool) -> Request {
+    Request {
+        ignored_errors: &[Errno::EXIST],
+        ..new_default_route(index, is_v6, None)
+    }
+}
+
+fn new_default_route(index: u32, is_v6: bool, gateway: Option<IpAddr>) -> Request {
     let mut message = RouteMessage::default();
-    message.header.address_family = match gateway {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
+    message.header.address_family = match is_v6 {
+        false => AddressFamily::Inet,
+        true => AddressFamily::Inet6,
     };
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = RouteProtocol::Static;
     message.header.scope = RouteScope::Universe;
     message.header.kind = RouteType::Unicast;
-    message.attributes = vec![
-        RouteAttribute::Gateway(RouteAddress::from(gateway)),
-        RouteAttribute::Oif(index),
-    ];
+    let gateway = gateway.map(|ip| RouteAttribute::Gateway(RouteAddress::from(ip)));
+    message.attributes = gateway
+        .into_iter()
+        .chain([RouteAttribute::Oif(index)])
+        .collect();
     Request {
         message: RouteNetlinkMessage::NewRoute(message),
         flags: NLM_F_CREATE | NLM_F_EXCL,

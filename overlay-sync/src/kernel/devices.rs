@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 
 use ipnet::IpNet;
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
+use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use networkdb::NetworkId;
 use rustix::io::Errno;
 
 use super::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
 use super::netns::{self, NamespaceId, Namespaces};
-use super::socket::{Request, RequestError, Socket};
+use super::socket::{Attributes, Request, RequestError, Socket};
 use super::{Device, addresses};
 use crate::mac::Mac;
 use crate::vni::Vni;
@@ -26,6 +28,10 @@ const NO_IPV6: &[Errno] = &[
     Errno::EXIST,
 ];
 
+/// Size of `struct rtgenmsg` with its padding, and the attribute with the number of a namespace (linux/net_namespace.h).
+const NSID_HEADER: usize = 4;
+const NETNSA_NSID: u16 = 1;
+
 /// Open network namespace.
 #[derive(Debug)]
 pub(super) struct OpenNamespace {
@@ -35,6 +41,15 @@ pub(super) struct OpenNamespace {
     /// host: the kernel reports a successful replacement but does not perform it.
     pub(super) groups: BTreeSet<(Vni, Mac)>,
     file: File,
+}
+
+/// The namespace in which the VXLAN devices of a network have their UDP socket.
+#[derive(Debug)]
+pub(super) enum Carrier {
+    /// That of the host. `translated` is the tunnel address, if no interface has it.
+    Host { translated: Option<IpAddr> },
+    /// The one whose only way out is WireGuard.
+    WireGuard(File),
 }
 
 /// Error of setting up a device.
@@ -108,6 +123,35 @@ impl OpenNamespace {
         Ok(links.filter_map(|l| Some((l.vni(network)?, l))).collect())
     }
 
+    /// Returns the settings of one of its VXLAN devices; `None` if it is unusable, or has its socket in another namespace.
+    pub(super) fn device(
+        &mut self,
+        link: &Link,
+        vni: Vni,
+        carrier: &Carrier,
+    ) -> Result<Option<Device>, RequestError> {
+        Ok(match carrier {
+            Carrier::Host { translated } => link.device(vni, *translated),
+            Carrier::WireGuard(file) if self.is_carried(link, file)? => link.device(vni, None),
+            Carrier::WireGuard(_) => None,
+        })
+    }
+
+    /// Returns true if one of its VXLAN devices has its socket in a namespace.
+    pub(super) fn is_carried(&mut self, link: &Link, by: &File) -> Result<bool, RequestError> {
+        let mut message = NsidMessage::default();
+        message.attributes = vec![NsidAttribute::Fd(by.as_raw_fd().cast_unsigned())];
+        let number = self
+            .socket
+            .get(RouteNetlinkMessage::GetNsId(message), |_, payload| {
+                let (_, value) =
+                    Attributes(payload.get(NSID_HEADER..)?).find(|it| it.0 == NETNSA_NSID)?;
+                value.first_chunk().copied().map(i32::from_ne_bytes)
+            })?;
+        // A namespace has no number until a link refers to it.
+        Ok(number.is_some_and(|number| number >= 0 && link.peer_namespace == Some(number)))
+    }
+
     /// Lists our bridges.
     pub(super) fn bridges(
         &mut self,
@@ -158,14 +202,12 @@ impl OpenNamespace {
         host: &mut Socket,
         network: &NetworkId,
         device: &Device,
-        translated: Option<IpAddr>,
+        carrier: &Carrier,
         free_vni: impl FnOnce() -> bool,
     ) -> Result<(), DeviceError> {
         let bridge = self.bridge(network, device)?;
-        let vxlan = match self.vxlan(host, network, device, translated) {
-            Err(DeviceError::Taken) if free_vni() => {
-                self.vxlan(host, network, device, translated)?
-            }
+        let vxlan = match self.vxlan(host, network, device, carrier) {
+            Err(DeviceError::Taken) if free_vni() => self.vxlan(host, network, device, carrier)?,
             outcome => outcome?,
         };
         if bridge.settings.are_wrong() {
@@ -260,18 +302,18 @@ impl OpenNamespace {
         Ok(created)
     }
 
-    /// Returns the VXLAN device of a segment; creates it if it is missing or has another port, local address or
-    /// flavour.
+    /// Returns the VXLAN device of a segment; creates it if it is missing or has another port, local address,
+    /// flavour or carrier.
     fn vxlan(
         &mut self,
         host: &mut Socket,
         network: &NetworkId,
         device: &Device,
-        translated: Option<IpAddr>,
+        carrier: &Carrier,
     ) -> Result<Link, DeviceError> {
         let vni = device.vni;
         if let Some(found) = self.vxlans(network)?.remove(&vni) {
-            let is_kept = found.device(vni, translated).is_some_and(|found| {
+            let is_kept = self.device(&found, vni, carrier)?.is_some_and(|found| {
                 let kind = |device: &Device| (device.port, device.local, device.flavour);
                 kind(&found) == kind(device)
             });
@@ -281,12 +323,19 @@ impl OpenNamespace {
             self.socket.request(links::remove(found.index))?;
         }
         let mut device = device.clone();
-        match translated {
-            Some(IpAddr::V4(_)) => device.local = Ipv4Addr::UNSPECIFIED.into(),
-            Some(IpAddr::V6(_)) => device.local = Ipv6Addr::UNSPECIFIED.into(),
-            None => {}
+        let mut isolated = None;
+        match carrier {
+            Carrier::Host { translated } => match translated {
+                Some(IpAddr::V4(_)) => device.local = Ipv4Addr::UNSPECIFIED.into(),
+                Some(IpAddr::V6(_)) => device.local = Ipv6Addr::UNSPECIFIED.into(),
+                None => {}
+            },
+            Carrier::WireGuard(file) => {
+                isolated = Some(netns::inside(file, Socket::open).map_err(RequestError::from)?);
+            }
         }
-        match host.request(links::create_vxlan(&device, self.file.as_fd())) {
+        let request = links::create_vxlan(&device, self.file.as_fd());
+        match isolated.as_mut().unwrap_or(host).request(request) {
             Err(error) if error.is(Errno::EXIST) => {
                 let name = vxlan_name(vni);
                 return match links::get_named(&mut self.socket, &name)? {

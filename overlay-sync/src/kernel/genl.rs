@@ -3,7 +3,7 @@
 use netlink_packet_core::NetlinkSerializable;
 use rustix::io::Errno;
 
-use super::super::socket::{Attributes, RequestError, Socket, push_attribute};
+use super::socket::{Attributes, RequestError, Socket, push_attribute};
 
 /// Id of the control family (`GENL_ID_CTRL` in linux/genetlink.h), which is also the lowest id.
 const CONTROL: u16 = 0x10;

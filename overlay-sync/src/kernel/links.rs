@@ -80,8 +80,8 @@ pub(super) struct Link {
     vxlan: Option<Vxlan>,
     /// Index of the other end of a veth pair.
     pub(super) peer: u32,
-    /// Namespace of the other end, as numbered in this one; `None` if it is the same.
-    peer_namespace: Option<i32>,
+    /// Namespace of the other end or of the UDP socket, as numbered in this one; `None` if it is the same.
+    pub(super) peer_namespace: Option<i32>,
 }
 
 /// Attributes of a VXLAN device used here.
@@ -192,6 +192,10 @@ impl Link {
 
     pub(super) fn is_bridge(&self) -> bool {
         self.kind.as_deref() == Some("bridge")
+    }
+
+    pub(super) fn is_wireguard(&self) -> bool {
+        self.kind.as_deref() == Some("wireguard")
     }
 
     pub(super) fn has_alias(&self) -> bool {
@@ -527,7 +531,7 @@ pub(super) fn create_veth(name: &str, peer: &str, namespace: BorrowedFd<'_>) -> 
     ])
 }
 
-fn create(attributes: Vec<LinkAttribute>) -> Request {
+pub(super) fn create(attributes: Vec<LinkAttribute>) -> Request {
     let mut message = LinkMessage::default();
     message.attributes = attributes;
     Request {

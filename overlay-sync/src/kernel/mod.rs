@@ -12,6 +12,7 @@ mod devices;
 #[doc(hidden)]
 pub mod diagnosis;
 pub mod firewall;
+mod genl;
 pub mod host_addresses;
 pub mod host_bridge;
 pub mod host_watch;
@@ -39,6 +40,8 @@ mod rules;
 mod server;
 mod settings;
 mod socket;
+#[doc(hidden)]
+pub mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -236,6 +239,14 @@ pub enum KernelError {
     /// The network has no namespace on this host.
     #[error("network {0} has no namespace on this host")]
     NoNamespace(NetworkId),
+    /// The data path has no WireGuard.
+    #[error(
+        "encryption is not supported by this data path, and network {0} is not started without it"
+    )]
+    NoEncryption(NetworkId),
+    /// The network is encrypted, and its configuration says otherwise.
+    #[error("network {0} is encrypted on this host, and stays so until the host leaves it")]
+    Encrypted(NetworkId),
 }
 
 /// Operation of a batch that failed.
@@ -277,6 +288,19 @@ pub trait Kernel: Send {
 
     /// Returns the MTU, in bytes, of the interface that has this address.
     fn underlay_mtu(&mut self, local: IpAddr) -> Result<u32, KernelError>;
+
+    /// Selects whether the packets of a network's devices are encrypted. Devices that would send them in the clear are removed at
+    /// once. Fails for a plain network whose devices encrypt, and by default for an encrypted one.
+    fn set_encrypted(
+        &mut self,
+        network: &NetworkId,
+        is_encrypted: bool,
+    ) -> Result<(), KernelError> {
+        match is_encrypted {
+            true => Err(KernelError::NoEncryption(network.clone())),
+            false => Ok(()),
+        }
+    }
 }
 
 /// Change reported by a [`Kernel`] that supports notifications.

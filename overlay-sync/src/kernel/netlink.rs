@@ -1,5 +1,7 @@
 //! Access to the kernel of this host over netlink.
 
+mod carrier;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -9,7 +11,7 @@ use networkdb::NetworkId;
 use rustix::io::Errno;
 use tokio::sync::mpsc::Sender;
 
-use super::devices::{DeviceError, OpenNamespace};
+use super::devices::{Carrier, DeviceError, OpenNamespace};
 use super::firewall::{Firewall, Tunnels};
 use super::links::{self, Link, vxlan_name};
 use super::monitor::{Monitor, Unreported};
@@ -17,6 +19,7 @@ use super::mounts::are_private;
 use super::netns::Namespaces;
 use super::settings::Settings;
 use super::socket::{RequestError, Socket};
+use super::wireguard::WireGuard;
 use super::{
     Actual, ActualSegment, Device, DeviceFault, FdbRow, Interface, Kernel, KernelError,
     NamespaceFault, Notification, Op, OpFailure, addresses, interfaces, rows,
@@ -38,6 +41,8 @@ pub struct NetlinkKernel {
     translated: Option<IpAddr>,
     /// Devices and rows for the firewall. `None` until [`Self::firewall`] is called.
     tunnels: Option<Tunnels>,
+    /// `None` until [`Self::wireguard`] is called.
+    wireguard: Option<WireGuard>,
 }
 
 impl NetlinkKernel {
@@ -51,6 +56,7 @@ impl NetlinkKernel {
             monitor: None,
             translated: None,
             tunnels: None,
+            wireguard: None,
         })
     }
 
@@ -83,10 +89,13 @@ impl NetlinkKernel {
     /// Returns the firewall of this host, which follows the devices and rows from now on. It starts with those of an earlier run.
     pub fn firewall(&mut self) -> Firewall {
         let tunnels = self.tunnels.get_or_insert_default();
+        let plain = Carrier::Host {
+            translated: self.translated,
+        };
         for network in self.namespaces.list().unwrap_or_default() {
             // The data path reports a namespace that cannot be read.
             if let Ok(Some(mut namespace)) = OpenNamespace::new(&self.namespaces, &network)
-                && let Ok(segments) = read_segments(&mut namespace, &network, self.translated)
+                && let Ok(segments) = read_segments(&mut namespace, &network, &plain)
             {
                 tunnels.set(&network, &segments);
             }
@@ -229,11 +238,12 @@ impl NetlinkKernel {
 
     fn set_device(&mut self, network: &NetworkId, device: &Device) -> Result<(), KernelError> {
         self.namespace(network)?;
+        let carrier = self.carrier(network)?;
         let Some(mut namespace) = self.in_use.remove(network) else {
             return Err(KernelError::NoNamespace(network.clone()));
         };
         let free_vni = || remove_leftover(&self.namespaces, &self.in_use, network, device);
-        let outcome = namespace.set(&mut self.host, network, device, self.translated, free_vni);
+        let outcome = namespace.set(&mut self.host, network, device, &carrier, free_vni);
         self.in_use.insert(network.clone(), namespace);
         outcome.map_err(|error| match error {
             DeviceError::Taken => KernelError::VniTaken(device.vni),
@@ -289,7 +299,7 @@ impl NetlinkKernel {
     }
 
     fn read(&mut self, network: &NetworkId) -> Result<Actual, KernelError> {
-        let translated = self.translated;
+        let carrier = self.carrier(network)?;
         let is_mounted = self.namespaces.id(network).is_ok_and(|id| id.is_some());
         let Some(namespace) = self.namespace(network)? else {
             return Ok(Actual::default());
@@ -304,7 +314,7 @@ impl NetlinkKernel {
             if !namespace.is_loopback_up()? {
                 faults.insert(NamespaceFault::LoopbackDown);
             }
-            let mut segments = read_segments(namespace, network, translated)?;
+            let mut segments = read_segments(namespace, network, &carrier)?;
             if !settings.are_writable() {
                 for segment in segments.values_mut() {
                     segment.faults.remove(&DeviceFault::WrongSettings);
@@ -406,14 +416,16 @@ impl Kernel for NetlinkKernel {
 
     fn underlay_mtu(&mut self, local: IpAddr) -> Result<u32, KernelError> {
         let operation = format!("read the MTU of the interface with {local}");
-        let found = addresses::mtu_of(&mut self.host, local).or_else(|error| {
-            // Behind NAT and without a default route, no interface stands for the address.
-            let links = links::list_all(&mut self.host)?.into_iter();
-            let links = links.filter(|link| link.is_up && link.index != links::LOOPBACK);
-            let largest = links.map(|link| link.mtu).max();
-            largest.filter(|_| self.translated.is_some()).ok_or(error)
-        });
+        let found = addresses::underlay_mtu(&mut self.host, local, self.translated.is_some());
         found.map_err(|error| kernel_error(operation, error))
+    }
+
+    fn set_encrypted(
+        &mut self,
+        network: &NetworkId,
+        is_encrypted: bool,
+    ) -> Result<(), KernelError> {
+        self.select_carrier(network, is_encrypted)
     }
 }
 
@@ -421,7 +433,7 @@ impl Kernel for NetlinkKernel {
 fn read_segments(
     namespace: &mut OpenNamespace,
     network: &NetworkId,
-    translated: Option<IpAddr>,
+    carrier: &Carrier,
 ) -> Result<BTreeMap<Vni, ActualSegment>, RequestError> {
     let [vxlans, mut bridges] = [namespace.vxlans(network)?, namespace.bridges(network)?];
     let mut segments = BTreeMap::new();
@@ -429,7 +441,7 @@ fn read_segments(
     for (vni, link) in vxlans {
         let bridge = bridges.remove(&vni);
         // An unusable device is reported as missing: it will be created again and lose its rows.
-        let Some(mut device) = link.device(vni, translated) else {
+        let Some(mut device) = namespace.device(&link, vni, carrier)? else {
             segments.insert(vni, ActualSegment::default());
             continue;
         };

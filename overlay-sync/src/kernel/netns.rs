@@ -29,8 +29,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
-use super::links;
 use super::socket::Socket;
+use super::{links, wireguard};
 use crate::shim::{Entry, Shim};
 
 /// Default directory for namespaces.
@@ -222,7 +222,8 @@ impl Namespaces {
             let Some(network) = has_id.then(|| read_id(&path)).flatten() else {
                 continue;
             };
-            if self.id_path(&network) == path && self.id(&network)?.is_some() {
+            let is_network = network != wireguard::namespace_name();
+            if is_network && self.id_path(&network) == path && self.id(&network)?.is_some() {
                 found.insert(network);
             }
         }

@@ -155,12 +155,8 @@ impl<K: Kernel> Reconciler<K> {
         config: NetworkConfig,
         now: Instant,
     ) -> Result<(), String> {
-        if config.encrypted {
-            return Err(
-                "encrypted overlays are not supported yet, and the network is not started without encryption"
-                    .to_owned(),
-            );
-        }
+        let secured = self.set_encrypted(id, config.encrypted);
+        secured.map_err(|error| error.to_string())?;
         let underlay = self.underlay().map_err(|error| error.to_string())?;
         self.check_ports(id, &config, &underlay)?;
         if let Some(network) = self.running_network(id) {
@@ -187,6 +183,18 @@ impl<K: Kernel> Reconciler<K> {
             .insert(id.clone(), AttachedNetwork::Running(Box::new(network)));
         self.started.insert(id.clone());
         Ok(())
+    }
+
+    /// Selects the way of a network's packets. No clear one leaves after this, also if the rest of the configuration is refused. A
+    /// running network never becomes a plain one.
+    fn set_encrypted(&mut self, id: &NetworkId, is_encrypted: bool) -> Result<(), KernelError> {
+        if let Some(network) = self.running_network(id) {
+            if network.is_encrypted && !is_encrypted {
+                return Err(KernelError::Encrypted(id.clone()));
+            }
+            network.is_encrypted = is_encrypted;
+        }
+        self.kernel.set_encrypted(id, is_encrypted)
     }
 
     /// Refuses a configuration with an MTU that running containers on this host do not take.

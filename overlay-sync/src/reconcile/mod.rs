@@ -228,6 +228,8 @@ impl<K: Kernel> Reconciler<K> {
                 }
             }
         }
+        // This fails for devices that remain, and those stay encrypted.
+        drop(self.kernel.set_encrypted(network, false));
     }
 
     /// Allows removals in a network, because all its records have been passed.

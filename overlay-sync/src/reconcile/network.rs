@@ -34,6 +34,8 @@ use crate::vni::Vni;
 pub(crate) struct Network {
     pub(super) id: NetworkId,
     pub(super) config: NetworkConfig,
+    /// It has got an encrypted configuration, which may have been refused.
+    pub(super) is_encrypted: bool,
     pub(super) underlay: Underlay,
     pub(super) overlay: Overlay,
     /// A configuration that replaces the current one as soon as it can.
@@ -113,6 +115,7 @@ impl Network {
         Ok(Self {
             overlay: Overlay::new(config.clone(), underlay.clone())?,
             refused: None,
+            is_encrypted: config.encrypted,
             service_sync: is_balanced.then(service_sync),
             node,
             pending_records: Vec::new(),

@@ -6,7 +6,6 @@
 mod bridge_addresses;
 mod clients;
 pub(super) mod conntrack;
-mod genl;
 mod ipvs;
 #[cfg(any(test, feature = "memory-kernel"))]
 pub mod memory;

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -70,6 +71,8 @@ pub struct Members {
     pub is_complete: bool,
     /// UDP port and VNI of each network of the cluster.
     pub segments: BTreeSet<(u16, Vni)>,
+    /// Subnets for which no packet of a container may leave this host in the clear.
+    pub encrypted: Vec<IpNet>,
 }
 
 /// Removes the filter of the tunnels, and what no link needs any more.
@@ -136,6 +139,7 @@ impl Firewall {
         for (port, vni) in &members.segments {
             filter.known.entry(*port).or_default().insert(*vni);
         }
+        filter.encrypted = IpNet::aggregate(&members.encrypted);
         Some(filter)
     }
 

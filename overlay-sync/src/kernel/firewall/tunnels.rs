@@ -1,17 +1,19 @@
 //! The table `inet networkdb-tunnels`, which accepts VXLAN with our VNIs from members only. Other VNIs on the port are not touched.
 //!
-//! It also keeps containers from sending such packets to members, because they would leave with the address of this host.
+//! It also keeps containers from sending such packets to members, because they would leave with the address of this host. And a
+//! container that has left an encrypted network, or has lost its interface there, sends nothing for it by its default route.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use networkdb::NetworkId;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::super::balancer::nft;
+use super::super::balancer::{UPLINK_PREFIX, nft};
 use super::super::socket::RequestError;
 use super::super::{ActualSegment, Op};
 use super::table::{self, Chain, Table, set_of};
@@ -68,6 +70,8 @@ pub(super) struct Filter {
     /// VNIs that any member can have, by UDP port.
     pub(super) known: BTreeMap<u16, BTreeSet<Vni>>,
     pub(super) members: BTreeSet<IpAddr>,
+    /// Subnets of the encrypted networks. None overlaps another.
+    pub(super) encrypted: Vec<IpNet>,
 }
 
 impl Tunnels {
@@ -224,6 +228,27 @@ impl Filter {
         nft::apply(None, &script)
     }
 
+    /// Returns the rules that drop packets of containers for encrypted networks on their way out of this host.
+    fn stray_rules(&self) -> Vec<String> {
+        let local = CONTAINER_BRIDGES
+            .map(|name| format!("oifname != \"{name}\""))
+            .join(" ");
+        let mut rules = Vec::new();
+        for (ip, is_v6) in [("ip", false), ("ip6", true)] {
+            let subnets = self
+                .encrypted
+                .iter()
+                .filter(|net| net.addr().is_ipv6() == is_v6);
+            if subnets.clone().next().is_some() {
+                let subnets = set_of(subnets);
+                rules.extend(CONTAINER_BRIDGES.map(|name| {
+                    format!("iifname \"{name}\" {ip} daddr {subnets} oifname != \"{UPLINK_PREFIX}*\" {local} drop")
+                }));
+            }
+        }
+        rules
+    }
+
     fn table(&self) -> Table {
         let select = |(port, vnis): (&u16, &BTreeSet<Vni>)| {
             let vnis = set_of(vnis.iter().map(|vni| vni.number()));
@@ -277,7 +302,7 @@ impl Filter {
                 Chain::new(
                     "forward",
                     "type filter hook forward priority filter + 20",
-                    forward.collect(),
+                    forward.chain(self.stray_rules()).collect(),
                 ),
             ],
         }

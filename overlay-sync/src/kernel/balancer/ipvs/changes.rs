@@ -6,13 +6,13 @@ use std::net::IpAddr;
 
 use rustix::io::Errno;
 
-use super::super::genl::{Family, Message};
 use super::super::{Place, UplinkNumber};
 use super::marks::Marks;
 use super::message::{self, Command, Destination, Key, ServiceSettings};
 use super::{
     FreeIndices, IpvsSocket, is_ours, key_of, mark_key, mark_of, port_indices, published, request,
 };
+use crate::kernel::genl::{Family, Message};
 use crate::kernel::socket::{Request, RequestError, Socket};
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Target, VirtualService};

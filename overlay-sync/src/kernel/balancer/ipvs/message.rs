@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::super::super::socket::push_attribute;
-use super::super::genl::{Family, Message, find_attribute};
+use crate::kernel::genl::{Family, Message, find_attribute};
 use crate::service::{Forwarding, Scheduler, Target};
 
 /// Name of the family (`IPVS_GENL_NAME`).

@@ -29,8 +29,8 @@ use rustix::io::Errno;
 
 use self::marks::Marks;
 use self::message::{Command, Destination, Key, ServiceSettings};
-use super::genl::{Family, Message};
 use super::{INDEX_MIN, Place, TargetSelector, UplinkNumber, nft};
+use crate::kernel::genl::{Family, Message};
 use crate::kernel::netns;
 use crate::kernel::socket::{Request, RequestError, Socket};
 use crate::record::Protocol;

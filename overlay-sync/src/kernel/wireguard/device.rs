@@ -1,0 +1,245 @@
+//! Creates and repairs the link of the WireGuard device, with its address and its route.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::os::fd::AsRawFd as _;
+use std::thread::sleep;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
+
+use super::super::container::Namespace;
+use super::super::links::{self, Link};
+use super::super::socket::{Request, RequestError, Socket};
+use super::super::{addresses, netns};
+use super::plan::plan;
+use super::{
+    Config, Implementation, PeerState, WireGuardError, available, netlink, overhead, userspace,
+};
+use crate::record::Protocol;
+
+/// Name of the device. The unit of `wireguard-go` has it, too.
+const NAME: &str = "networkdb-wg";
+
+/// Largest value of the IP length field, in bytes.
+const PACKET_MAX: u32 = 65_535;
+
+/// Pause between two looks at a `wireguard-go` that starts, and their number.
+const START_PAUSE: Duration = Duration::from_millis(25);
+const START_LOOKS: u32 = 200;
+
+/// The peers by their tunnel addresses.
+type Peers = BTreeMap<IpAddr, PeerState>;
+
+/// Access to the device and its namespace.
+#[derive(Debug)]
+pub(super) struct Device {
+    /// Name of the device of a `wireguard-go` that this process starts. Its socket has that name, too, in a directory that agents in
+    /// other network namespaces may share.
+    own_name: String,
+    namespace: File,
+    host: Socket,
+    inside: Socket,
+    generic: Socket,
+}
+
+impl Device {
+    /// Opens the sockets.
+    pub(super) fn open(namespace: File) -> Result<Self, RequestError> {
+        let open = || Ok((Socket::open()?, Socket::open_generic()?));
+        let (inside, generic) = netns::inside(&namespace, open)?;
+        let host = netns::id_of(&netns::current()?)?.number();
+        Ok(Self {
+            own_name: format!("nwg{host:x}"),
+            namespace,
+            host: Socket::open()?,
+            inside,
+            generic,
+        })
+    }
+
+    /// Returns the link.
+    fn find(&mut self) -> Result<Option<Link>, RequestError> {
+        match links::get_named(&mut self.inside, NAME)? {
+            None => links::get_named(&mut self.inside, &self.own_name),
+            found => Ok(found),
+        }
+    }
+
+    pub(super) fn is_in(&self, namespace: &File) -> bool {
+        netns::id_of(namespace).ok() == netns::id_of(namespace).ok()
+    }
+
+    pub(super) fn remove(&mut self) -> Result<(), RequestError> {
+        match self.find()? {
+            Some(link) => self.inside.request(links::remove(link.index)),
+            None => Ok(()),
+        }
+    }
+
+    /// Repairs what differs. Returns the peers if it has read them, as it does `with_peers` and for a link that was down.
+    pub(super) fn repair(
+        &mut self,
+        config: &Config,
+        is_translated: bool,
+        with_peers: bool,
+    ) -> Result<(Implementation, Option<Peers>), WireGuardError> {
+        let (local, port) = (config.local.ip(), config.local.port());
+        let underlay = addresses::underlay_mtu(&mut self.host, local, is_translated)?;
+        let mtu = underlay
+            .min(PACKET_MAX)
+            .saturating_sub(overhead(local.is_ipv6()));
+        let link = self.link(mtu, port)?;
+        let implementation = match link.is_wireguard() {
+            true => Implementation::Kernel,
+            false => Implementation::WireguardGo,
+        };
+        let peers =
+            (with_peers || !link.is_up).then(|| self.configure(implementation, &link.name, config));
+        let peers = peers.transpose()?;
+        if !link.is_up || link.mtu != mtu {
+            let up = links::set_up(link.index, vec![LinkAttribute::Mtu(mtu)]);
+            let is_up = self.inside.request(up);
+            is_up.map_err(|error| WireGuardError::of_port(error, port))?;
+        }
+        self.set_address(link.index, local)?;
+        self.inside
+            .request(addresses::link_route(link.index, local.is_ipv6()))?;
+        // It notices within a second that a link in another namespace is up, and reports no error.
+        if implementation == Implementation::WireguardGo && !link.is_up {
+            let opened = wait("open its port", || Ok(is_bound(port)?.then_some(())));
+            opened.or_else(|error| self.remove().map_err(Into::into).and(Err(error)))?;
+        }
+        Ok((implementation, peers))
+    }
+
+    /// Returns the link; creates it if it is missing.
+    fn link(&mut self, mtu: u32, port: u16) -> Result<Link, WireGuardError> {
+        match self.find()? {
+            // wireguard-go pads packets up to the MTU, and does not see a change in another namespace.
+            Some(link) if link.is_wireguard() || link.mtu == mtu => return Ok(link),
+            Some(_) => {
+                self.remove()?;
+                wait("end", || Ok((!is_bound(port)?).then_some(())))?;
+            }
+            None => {}
+        }
+        let implementation = available()?;
+        let bound = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).map(drop);
+        bound.map_err(|error| WireGuardError::of_port(error.into(), port))?;
+        let moved = LinkAttribute::NetNsFd(self.namespace.as_raw_fd());
+        if implementation == Implementation::Kernel {
+            // The socket stays in the namespace that the request comes from.
+            self.host.request(links::create(vec![
+                LinkAttribute::IfName(NAME.to_owned()),
+                LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]),
+                moved,
+            ]))?;
+        } else {
+            let index = self.start_userspace()?.index;
+            self.host.request(change(index, LinkAttribute::Mtu(mtu)))?;
+            // It reads the new MTU by the name of the link, so it needs a moment before the move.
+            sleep(START_PAUSE);
+            self.host.request(change(index, moved))?;
+        }
+        let created = self.find()?;
+        created.ok_or_else(|| WireGuardError::Failed("another program has removed it".to_owned()))
+    }
+
+    /// Starts `wireguard-go`, unless an interrupted run has. Returns its link, which is in the namespace of the host.
+    fn start_userspace(&mut self) -> Result<Link, WireGuardError> {
+        let name = if userspace::activate(NAME) {
+            NAME
+        } else {
+            &self.own_name
+        };
+        wait("create its device", || {
+            if !userspace::activate(name) && name != NAME {
+                userspace::start(name)?;
+            }
+            // The process answers when it has begun to watch the link.
+            let link = links::get_named(&mut self.host, name)?;
+            Ok(link.filter(|_| userspace::read(name).is_ok()))
+        })
+    }
+
+    /// Gives key, port and peers to the device, where they differ.
+    fn configure(
+        &mut self,
+        implementation: Implementation,
+        name: &str,
+        config: &Config,
+    ) -> Result<Peers, WireGuardError> {
+        let actual = match implementation {
+            Implementation::Kernel => netlink::read(&mut self.generic, name)?,
+            Implementation::WireguardGo => match userspace::read(name) {
+                Ok(actual) => actual,
+                // The next check starts another process.
+                Err(error) => return self.remove().and(Err(error)).map_err(Into::into),
+            },
+        };
+        let changes = plan(config, &actual);
+        if !changes.is_empty() {
+            let written = match implementation {
+                Implementation::Kernel => netlink::write(&mut self.generic, name, &changes),
+                Implementation::WireguardGo => userspace::write(name, &changes),
+            };
+            written.map_err(|error| WireGuardError::of_port(error, config.local.port()))?;
+        }
+        let peers = config.peers.iter().map(|(key, endpoint)| {
+            let handshake = actual.peers.get(key).and_then(|it| it.handshake);
+            let port = endpoint.port();
+            (endpoint.ip(), PeerState { port, handshake })
+        });
+        Ok(peers.collect())
+    }
+
+    /// Makes the tunnel address the only one of the link.
+    fn set_address(&mut self, index: u32, local: IpAddr) -> Result<(), RequestError> {
+        let (own, found) = (
+            IpNet::from(local),
+            addresses::list(&mut self.inside, Some(index))?,
+        );
+        if found.iter().all(|(_, net)| *net != own) {
+            self.inside.request(addresses::add_address(index, own))?;
+        }
+        let mut others = found.into_iter().filter(|(_, net)| *net != own);
+        others.try_for_each(|(_, net)| self.inside.request(addresses::remove_address(index, net)))
+    }
+}
+
+/// Changes a link, and leaves it down.
+fn change(index: u32, attribute: LinkAttribute) -> Request {
+    let mut message = LinkMessage::default();
+    (message.header.index, message.attributes) = (index, vec![attribute]);
+    Request {
+        message: RouteNetlinkMessage::SetLink(message),
+        flags: 0,
+        ignored_errors: &[],
+    }
+}
+
+/// Returns true if a program of this host has a UDP port. An attempt to bind it could take it from a program that starts.
+fn is_bound(port: u16) -> Result<bool, WireGuardError> {
+    let mut listeners = Namespace::host()?.listeners()?.into_iter();
+    Ok(listeners.any(|(protocol, addr)| protocol == Protocol::Udp && addr.port() == port))
+}
+
+/// Waits until `wireguard-go` has done something.
+fn wait<T>(
+    what: &str,
+    mut look: impl FnMut() -> Result<Option<T>, WireGuardError>,
+) -> Result<T, WireGuardError> {
+    for _ in 0..START_LOOKS {
+        match look()? {
+            Some(found) => return Ok(found),
+            None => sleep(START_PAUSE),
+        }
+    }
+    Err(WireGuardError::Failed(format!(
+        "wireguard-go does not {what}"
+    )))
+}

@@ -1,0 +1,153 @@
+//! Starts `wireguard-go`, and reads and changes its device by the text protocol at <https://www.wireguard.com/xplatform/>.
+//!
+//! The process outlives the agent, and ends with its device. The texts contain the private key: never log one.
+
+use std::fmt::Write as _;
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tracing::info;
+
+use super::super::socket::RequestError;
+use super::WireGuardError;
+use super::plan::{Actual, Changes, PeerChange};
+use crate::program;
+
+/// Directory of the sockets, which is compiled into the program.
+const SOCKETS: &str = "/var/run/wireguard";
+
+/// Longest wait for an answer.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the program.
+pub(super) fn program() -> Result<PathBuf, WireGuardError> {
+    program::find("wireguard-go").ok_or(WireGuardError::Missing)
+}
+
+/// Returns true if the program runs for a device, or if systemd has its socket and now starts it.
+pub(super) fn activate(name: &str) -> bool {
+    connect(name).is_ok()
+}
+
+/// Starts the program for a device.
+pub(super) fn start(name: &str) -> Result<(), WireGuardError> {
+    let mut command = program::command(&program()?);
+    // It moves to the background when it has the device and the socket.
+    let output = command
+        .arg(name)
+        .current_dir("/")
+        .process_group(0)
+        .output()?;
+    if output.status.success() {
+        info!(device = name, "wireguard-go started");
+        return Ok(());
+    }
+    let text = [output.stderr, output.stdout].concat();
+    let text = String::from_utf8_lossy(&text);
+    let last = text.lines().last().unwrap_or_default();
+    Err(WireGuardError::Failed(format!(
+        "wireguard-go does not start: {last}"
+    )))
+}
+
+/// Reads a device.
+pub(super) fn read(name: &str) -> Result<Actual, RequestError> {
+    let unreadable = || RequestError::custom("the answer of wireguard-go cannot be read");
+    parse(&request(name, "get=1\n")?).ok_or_else(unreadable)
+}
+
+/// Changes a device.
+pub(super) fn write(name: &str, changes: &Changes) -> Result<(), RequestError> {
+    let mut lines = vec!["set=1".to_owned()];
+    lines.extend(
+        changes
+            .secret
+            .map(|secret| format!("private_key={}", hex(&secret))),
+    );
+    for (key, change) in &changes.peers {
+        lines.push(format!("public_key={}", hex(key)));
+        lines.push(match *change {
+            PeerChange::Remove => "remove=true".to_owned(),
+            PeerChange::Endpoint(endpoint) => format!("endpoint={endpoint}"),
+            PeerChange::All(endpoint) => {
+                let allowed = IpNet::from(endpoint.ip());
+                format!("endpoint={endpoint}\nreplace_allowed_ips=true\nallowed_ip={allowed}")
+            }
+        });
+    }
+    request(name, &(lines.join("\n") + "\n"))?;
+    // A port that is in use ends its request, and must not keep a former host among the peers.
+    let port = changes
+        .port
+        .map(|port| request(name, &format!("set=1\nlisten_port={port}\n")));
+    port.transpose().map(drop)
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for byte in bytes {
+        write!(text, "{byte:02x}").expect("writing to a string cannot fail");
+    }
+    text
+}
+
+fn connect(name: &str) -> io::Result<UnixStream> {
+    let socket = UnixStream::connect(format!("{SOCKETS}/{name}.sock"))?;
+    socket.set_read_timeout(Some(ANSWER_MAX))?;
+    socket.set_write_timeout(Some(ANSWER_MAX))?;
+    Ok(socket)
+}
+
+/// Sends lines, and returns those of the answer.
+fn request(name: &str, lines: &str) -> Result<Vec<String>, RequestError> {
+    let exchange = || -> io::Result<Vec<String>> {
+        let mut socket = connect(name)?;
+        socket.write_all(format!("{lines}\n").as_bytes())?;
+        let answer = BufReader::new(socket).lines();
+        answer
+            .take_while(|line| !line.as_ref().is_ok_and(String::is_empty))
+            .collect()
+    };
+    let silent =
+        |reason: &str| RequestError::custom(&format!("wireguard-go does not answer: {reason}"));
+    let mut answer = exchange().map_err(|error| silent(&error.to_string()))?;
+    let errno = answer
+        .pop()
+        .and_then(|line| line.strip_prefix("errno=")?.parse::<i32>().ok());
+    match errno {
+        Some(0) => Ok(answer),
+        Some(errno) => Err(io::Error::from_raw_os_error(errno.saturating_abs()).into()),
+        None => Err(silent("it has closed the connection")),
+    }
+}
+
+fn parse(lines: &[String]) -> Option<Actual> {
+    let (mut actual, mut current) = (Actual::default(), None);
+    for line in lines {
+        let peer = current.map(|key| actual.peers.entry(key).or_default());
+        match (line.split_once('=')?, peer) {
+            (("private_key", value), _) => actual.secret = Some(parse_key(value)?),
+            (("listen_port", value), _) => actual.port = value.parse().ok()?,
+            (("public_key", value), _) => current = Some(parse_key(value)?),
+            // An endpoint that it has learned can have the name of an interface as its scope.
+            (("endpoint", value), Some(peer)) => peer.endpoint = value.parse().ok(),
+            (("allowed_ip", value), Some(peer)) => peer.allowed.push(value.parse().ok()?),
+            (("last_handshake_time_sec", value), Some(peer)) => {
+                let seconds = Some(value.parse().ok()?).filter(|it| *it > 0);
+                peer.handshake = seconds.map(Duration::from_secs);
+            }
+            _ => {}
+        }
+    }
+    Some(actual)
+}
+
+fn parse_key(text: &str) -> Option<[u8; 32]> {
+    let bytes = (0..text.len()).step_by(2);
+    let bytes = bytes.map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok());
+    bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()
+}
