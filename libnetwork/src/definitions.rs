@@ -7,6 +7,7 @@
 //! Hosts create a network only if no live host knows a [`Conflict`]. During a partition two networks can get the same
 //! name or VNI. Afterwards the lower id counts on all hosts, and [`Networks::conflicts`] lists the other network.
 
+mod encryption;
 pub(crate) mod options;
 mod swarm;
 
@@ -151,7 +152,7 @@ pub enum DefinitionError {
 impl NetworkDefinition {
     /// Decodes the record of a network. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
-        let definition: Self = serde_json::from_slice(value)?;
+        let definition = Self::from_json(value)?;
         if let Some(options) = definition.unknown.get(OPTIONS) {
             NetworkOptions::deserialize(options)?.check(definition.subnets)?;
         }
@@ -165,7 +166,7 @@ impl NetworkDefinition {
     /// Encodes the value of the record. Its key is the id.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("texts and numbers are JSON")
+        self.to_json().expect("texts and numbers are JSON")
     }
 
     /// Returns the number of addresses that containers and services can get automatically, without those in `used`.
@@ -191,18 +192,21 @@ impl NetworkDefinition {
     pub fn options(&self) -> NetworkOptions {
         let options = self.unknown.get(OPTIONS);
         let options = options.and_then(|options| NetworkOptions::deserialize(options).ok());
-        options.unwrap_or_default()
+        NetworkOptions {
+            encrypted: self.is_encrypted(),
+            ..options.unwrap_or_default()
+        }
     }
 
-    /// Returns this definition with other options. The id stays the same.
+    /// Returns this definition with other options. The id stays the same, and an encrypted network stays encrypted.
     pub fn with_options(mut self, options: &NetworkOptions) -> Result<Self, OptionsError> {
         options.check(self.subnets)?;
         self.unknown.remove(OPTIONS);
-        if *options != NetworkOptions::default() {
+        if !options.is_only_encryption() {
             let value = serde_json::to_value(options).expect("texts are JSON");
             self.unknown.insert(OPTIONS.to_owned(), value);
         }
-        Ok(self)
+        Ok(self.encrypted_if(options.encrypted))
     }
 
     /// Returns the MTU of a network for which the operator has set none: the largest one that all hosts allowed when it was
@@ -244,7 +248,7 @@ impl NetworkDefinition {
         let config = NetworkConfig {
             segments: vec![segment],
             mtu: self.mtu,
-            encrypted: false,
+            encrypted: self.is_encrypted(),
             services: ServicesConfig::default(),
             ingress: false,
         };

@@ -35,6 +35,8 @@ pub enum Capability {
     Services,
     /// The host gives the networks for swarm their [names](crate::definitions::SwarmNetwork) in Docker.
     Swarm,
+    /// The host encrypts the packets of encrypted networks, or does not send them. It takes part in changes of the gossip key.
+    Encryption,
 }
 
 /// Value of the record of a host.
@@ -86,7 +88,12 @@ pub struct UpgradeNeeded {
 
 impl Capability {
     /// Capabilities of this version.
-    const ALL: [Self; 3] = [Self::Addresses, Self::Services, Self::Swarm];
+    const ALL: [Self; 4] = [
+        Self::Addresses,
+        Self::Services,
+        Self::Swarm,
+        Self::Encryption,
+    ];
 
     /// Returns the name that records have.
     #[must_use]
@@ -95,6 +102,7 @@ impl Capability {
             Self::Addresses => "addresses",
             Self::Services => "services",
             Self::Swarm => "swarm",
+            Self::Encryption => "encryption",
         }
     }
 
@@ -106,6 +114,7 @@ impl Capability {
             }
             Self::Services => "older agents do not open the ports of services",
             Self::Swarm => "older agents give the name of the network in swarm to a local one",
+            Self::Encryption => "older agents cannot encrypt",
         }
     }
 }

@@ -34,6 +34,7 @@ pub mod hosts;
 mod layout;
 pub mod leases;
 pub mod overlaps;
+mod peers;
 pub mod plugin;
 pub mod pool;
 #[cfg(test)]

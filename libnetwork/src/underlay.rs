@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 use overlay_sync::kernel::routes::Route;
+use overlay_sync::kernel::wireguard;
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::{Subnets, overlap};
@@ -64,6 +65,18 @@ pub struct HiddenRoute<'a> {
 }
 
 impl Underlay {
+    /// Returns the largest MTU of a container in a network, in bytes.
+    pub(crate) fn mtu_for(&self, network: &NetworkDefinition) -> Option<u32> {
+        Some(self.mtu?.saturating_sub(self.encryption(network)))
+    }
+
+    /// Returns the bytes that encryption adds to the packets of a network.
+    pub(crate) fn encryption(&self, network: &NetworkDefinition) -> u32 {
+        let is_v6 = self.address.is_some_and(|ip| ip.is_ipv6());
+        let overhead = network.is_encrypted().then(|| wireguard::overhead(is_v6));
+        overhead.unwrap_or_default()
+    }
+
     /// Sets the routes. Those that overlap one of the `subnets` are the last ones to be summarised.
     pub(crate) fn set_routes(&mut self, all: &[Route], subnets: &[IpNet]) {
         let (bridges, own): (Vec<&Route>, Vec<&Route>) = all
@@ -91,18 +104,18 @@ impl Underlay {
 }
 
 impl Hosts {
-    /// Returns the host that allows the smallest MTU, with that MTU. Returns `None` if no host has published one.
+    /// Returns the host that allows the smallest MTU for a network, with that MTU. Returns `None` if no host has published one.
     #[must_use]
-    pub fn smallest_mtu(&self) -> Option<(&Host, u32)> {
-        self.mtus().min_by_key(|(_, mtu)| *mtu)
+    pub fn smallest_mtu(&self, network: &NetworkDefinition) -> Option<(&Host, u32)> {
+        self.mtus(network).min_by_key(|(_, mtu)| *mtu)
     }
 
     /// Returns the host that allows the smallest MTU, with that MTU, if a network has a larger one or uses one on other hosts.
     #[must_use]
     pub fn too_small_for(&self, network: &NetworkDefinition) -> Option<(&Host, u32)> {
-        let used = self.mtus().map(|(_, mtu)| network.mtu_within(mtu));
+        let used = self.mtus(network).map(|(_, mtu)| network.mtu_within(mtu));
         let largest = network.mtu.or(used.max())?;
-        self.smallest_mtu().filter(|(_, mtu)| *mtu < largest)
+        self.smallest_mtu(network).filter(|(_, mtu)| *mtu < largest)
     }
 
     /// Returns the routes that subnets hide. A subnet within a wide route is among them only `with_wide`.
@@ -145,9 +158,9 @@ impl Hosts {
         underlays.flat_map(|it| it.routes.iter().chain(&it.avoided).copied())
     }
 
-    fn mtus(&self) -> impl Iterator<Item = (&Host, u32)> {
+    fn mtus(&self, network: &NetworkDefinition) -> impl Iterator<Item = (&Host, u32)> {
         let hosts = self.iter();
-        hosts.filter_map(|host| Some((host, host.underlay.as_ref()?.mtu?)))
+        hosts.filter_map(|host| Some((host, host.underlay.as_ref()?.mtu_for(network)?)))
     }
 }
 

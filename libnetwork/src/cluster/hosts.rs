@@ -9,7 +9,7 @@ use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError}
 use tokio::time::sleep;
 
 use super::leases::failed_owners;
-use super::{Definitions, cluster, each_record};
+use super::{Definitions, cluster, each_record, keys};
 use crate::hosts::{Capability, Host, HostRecord, Hosts, UpgradeNeeded};
 
 /// Version in the record of a program that sets none.
@@ -146,6 +146,8 @@ async fn read(db: &NetworkDb, version: &str) -> Result<Hosts, Closed> {
         let record = HostRecord::new(db.status().await?.hostname, version.to_owned(), me.epoch);
         records.insert(me.id.clone(), record);
     }
+    let revoked = keys::Revocations::read(db);
+    ids.retain(|id| id == db.id() || !revoked.contains(id));
     let hosts = ids.into_iter().filter_map(|id| {
         let (member, record) = (members.get(&id).copied(), records.remove(&id));
         let is_gone = |it: &MemberStatus| it.state == MemberState::Left || is_predecessor(db, it);

@@ -5,7 +5,10 @@
 //! host does by itself. The rules are in [`definitions`](crate::definitions) and [`services`](crate::services).
 
 mod decoded;
+mod encryption;
 mod hosts;
+#[doc(hidden)]
+pub mod keys;
 pub mod leases;
 mod networks;
 mod service_records;
@@ -14,7 +17,7 @@ mod underlay;
 mod upkeep;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
@@ -23,12 +26,14 @@ use networkdb::{
     Closed, Db, Entry, Mirror, NetworkError, NetworkId, NodeId, Raw, Table, TableName,
     TableOptions, WriteError,
 };
+use overlay_sync::kernel::wireguard::WireGuard;
 use overlay_sync::network::NetworkConfigError;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::decoded::Decoded;
+pub use self::encryption::{EncryptionError, encrypts_new_networks};
 pub use self::hosts::hosts;
 pub(crate) use self::networks::routes;
 pub use self::networks::{NetworkSettings, NewNetwork};
@@ -47,6 +52,8 @@ pub const CLUSTER: &str = overlay_sync::driver::CLUSTER_NETWORK;
 /// Tables of [`CLUSTER`].
 const NETWORKS: &str = "networks";
 const SERVICES: &str = "services";
+/// Table with the demand for encryption, and with the revoked hosts.
+const SECURITY: &str = "security";
 
 /// Table in which a network has its own definition.
 const COPY_TABLE: &str = "definition";
@@ -74,6 +81,8 @@ pub struct Definitions {
     pub(crate) local: watch::Sender<Option<underlay::Local>>,
     /// Live hosts without a record that this one has waited for.
     awaited: Arc<Mutex<BTreeSet<NodeId>>>,
+    /// The device for encrypted networks, if this host has a data path.
+    wireguard: Arc<OnceLock<WireGuard>>,
 }
 
 /// A definition that was created, or that existed.
@@ -130,6 +139,9 @@ pub enum CreateError {
     /// Old hosts would give the requested VIP to a container, or break the network in swarm.
     #[error(transparent)]
     Upgrade(#[from] UpgradeNeeded),
+    /// The cluster cannot encrypt the network.
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
     /// The host has to choose a value, and all are in use.
     #[error("no {0} is free")]
     Exhausted(&'static str),
@@ -185,11 +197,14 @@ impl Definitions {
     pub async fn open(node: &NetworkDb) -> Result<Self, Closed> {
         let (networks, services) = (table(node, NETWORKS), table(node, SERVICES));
         let decoded = Decoded::default();
-        let known = decoded.clone();
+        let (known, store) = (decoded.clone(), Arc::clone(node.store()));
         let rule = move |new: &Entry<Vec<u8>>, others: &[Entry<Vec<u8>>]| {
             let others = known.networks(others.iter().cloned());
             let new = NetworkDefinition::decode(&new.key, &new.value);
-            decide(new.map(|new| others.conflict(&new)))
+            decide(new.map(|new| {
+                let conflict = others.conflict(&new).map(|it| it.to_string());
+                conflict.or_else(|| encryption::objection(&store, &new))
+            }))
         };
         networks.set_consent_rule(rule).await?;
         let (store, me) = (Arc::clone(node.store()), node.id().clone());
@@ -216,6 +231,7 @@ impl Definitions {
             resumed: node.networks().into(),
             local: watch::Sender::new(None),
             awaited: Arc::default(),
+            wireguard: Arc::default(),
         })
     }
 

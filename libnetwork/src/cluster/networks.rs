@@ -116,7 +116,8 @@ impl Definitions {
         Ok(network)
     }
 
-    /// Creates a network. All live hosts know it when this returns.
+    /// Creates a network. All live hosts know it when this returns. It is encrypted if the cluster
+    /// [demands that](Definitions::encrypts_new_networks).
     ///
     /// A network with the name, and with the VNI and the subnets if they are given, is returned as it is.
     pub async fn create_network(
@@ -152,7 +153,7 @@ impl Definitions {
         self.settled_hosts().await?.require(Capability::Swarm)?;
         let mut created = self.define_network(new, (options, Some(&swarm))).await?;
         let found = &created.definition;
-        let has_options = *options == NetworkOptions::default()
+        let has_options = options.is_only_encryption()
             || found.options().has_addresses_of(options, found.subnets);
         if found.swarm().is_none() && has_options {
             let swarm = SwarmNetwork::new(format!("{}-swarm", new.name))?;
@@ -188,12 +189,28 @@ impl Definitions {
     async fn define_network(
         &self,
         new: &NewNetwork,
-        options: (&NetworkOptions, Option<&SwarmNetwork>),
+        (options, swarm): (&NetworkOptions, Option<&SwarmNetwork>),
     ) -> Result<Created<NetworkDefinition>, CreateError> {
         self.attach().await?;
+        let is_encrypted = || options.encrypted || self.encrypts_new_networks();
+        if is_encrypted()
+            && self
+                .known_networks()
+                .iter()
+                .all(|it| !new.is_defined_by(it))
+        {
+            self.require_encryption().await?;
+        }
         let hosts = self.settled_hosts().await?;
         let occupied = self.occupied(&hosts).await?;
-        let propose = |_| new.propose(options, &self.known_networks(), (&hosts, &occupied));
+        let propose = |_| {
+            let (encrypted, known) = (is_encrypted(), self.known_networks());
+            let options = NetworkOptions {
+                encrypted,
+                ..options.clone()
+            };
+            new.propose((&options, swarm), &known, (&hosts, &occupied))
+        };
         self.create(&self.networks, propose, |_, _| None).await
     }
 
@@ -279,8 +296,10 @@ impl Definitions {
 }
 
 /// Gives a network without an MTU the largest one that all hosts allow.
-fn with_default_mtu(network: NetworkDefinition, hosts: &Hosts) -> NetworkDefinition {
-    let smallest = hosts.smallest_mtu().filter(|_| network.mtu.is_none());
+pub(super) fn with_default_mtu(network: NetworkDefinition, hosts: &Hosts) -> NetworkDefinition {
+    let smallest = hosts
+        .smallest_mtu(&network)
+        .filter(|_| network.mtu.is_none());
     let mtu = smallest.map(|(_, mtu)| mtu.max(network.mtu_min()));
     network.with_default_mtu(mtu)
 }

@@ -42,7 +42,7 @@ const PEERS_MAX: usize = 256;
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Local {
     pub(crate) underlay: Underlay,
-    /// MTU that the data path gives to a network without one.
+    /// MTU that the data path gives to a plain network without one.
     implied_mtu: Option<u32>,
     /// MTU of the way to the outside.
     pub(crate) outside_mtu: Option<u32>,
@@ -79,14 +79,15 @@ impl Local {
 
     /// Returns the MTU of a network on this host, `None` if it is not known.
     pub(crate) fn mtu_of(&self, network: &NetworkDefinition) -> Option<u32> {
-        Some(network.mtu_within(self.underlay.mtu?))
+        Some(network.mtu_within(self.underlay.mtu_for(network)?))
     }
 
     /// Returns the layout of a network. A host that is too small for it uses a smaller MTU, so that its containers run.
     fn layout(&self, network: &NetworkDefinition) -> Option<(NetworkId, NetworkConfig)> {
         let mut config = network.config().ok()?;
         if let Some(mtu) = self.mtu_of(network).filter(|mtu| Some(*mtu) != network.mtu) {
-            config.mtu = Some(mtu).filter(|mtu| Some(*mtu) != self.implied_mtu);
+            let plain = mtu + self.underlay.encryption(network);
+            config.mtu = (Some(plain) != self.implied_mtu).then_some(mtu);
         }
         Some((network.id(), config))
     }

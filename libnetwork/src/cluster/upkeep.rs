@@ -114,11 +114,12 @@ impl Definitions {
         if copies.get(id.as_str()).is_ok_and(|copy| copy.is_none()) {
             copies.put(id.as_str(), &network.encode()).await?;
         }
+        self.keep_encryption(&id).await?;
         Ok(())
     }
 
     /// Returns the table in which a network has its own definition.
-    fn copies(&self, network: &NetworkId) -> Table<Raw> {
+    pub(super) fn copies(&self, network: &NetworkId) -> Table<Raw> {
         self.node.typed_table(network, &table_name(COPY_TABLE))
     }
 
@@ -127,6 +128,7 @@ impl Definitions {
     /// It may not use the `resumed` ones: after a restored backup, it is attached to networks that it has left since.
     async fn keep_used_networks(&self, resumed: &BTreeSet<NetworkId>) -> Result<(), WriteError> {
         for network in self.node.networks() {
+            self.keep_encryption(&network).await?;
             let (key, copies) = (network.as_str(), self.copies(&network));
             let (Ok(defined), Ok(copy)) = (self.networks.get(key), copies.get(key)) else {
                 continue;

@@ -283,8 +283,13 @@ impl Host {
         if !endpoint.uses_gateway {
             return cleared.await;
         }
-        // The kernel takes some 30 ms to remove an interface, but removes two at the same time.
         let container = endpoint.container();
+        if driver.is_encrypted(&endpoint.network) {
+            // Otherwise packets for the network would take the default route for a moment.
+            let disconnected = self.disconnect_gateway(&container).await;
+            return cleared.await.and(disconnected);
+        }
+        // The kernel takes some 30 ms to remove an interface, but removes two at the same time.
         let (cleared, disconnected) = join!(cleared, self.disconnect_gateway(&container));
         cleared.and(disconnected)
     }

@@ -91,6 +91,14 @@ pub enum AttachError {
     /// The network has no data path on this host.
     #[error(transparent)]
     DataPath(#[from] DataPathError),
+    /// The network is encrypted, and this host cannot encrypt.
+    #[error("network {name} is encrypted, and this host cannot encrypt: {reason}")]
+    NoEncryption {
+        /// Name of the network.
+        name: Name,
+        /// The reason.
+        reason: String,
+    },
     /// The kernel rejects the interface.
     #[error(transparent)]
     Kernel(#[from] KernelError),

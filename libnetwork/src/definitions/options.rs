@@ -1,4 +1,4 @@
-//! Options of a network that are set when it is created, and never change.
+//! Options of a network that are set when it is created.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,6 +29,9 @@ pub struct NetworkOptions {
     /// Driver options (`--opt`) that are only passed on to the container engines.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub driver: BTreeMap<String, String>,
+    /// Packets between hosts are encrypted. A plain network can become encrypted later.
+    #[serde(skip)]
+    pub encrypted: bool,
 }
 
 /// Why a network cannot have its options.
@@ -117,6 +120,16 @@ impl NetworkOptions {
             used.push(*ip);
         }
         Ok(())
+    }
+
+    /// Returns true if no option is set, apart from `encrypted`.
+    pub(crate) fn is_only_encryption(&self) -> bool {
+        let encrypted = self.encrypted;
+        *self
+            == Self {
+                encrypted,
+                ..Self::default()
+            }
     }
 
     /// Returns the gateway of each subnet, with its prefix length. IPv4 is first.

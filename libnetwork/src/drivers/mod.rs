@@ -97,6 +97,11 @@ pub trait Driver: fmt::Debug + Send + Sync {
         Gateway::None
     }
 
+    /// Returns true if the packets of a network must not leave this host in the clear.
+    fn is_encrypted(&self, _network: &NetworkId) -> bool {
+        false
+    }
+
     /// Returns true if containers use the network namespace of the host.
     fn is_host(&self) -> bool {
         false

@@ -186,6 +186,10 @@ impl Driver for Overlay {
         Gateway::Shared
     }
 
+    fn is_encrypted(&self, network: &NetworkId) -> bool {
+        self.definition(network).is_ok_and(|it| it.is_encrypted())
+    }
+
     async fn find_network(&self, id_or_name: &str) -> Result<Option<Network>, AttachError> {
         match self.definitions.network(id_or_name).await {
             Ok(definition) => Ok(Some(Network {
@@ -250,6 +254,13 @@ impl Driver for Overlay {
         endpoint: &Endpoint,
         mut container: Namespace,
     ) -> Result<String, AttachError> {
+        if self.definition(&network.id)?.is_encrypted() {
+            let encrypted = self.definitions.await_encryption(&network.id).await;
+            encrypted.map_err(|error| AttachError::NoEncryption {
+                name: network.name.clone(),
+                reason: error.to_string(),
+            })?;
+        }
         let (path, bridge) = self.bridge(&network.id).await?;
         let interface = Interface {
             port: port_name(&endpoint.id),

@@ -90,6 +90,10 @@ impl Reconciler {
             subnets,
         };
         unnamed.config()?;
+        if settings.options.encrypted || self.0.definitions.encrypts_new_networks() {
+            let allowed = self.0.definitions.require_encryption().await;
+            allowed.map_err(|error| RequestError::Network(error.to_string()))?;
+        }
         let known = self.0.definitions.known_networks();
         let is_defined = known.iter().any(|it| it.subnets == subnets);
         if is_defined || self.check_overlaps(&request, subnets).is_err() {

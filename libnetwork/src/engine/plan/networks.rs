@@ -239,6 +239,15 @@ impl<'a> Found<'a> {
         let (engine, name, own) = (facts.engine, &network.name, &network.settings);
         let differs =
             |what: &str| format!("network {name} has {what} in {engine} than in the cluster");
+        if own.options.encrypted && !wanted.options.encrypted {
+            let text = format!("network {name} is encrypted in {engine}, but not in the cluster");
+            let remedy = format!(
+                "run: networkdb network update {} --encrypted",
+                definition.name
+            );
+            self.refuse(text, remedy, plan);
+            return false;
+        }
         if let Some(requested) = self.requested {
             if let Some(what) = conflict(own, &wanted, requested) {
                 self.refuse(differs(what), EVERYWHERE.to_owned(), plan);
@@ -416,6 +425,8 @@ fn ignored(own: &Settings, wanted: &Settings) -> Option<&'static str> {
 /// Returns true if a network has all that a new copy would have. An engine can add options of its own.
 fn is_copy(own: &Settings, wanted: &Settings) -> bool {
     let mut own = own.clone();
+    // The engine need not know that a network is encrypted.
+    own.options.encrypted = wanted.options.encrypted;
     own.options
         .driver
         .retain(|name, _| wanted.options.driver.contains_key(name));
