@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod check;
 pub mod cluster;
 pub mod definitions;
+pub mod encryption;
 pub mod endpoints;
 pub mod engines;
 pub mod hosts;

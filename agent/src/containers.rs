@@ -15,6 +15,7 @@ use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::sync::watch;
 
 use crate::engines::docker::{Docker, ID_MIN};
+use crate::keys::Keys;
 
 /// The parts that have started.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +34,7 @@ pub(crate) struct Started {
 pub(crate) struct HostEndpoints {
     pub(crate) db: NetworkDb,
     pub(crate) definitions: Definitions,
+    pub(crate) keys: Keys,
     pub(crate) has_state_dir: bool,
     pub(crate) has_data_path: bool,
     /// Unix socket of the diagnostic server.

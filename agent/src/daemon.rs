@@ -16,7 +16,7 @@ use libnetwork::controller::HeldByShim;
 use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
 use libnetwork::{Controller, Fault, Subject};
 use networkdb::internal::node::{NetworkDb, StartError};
-use networkdb::{Keyring, NetworkError, NetworkId};
+use networkdb::{NetworkError, NetworkId};
 use overlay_sync::DataPath;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -29,6 +29,7 @@ use crate::containers::{HostEndpoints, Started};
 use crate::datapath::RunningDataPath;
 use crate::engines::docker::Docker;
 use crate::findings::Monitor;
+use crate::keys::Keys;
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
 use crate::process::{duplicate, systemd};
@@ -36,7 +37,7 @@ use crate::routes::info::AgentInfo;
 use crate::routes::server::DiagnosticServer;
 use crate::settings::Settings;
 use crate::survey::Survey;
-use crate::{firewall, print_line, routes};
+use crate::{encryption, firewall, print_line, routes};
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -57,7 +58,7 @@ struct Agent {
     diagnostics: DiagnosticServer,
     log: Log,
     info: AgentInfo,
-    keyring: Option<Keyring>,
+    keys: Keys,
     data_path: Option<RunningDataPath>,
     monitor: Monitor,
     /// The parts that run as tasks. They end with the node.
@@ -99,9 +100,8 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
         None => None,
     };
     let mut signals = Signals::listen()?;
-    let keyring = settings.node.keyring.clone();
     let join = settings.node.join.clone();
-    let keeps_state = settings.node.state_dir.is_some();
+    let has_state_dir = settings.node.state_dir.is_some();
     let mut address = OwnAddress::select(settings.address, &mut settings.node)?;
     let db = NetworkDb::start(settings.node).await.map_err(name_flags)?;
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
@@ -118,8 +118,9 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     let (started, receiver) = watch::channel(Started::default());
     let host = HostEndpoints {
         db: db.clone(),
+        keys: Keys::new(&db, &known, settings.key_file),
         definitions: known,
-        has_state_dir: keeps_state,
+        has_state_dir,
         has_data_path: data_path.is_some(),
         socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
@@ -131,6 +132,8 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     parts.spawn(join_and_serve(host.clone(), joining, path, started));
     let source = data_path.as_ref().map(RunningDataPath::source);
     parts.spawn(firewall::run(host.clone(), source.clone()));
+    let encryption = encryption::run(host.clone(), source.clone(), settings.encrypted);
+    parts.spawn(encryption);
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let monitor = Monitor::start(&host, join, source.clone(), address.state());
@@ -145,7 +148,7 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
         db,
         log,
         info,
-        keyring,
+        keys: host.keys.clone(),
     };
     loaded.report(host.ready());
     agent.serve(flags, &mut signals, address).await
@@ -223,21 +226,15 @@ impl Agent {
         } else if self.data_path.is_some() != settings.data_path.is_some() {
             warn!("turning the data path on or off requires a restart; setting unchanged");
         }
-        match settings.node.keyring {
-            keyring if keyring == self.keyring => self.info.set_key_file(&settings.shown),
-            Some(keyring) if self.keyring.is_some() => {
-                match self.db.set_keyring(keyring.clone()).await {
-                    Ok(()) => {
-                        info!("gossip keys changed");
-                        self.keyring = Some(keyring);
-                        self.info.set_key_file(&settings.shown);
-                    }
-                    Err(error) => error!(%error, "could not change the gossip keys"),
-                }
-            }
-            Some(_) | None => {
+        match self.keys.reload(settings.key_file).await {
+            Ok(true) => self.info.set_key_file(&settings.shown),
+            Ok(false) => {
                 warn!("turning gossip encryption on or off requires a restart; setting unchanged")
             }
+            Err(error) => error!(
+                error = format!("{error:#}"),
+                "could not change the gossip keys"
+            ),
         }
     }
 

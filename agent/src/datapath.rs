@@ -30,6 +30,9 @@ use crate::shim::Supervisor;
 /// Default UDP port of VXLAN (RFC 7348, section 5).
 const PORT: u16 = 4_789;
 
+/// Default UDP port of WireGuard. An operator's own tunnel usually has 51820.
+pub(crate) const WIREGUARD_PORT: u16 = 4_788;
+
 /// Capacity of the queue of kernel notifications. When it is full, the queue of the netlink socket overflows, which the
 /// kernel reports.
 const NOTIFICATIONS_MAX: usize = 4_096;
@@ -42,6 +45,7 @@ const LOCK_WAIT: Duration = Duration::from_secs(10);
 pub(crate) struct DataPathSettings {
     addr: Option<IpAddr>,
     port: u16,
+    wireguard_port: u16,
     flavour: Flavour,
     timing: Timing,
     dir: PathBuf,
@@ -80,12 +84,19 @@ impl DataPathSettings {
             Preset::Fast => Duration::from_secs(2),
             Preset::Wan => Duration::from_secs(20),
         };
+        let port = args.data_path_port.map_or(PORT, Into::into);
+        let usual = WIREGUARD_PORT - u16::from(port == WIREGUARD_PORT);
+        let wireguard_port = args.wireguard_port.map_or(usual, Into::into);
+        if wireguard_port == port {
+            bail!("--wireguard-port {port}: VXLAN has that port");
+        }
         let timing = Timing::default();
         let hold = args.data_path_hold.map(|time| time.0);
         let drain = args.drain_time.map(|time| time.0);
         Ok(Some(Self {
             addr: args.data_path_addr,
-            port: args.data_path_port.map_or(PORT, Into::into),
+            port,
+            wireguard_port,
             flavour: match args.compat {
                 Some(Compat::Docker) => Flavour::Docker,
                 None => Flavour::Quiet,
@@ -224,7 +235,7 @@ impl DataPathSettings {
             timing: self.timing,
         };
         let (mut access, shim) = self.host(local, address.is_translated(local)?)?;
-        let firewall = access.kernel.firewall();
+        let (firewall, wireguard) = (access.kernel.firewall(), access.kernel.wireguard());
         let started = DataPath::start(db, access, self.configs.clone(), settings);
         let (mut path, running) = started.context("--data-path on: cannot start the thread")?;
         if self.probes {
@@ -236,6 +247,8 @@ impl DataPathSettings {
         let source = DataPathSource {
             path,
             firewall,
+            wireguard,
+            wireguard_port: self.wireguard_port,
             shim: supervisor.health(),
             shim_log: self.dir.join("shim.log"),
             port: self.port,

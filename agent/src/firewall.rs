@@ -1,13 +1,12 @@
 //! Passes the members to the firewall of this host, and keeps its rules.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use libnetwork::cluster::Definitions;
+use libnetwork::underlay::HIDES_ROUTES;
 use networkdb::TableName;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::{Closed, MemberState, WatchFilter};
-use overlay_sync::Vni;
 use overlay_sync::kernel::firewall::Members;
 use tokio::time::sleep;
 
@@ -48,7 +47,7 @@ async fn follow(
     };
     let mut events = db.watch(only_members).await?;
     let (mut members, mut live) = (Members::default(), Vec::new());
-    members.segments = segments(definitions, source.port);
+    set_networks(&mut members, definitions, source.port);
     let mut looks = 0_u32;
     loop {
         let peers = db.cluster_peers();
@@ -76,16 +75,21 @@ async fn follow(
             event = events.next() => drop(event.ok_or(Closed)?),
             changed = networks.changed() => {
                 changed?;
-                members.segments = segments(definitions, source.port);
+                set_networks(&mut members, definitions, source.port);
                 source.firewall.set_members(members.clone());
             }
         }
     }
 }
 
-fn segments(definitions: &Definitions, port: u16) -> BTreeSet<(u16, Vni)> {
+fn set_networks(members: &mut Members, definitions: &Definitions, port: u16) {
     let networks = definitions.known_networks();
     let layouts = networks.iter().filter_map(|network| network.config().ok());
     let segments = layouts.flat_map(|layout| layout.segments);
-    segments.map(|segment| (port, segment.vni)).collect()
+    members.segments = segments.map(|segment| (port, segment.vni)).collect();
+    // Containers of other networks may need the routes that a network hides.
+    let encrypted = networks
+        .iter()
+        .filter(|it| it.is_encrypted() && !it.labels.contains_key(HIDES_ROUTES));
+    members.encrypted = encrypted.flat_map(|it| it.subnets.iter()).collect();
 }

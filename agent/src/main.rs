@@ -12,6 +12,7 @@
 //! | `findings` | what `networkdb status` reports |
 //! | `survey`, `check`, `directory` | ask all hosts; follow the way between two containers; names for ids |
 //! | `datapath`, `containers`, `shim` | the parts that connect containers |
+//! | `encryption`, `keys` | encrypted networks; the gossip keys and their rotation |
 //! | `settings`, `process` | flags and files; log, signals and systemd |
 
 mod address;
@@ -22,9 +23,11 @@ mod containers;
 mod daemon;
 mod datapath;
 mod directory;
+mod encryption;
 mod engines;
 mod findings;
 mod firewall;
+mod keys;
 mod names;
 mod private_file;
 mod process;
@@ -82,6 +85,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Token) => return block_on(host::token()),
         Some(Command::Add(args)) => return block_on(host::add(&args)),
         Some(Command::Leave(args)) => return block_on(leave::run(&args)),
+        Some(Command::Key(args)) => return block_on(commands::key::run(&args.action)),
         Some(Command::Keygen) => keygen()?,
         Some(Command::Shim) => shim::run()?,
         Some(Command::SwarmPlugin) => return block_on(engines::docker::swarm::forwarder::run()),

@@ -49,7 +49,7 @@ function body(scene, item) {
  * @param {Host} host
  */
 function hostBody(scene, host) {
-  const { state, reason, address, version, round_trip_ms: roundTrip, node } = host.json;
+  const { state, reason, address, version, round_trip_ms: roundTrip, wireguard, node } = host.json;
   return [
     facts({
       State: statePill(state),
@@ -57,6 +57,7 @@ function hostBody(scene, host) {
       Address: address,
       "Round trip": roundTrip !== undefined && `${roundTrip.toFixed(roundTrip < 10 ? 1 : 0)} ms`,
       Version: version,
+      WireGuard: wireguard === "wireguard-go" ? "wireguard-go, slower than the kernel" : wireguard,
       Node: view("code", {}, node),
     }),
     ...section(scene, "Broken tunnels", "tunnels", host.tunnels, (it) => view("li", { key: it.key }, tunnelLabel(scene, it))),
@@ -70,13 +71,14 @@ function hostBody(scene, host) {
  * @param {Network} network
  */
 function networkBody(scene, network) {
-  const { id, subnets } = network.json;
+  const { id, subnets, encrypted } = network.json;
   // A host has the tables of a network only while it has containers in it.
   const hasTables = network.host === undefined && network.endpoints.some((it) => it.container.host.isLocal);
   return [
     facts({
       Subnets: subnets.join(", "),
       Hosts: network.host === undefined ? "all" : view("span", {}, "only ", link(scene, network.host)),
+      Encrypted: network.host === undefined && (encrypted ? "yes, by WireGuard" : "no"),
       Services: network.services.length > 0 && view("span", {}, enumerate(network.services, ROWS_SHOWN, (it) => link(scene, it))),
       Id: view("code", {}, id),
       Database: hasTables && view("a", { href: toHash(/** @type {any} */ ({ network: id })) }, "Show tables"),

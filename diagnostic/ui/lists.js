@@ -24,6 +24,7 @@ export function networks(scene, cluster) {
     ...limitedList(scene, { name: "networks", class: "groups", limit: GROUPS_SHOWN }, shown, (network) => group(scene, network, [
       view("h3", {}, networkTag(scene, network)),
       view("span", { class: "address" }, network.json.subnets.join(" ")),
+      network.json.encrypted === true && view("span", { class: "note" }, "encrypted"),
       network.host !== undefined && view("span", { class: "note" }, "only on ", link(scene, network.host)),
       view("span", { class: "count" }, usage(network)),
     ])),

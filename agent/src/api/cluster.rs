@@ -56,6 +56,10 @@ pub struct ClusterHost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub containers: Option<usize>,
+    /// `kernel` or `wireguard-go`; absent if it has no WireGuard device, or did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub wireguard: Option<String>,
     /// The tunnels that it has a finding about.
     pub broken_tunnels: Vec<BrokenTunnel>,
 }
@@ -99,6 +103,10 @@ pub struct ClusterNetwork {
     /// Its subnets.
     #[schema(value_type = Vec<String>)]
     pub subnets: Vec<IpNet>,
+    /// True if its traffic between hosts is encrypted.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub encrypted: bool,
     /// The id of its node, if it is a network of one host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]

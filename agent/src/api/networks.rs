@@ -47,6 +47,10 @@ pub struct NetworkDetails {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(required = false)]
     pub driver_options: BTreeMap<String, String>,
+    /// True if its traffic between hosts is encrypted.
+    #[serde(default)]
+    #[schema(required = false)]
+    pub encrypted: bool,
     /// MTU of a network without `mtu`: the largest one that all hosts allowed when it was created or changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
@@ -114,6 +118,9 @@ pub struct NetworkRequest {
     /// Services of Docker swarm can use it. On a node of the swarm, the answer waits up to 45 s for that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub swarm: bool,
+    /// Its traffic between hosts is encrypted. Without this it is, too, if the cluster encrypts all new networks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 }
 
 impl NetworkList {
@@ -138,6 +145,7 @@ impl NetworkDetails {
             gateways: options.gateways,
             aux_addresses: options.reserved,
             driver_options: options.driver,
+            encrypted: options.encrypted,
             default_mtu: None,
             swarm_name: None,
             local_name: None,
@@ -149,6 +157,16 @@ impl NetworkDetails {
     #[must_use]
     pub fn put(network: &str, settings: &NetworkSettings) -> Call<Self> {
         Call::new(Method::PUT, &["definitions", "networks", network]).with_body(settings)
+    }
+
+    /// Requests to encrypt a network, given by id or name. With `is_dry_run` nothing changes.
+    #[must_use]
+    pub fn encrypt(network: &str, is_dry_run: bool) -> Call<Self> {
+        let call = Call::new(
+            Method::POST,
+            &["definitions", "networks", network, "encrypt"],
+        );
+        call.with_query("dry_run", is_dry_run)
     }
 
     /// Describes the settings of a request that this network does not have, `None` if it has all.
@@ -191,6 +209,7 @@ impl NetworkRequest {
         let mut options = NetworkOptions::default();
         options.ranges = self.ip_ranges.iter().map(IpNet::trunc).collect();
         (options.gateways, options.reserved) = (self.gateways, self.aux_addresses);
+        options.encrypted = self.encrypted;
         let new = NewNetwork {
             name: self.name,
             driver: self.driver,
@@ -246,6 +265,7 @@ impl From<NewNetwork> for NetworkRequest {
             gateways: Vec::new(),
             aux_addresses: BTreeMap::new(),
             swarm: false,
+            encrypted: false,
         }
     }
 }

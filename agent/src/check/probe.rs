@@ -98,6 +98,8 @@ pub(super) struct Side {
     pub(super) no_rows: Option<String>,
     /// UDP port of VXLAN.
     pub(super) tunnel_port: u16,
+    /// UDP port of WireGuard, if that carries the network.
+    pub(super) wireguard_port: Option<u16>,
     pub(super) listeners: Vec<(Protocol, SocketAddr)>,
     /// Port of the sockets for the exchange; `None` if the container lacks its address.
     pub(super) socket: Option<u16>,
@@ -265,6 +267,11 @@ impl Prober {
         .await?;
         side.mac = mac.to_string();
         side.tunnel_port = self.source.as_ref().map_or(0, |it| it.port);
+        let carrier = self
+            .source
+            .as_ref()
+            .filter(|it| it.wireguard.carries(&endpoint.network));
+        side.wireguard_port = carrier.map(|it| it.wireguard_port);
         match self.rows(&endpoint, peer).await {
             Ok(rows) => side.rows = rows,
             Err(error) => side.no_rows = Some(format!("{error:#}")),

@@ -20,7 +20,7 @@ pub(crate) use self::cluster::{CheckArgs, ListArgs, NodeAction, NodeArgs, PsArgs
 pub(crate) use self::containers::{
     AttachArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RunArgs,
 };
-pub(crate) use self::host::{AddArgs, UpArgs};
+pub(crate) use self::host::{AddArgs, KeyAction, KeyArgs, UpArgs};
 pub(crate) use self::networks::{
     CreateNetworkArgs, NetworkAction, NetworkArgs, OutputFormat, UpdateNetworkArgs,
 };
@@ -121,6 +121,10 @@ pub(crate) enum Command {
     /// `networkdb up` connects the engines that it finds, and those that are installed later. Exit codes: 0 done; 1 refused, nothing has
     /// changed; 2 wrong usage; 3 agent not reachable.
     Engine(EngineArgs),
+    /// Replace the gossip key of the cluster, and remove hosts for good
+    ///
+    /// Exit codes: 0 done; 1 refused or not finished; 2 wrong usage; 3 agent not reachable.
+    Key(KeyArgs),
     /// Print a key file with a new random key of 32 bytes
     ///
     /// The agent rejects a key file that other users can access, so create it like this: (umask 077; networkdb keygen > FILE)

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::args::{ListArgs, OutputFormat, PsArgs};
 use super::report::{Refused, exit_code, print_json, print_table};
 use crate::names::{line, shown};
-use crate::{directory, print_error};
+use crate::{directory, print_error, print_line};
 
 /// A container with the names of its host and network.
 #[derive(Debug, Serialize)]
@@ -53,6 +53,17 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
             "ID",
         ];
         print_table(head, cluster.hosts.iter().map(row));
+        let slower = cluster
+            .hosts
+            .iter()
+            .filter(|it| it.wireguard.as_deref() == Some("wireguard-go"));
+        let slower: Vec<String> = slower.map(|it| shown(&it.name)).collect();
+        if !slower.is_empty() {
+            let hosts = slower.join(", ");
+            print_line(&format!(
+                "\nwireguard-go encrypts on {hosts}. It is slower than a kernel with WireGuard."
+            ));
+        }
         Ok(())
     };
     Ok(exit_code(&client, listed.await))

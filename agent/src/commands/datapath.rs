@@ -237,7 +237,10 @@ async fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
     // Remove the rules of the host that belong to no single network.
     if args.network.is_none()
         && !args.dry_run
-        && let Err(error) = balancer.clear_host().and(firewall::clear())
+        && let Err(error) = balancer
+            .clear_host()
+            .and(firewall::clear())
+            .and(kernel.wireguard().remove())
     {
         crate::print_error(&error.to_string());
         code = ExitCode::FAILURE;

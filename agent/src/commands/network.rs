@@ -65,7 +65,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     };
     let mut new = NetworkRequest::from(new);
     (new.ip_ranges, new.gateways) = (args.ip_ranges.clone(), args.gateways.clone());
-    new.swarm = args.swarm;
+    (new.swarm, new.encrypted) = (args.swarm, args.encrypted);
     for (name, ip) in &args.aux_addresses {
         if new.aux_addresses.insert(name.clone(), *ip).is_some() {
             exit_with_usage(format!("--aux-address: the name {name:?} is given twice"));
@@ -90,7 +90,10 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
 }
 
 async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
-    let network = agent::call(client, &NetworkDetails::get(&args.network)).await?;
+    let mut network = agent::call(client, &NetworkDetails::get(&args.network)).await?;
+    if args.encrypted && network.definition.driver == overlay() {
+        network = encrypt(client, &network).await?;
+    }
     let NetworkDefinition {
         id,
         name,
@@ -101,7 +104,9 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
         ..
     } = network.definition;
     if driver != overlay() {
-        let reason = format!("network {name} belongs to this host, and has no MTU and no labels");
+        let reason = format!(
+            "network {name} belongs to this host, and has no MTU, no labels and no traffic between hosts"
+        );
         return Err(Refused(reason).into());
     }
     labels.retain(|name, _| !args.removed_labels.contains(name));
@@ -113,6 +118,27 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
     };
     let changed = agent::call(client, &NetworkDetails::put(id.as_str(), &settings)).await?;
     print_written(&changed, args.output)
+}
+
+/// Encrypts a network, after telling what its containers will notice.
+async fn encrypt(client: &Client, network: &NetworkDetails) -> Result<NetworkDetails> {
+    let (id, name) = (network.definition.id.as_str(), &network.definition.name);
+    if !network.encrypted {
+        let planned = agent::call(client, &NetworkDetails::encrypt(id, true)).await?;
+        let mtu = |it: &NetworkDetails| it.definition.mtu.or(it.default_mtu);
+        let change = mtu(&planned).filter(|after| Some(*after) != mtu(network));
+        let change = change.map(|after| format!(" Their MTU becomes {after}."));
+        print_error(&format!(
+            "containers of network {name} lose packets between hosts until these have changed over, usually for a second or two. They keep \
+             their addresses and connections.{}",
+            change.unwrap_or_default()
+        ));
+    }
+    let encrypted = agent::call(client, &NetworkDetails::encrypt(id, false)).await?;
+    print_error(&format!(
+        "every host in network {name} has confirmed that it encrypts"
+    ));
+    Ok(encrypted)
 }
 
 /// Prints a network that was created or changed, and its warnings.
@@ -138,12 +164,26 @@ async fn list(client: &Client, output: OutputFormat) -> Result<()> {
     if output == OutputFormat::Json {
         return print_json(&networks);
     }
-    let row = |network: &NetworkDefinition| {
+    let rows = networks.iter().map(|details| {
+        let network = &details.definition;
         let (name, driver) = (network.name.to_string(), network.driver.clone());
-        [network.id.to_string(), name, driver, subnets(network)]
-    };
-    let rows = networks.iter().map(|it| row(&it.definition));
-    print_table(["NETWORK ID", "NAME", "DRIVER", "SUBNETS"], rows);
+        let encrypted = match details.encrypted {
+            true => "yes",
+            false if driver == overlay() => "no",
+            false => "-",
+        };
+        [
+            network.id.to_string(),
+            name,
+            driver,
+            subnets(network),
+            encrypted.to_owned(),
+        ]
+    });
+    print_table(
+        ["NETWORK ID", "NAME", "DRIVER", "SUBNETS", "ENCRYPTED"],
+        rows,
+    );
     Ok(())
 }
 
@@ -200,6 +240,9 @@ impl Inspected<'_> {
             print_line(&format!("  MTU:      {mtu}"));
         }
         print_line(&format!("  internal: {}", network.internal));
+        if network.driver == overlay() {
+            print_line(&format!("  encrypted: {}", details.encrypted));
+        }
         if let (Some(swarm), Some(local)) = (&details.swarm_name, &details.local_name) {
             print_line(&format!("  swarm:    {swarm}; without a manager: {local}"));
         }

@@ -97,12 +97,21 @@ fn join_request(member: Option<SocketAddr>) -> String {
 fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
     let refused = facts.node.refused.iter();
     let refused = refused.filter(|node| node.silent_for < REFUSED_TIME);
+    // A removed host keeps calling.
+    let is_member = |ip| {
+        facts.others().any(|it| {
+            it.addr.is_some_and(|it| it.ip() == ip) && !facts.tables.revoked.contains(&it.id)
+        })
+    };
+    let refused =
+        refused.filter(|it| !facts.tables.revoked.had_address(it.addr) || is_member(it.addr));
     let mut count = 0;
     for node in refused {
         let host = facts.host(node.addr);
         let text = format!("messages of {host} are refused: {}", node.reason);
-        let remedy =
-            format!("use the same --key-file, --cluster and version on both, then {RESTART}");
+        let remedy = format!(
+            "after a rotation of the key, join the host again with a new token; else use the same --key-file, --cluster and version on both, then {RESTART}"
+        );
         causes.push(Cause::new(Kind::Refused, node.addr, text, remedy));
         count += 1;
     }

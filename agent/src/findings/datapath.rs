@@ -10,10 +10,10 @@ use overlay_sync::reconcile::report::{ConflictReport, NetworkReport};
 use overlay_sync::record::{PEER_TABLE, Protocol};
 
 use super::facts::{DataPathFacts, Facts, is_silent};
-use super::firewall;
 use super::tables::delete_entry;
 use super::tracker::Cause;
 use super::underlay::Defined;
+use super::{encryption, firewall};
 use crate::names::{argument, line, shown};
 use crate::shim::Trouble;
 
@@ -36,6 +36,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         causes.push(Cause::new(Kind::Kernel, "", text, RESTART));
         return;
     }
+    causes.extend(encryption::device(path));
     for report in &path.networks {
         network(report, path, causes);
         tunnels(report, path, facts, causes);
@@ -230,7 +231,10 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
         {
             continue;
         }
-        if tunnel.state == TunnelState::Unreachable && !is_down {
+        let is_broken = tunnel.state == TunnelState::Unreachable && !is_down;
+        if is_broken && path.encrypted.contains(&report.network) {
+            causes.extend(encryption::tunnel(&report.network, ip, path, facts));
+        } else if is_broken {
             let port = path.port;
             let text = format!(
                 "network {name}: the containers of {host} cannot be reached: UDP port {port} is blocked between it and this host, or its probes are off"

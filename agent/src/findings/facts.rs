@@ -18,6 +18,7 @@ use networkdb::{NetworkId, NodeId};
 use overlay_sync::DataPath;
 use overlay_sync::driver::{Balancing, Ended};
 use overlay_sync::kernel::firewall::Firewall;
+use overlay_sync::kernel::wireguard::{self, WireGuard};
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
 use tokio::sync::watch;
@@ -60,6 +61,7 @@ const COMPARISON_PAUSE: Duration = Duration::from_millis(300);
 pub(super) struct Facts {
     pub(super) me: NodeId,
     pub(super) node: NodeStatus,
+    pub(super) unix_time: Duration,
     /// All known nodes, this one included, sorted by id.
     pub(super) members: Vec<MemberStatus>,
     /// Number of times that each node was declared down and came back within the last minutes.
@@ -91,6 +93,10 @@ pub(super) struct DataPathFacts {
     pub(super) has_ended: bool,
     /// UDP port of VXLAN.
     pub(super) port: u16,
+    pub(super) wireguard: wireguard::State,
+    pub(super) wireguard_port: u16,
+    /// The networks that WireGuard carries.
+    pub(super) encrypted: BTreeSet<String>,
     /// Why services cannot be balanced, if so.
     pub(super) no_balancer: Option<String>,
     pub(super) networks: Vec<NetworkReport>,
@@ -124,6 +130,8 @@ pub(super) struct Difference {
 pub(crate) struct DataPathSource {
     pub(crate) path: DataPath,
     pub(crate) firewall: Firewall,
+    pub(crate) wireguard: WireGuard,
+    pub(crate) wireguard_port: u16,
     /// UDP port of VXLAN.
     pub(crate) port: u16,
     pub(crate) shim: watch::Receiver<Health>,
@@ -259,6 +267,7 @@ impl Reader {
         self.was_reached |= members.iter().any(|it| it.round_trip.is_some());
         let mut facts = Facts {
             firewall: FirewallFacts::default(),
+            unix_time: self.db.unix_time(),
             returns: self.returns.update(&me, &members, now()),
             unresolved: self.unresolved.clone(),
             last_member: self.last_member,
@@ -366,7 +375,8 @@ impl Reader {
     async fn read_data_path(&mut self, is_full: bool) -> Option<DataPathFacts> {
         let source = self.source.clone()?;
         let (path, facts) = (&source.path, &mut self.data_path);
-        facts.port = source.port;
+        (facts.port, facts.wireguard_port) = (source.port, source.wireguard_port);
+        facts.wireguard = source.wireguard.state();
         facts.shim = source.shim.borrow().clone();
         facts.shim_log = Some(source.shim_log).filter(|file| file.exists());
         facts.no_balancer = match path.balancing() {
@@ -379,6 +389,14 @@ impl Reader {
             // It is busy.
             Err(_) => return Some(facts.clone()),
         }
+        let ids = facts
+            .networks
+            .iter()
+            .filter_map(|it| NetworkId::new(it.network.as_str()).ok());
+        facts.encrypted = ids
+            .filter(|id| source.wireguard.carries(id))
+            .map(Into::into)
+            .collect();
         let start = now();
         if is_full || self.services_due.is_none_or(|due| due <= start) {
             if let Ok(Ok(services)) = timeout(DATA_PATH_TIMEOUT, path.incomplete_services()).await {

@@ -11,6 +11,7 @@ mod cluster;
 mod containers;
 mod datapath;
 mod definitions;
+mod encryption;
 mod facts;
 mod firewall;
 mod flapping;
@@ -36,6 +37,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
+pub(crate) use self::encryption::CANNOT_ENCRYPT;
 pub(crate) use self::facts::DataPathSource;
 use self::facts::{Facts, Reader, is_silent};
 use self::tracker::{Cause, Change, Tracker};
@@ -75,6 +77,9 @@ struct Request {
 
 /// Turns facts into everything that is not well at the moment.
 fn causes(facts: &Facts) -> Vec<Cause> {
+    if facts.tables.revoked.contains(&facts.me) {
+        return vec![encryption::revoked()];
+    }
     let mut causes = facts.tables.causes.clone();
     // A host that is cut off by its own address knows nothing about the others.
     if address::causes(facts, &mut causes) == address::Reach::CutOff {
@@ -131,6 +136,11 @@ impl Watcher {
             self.host.iter().flat_map(HostEndpoints::faults),
         ));
         if let Some(host) = &self.host {
+            causes.extend(
+                host.keys
+                    .is_unfinished()
+                    .then(encryption::unfinished_rotation),
+            );
             let directory = directory::current();
             for Cause { finding, .. } in &mut causes {
                 let rename = |text| directory.rename(text, |key| host.endpoint_name(key));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use agent::api::Kind;
 use diagnostic::UNRESERVED;
+use libnetwork::cluster::keys::Revocations;
 use libnetwork::cluster::{self, leases};
 use libnetwork::hosts::{Capability, Hosts};
 use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
@@ -13,7 +14,7 @@ use percent_encoding::utf8_percent_encode;
 use super::records::Records;
 use super::tracker::Cause;
 use super::underlay::{self, UnderlayFacts};
-use super::{definitions, overlap};
+use super::{definitions, encryption, overlap};
 use crate::directory;
 use crate::names::{line, shown};
 
@@ -24,6 +25,9 @@ pub(super) struct TableFacts {
     /// True if endpoints belong to services.
     pub(super) has_services: bool,
     pub(super) underlay: UnderlayFacts,
+    pub(super) revoked: Revocations,
+    /// True if all networks are encrypted, and some exist or the next one will be.
+    pub(super) is_all_encrypted: bool,
 }
 
 /// Entries of one owner in a network.
@@ -93,6 +97,12 @@ pub(super) fn walk(
     if let Err(old) = hosts.require(Capability::Swarm) {
         definitions::swarm_on_old_hosts(&networks, &old, &mut facts.causes);
     }
+    let is_used = cluster::encrypts_new_networks(db) || networks.iter().any(|it| it.is_encrypted());
+    if is_used && let Err(old) = hosts.require(Capability::Encryption) {
+        facts.causes.push(encryption::old_hosts(&old));
+    }
+    facts.is_all_encrypted = is_used && networks.iter().all(|it| it.is_encrypted());
+    facts.revoked = Revocations::read(db);
     facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
     definitions::conflicts(&networks, &mut facts.causes);
     definitions::orphans(&networks, &services, &mut facts.causes);

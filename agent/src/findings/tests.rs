@@ -48,6 +48,7 @@ fn facts() -> Facts {
     let members = (1..=4).map(|tag| member(&format!("n{tag}"), tag));
     let members: Vec<MemberStatus> = members.collect();
     Facts {
+        unix_time: Duration::ZERO,
         me: members[0].id.clone(),
         node: NodeStatus {
             hostname: "h".to_owned(),

@@ -105,7 +105,7 @@ pub(crate) fn mtu_problem(
 ) -> Option<(String, String)> {
     let is_below_min = |(_, mtu): &(&Host, u32)| *mtu < network.mtu_min();
     let too_small = hosts.too_small_for(network);
-    let (host, mtu) = too_small.or(hosts.smallest_mtu().filter(is_below_min))?;
+    let (host, mtu) = too_small.or(hosts.smallest_mtu(network).filter(is_below_min))?;
     let name = &network.name;
     let text = match network.mtu.or(network.default_mtu()) {
         Some(own) => format!("network {name} has the MTU {own}, but host {host} allows only {mtu}"),

@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
-use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions};
+use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions, EncryptionError};
 use libnetwork::definitions::{NetworkDefinition, NetworkOptions};
 use libnetwork::hosts::Capability;
 use libnetwork::underlay::HIDES_ROUTES;
@@ -32,7 +32,7 @@ const REMOVALS_MAX: u32 = 40;
 pub(crate) struct NetworkPath {
     /// Id or name of the network. A request for the network can also contain its id in the Docker engine of this host.
     #[param(min_length = 1, max_length = 255)]
-    network: String,
+    pub(super) network: String,
 }
 
 /// The networks of the cluster, and those of this host.
@@ -88,7 +88,7 @@ async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkList>,
     request_body = NetworkRequest, responses(
     (status = 200, description = "The network exists.", body = NetworkDetails),
     (status = 201, description = "The network was created.", body = NetworkDetails),
-    (status = 409, description = "Another network has the name, the VNI or some of the addresses; or older hosts would ignore the address options or `swarm`.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another network has the name, the VNI or some of the addresses; or older hosts would ignore the address options, `swarm` or `encrypted`.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
@@ -99,17 +99,22 @@ async fn create_network(
     JsonBody(request): JsonBody<NetworkRequest>,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
     let (is_for_swarm, (new, options)) = (request.swarm, request.into_parts());
-    let has_options = options != NetworkOptions::default();
+    let has_options =
+        !(options.ranges.is_empty() && options.gateways.is_empty() && options.reserved.is_empty());
     if has_options {
         check_options(&all.definitions, &new, &options).await?;
     }
     if new.driver != definitions::overlay() {
-        return match is_for_swarm {
-            true => Err(Problem::shape("swarm: needs the driver overlay")),
-            false => create_on_host(&all, new).await,
+        return match (is_for_swarm, options.encrypted) {
+            (true, _) => Err(Problem::shape("swarm: needs the driver overlay")),
+            (_, true) => Err(Problem::shape("encrypted: needs the driver overlay")),
+            (false, false) => create_on_host(&all, new).await,
         };
     }
     check_for_cluster(&all.host, &new)?;
+    if let Some(existing) = all.definitions.networks().await?.find(new.name.as_str()) {
+        check_encrypted(existing, &options)?;
+    }
     let wanted = NetworkSettings {
         mtu: new.mtu,
         internal: new.internal,
@@ -134,6 +139,7 @@ async fn create_network(
         }
         created => (created.map_err(create_problem)?, None),
     };
+    check_encrypted(&created.definition, &options)?;
     let (found, subnets) = (created.definition.options(), created.definition.subnets);
     if has_options && !found.has_addresses_of(&options, subnets) {
         let name = new.name;
@@ -149,6 +155,17 @@ async fn create_network(
             .extend(docker.await_swarm(&created.definition).await);
     }
     Ok((reply::<_, NetworkDetails>(created).0, Json(details)))
+}
+
+/// Refuses to return a plain network for a request of an encrypted one.
+fn check_encrypted(found: &NetworkDefinition, options: &NetworkOptions) -> Result<(), Problem> {
+    let name = &found.name;
+    match options.encrypted && !found.is_encrypted() {
+        true => Err(Problem::defined(format!(
+            "network {name} exists and is not encrypted; to change that, run: networkdb network update {name} --encrypted"
+        ))),
+        false => Ok(()),
+    }
 }
 
 /// Refuses what a network of the cluster cannot have.
@@ -348,6 +365,7 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
         CreateError::Consent(ConsentError::Write(error)) => error.into(),
         CreateError::Attach(error) => error.into(),
         CreateError::Change(error) => change_problem(*error),
+        CreateError::Encryption(error) => encryption_problem(error),
         CreateError::VipInUse(error) => Problem::address_taken(error),
         CreateError::Upgrade(error) => Problem::upgrade_needed(error),
         CreateError::Closed(error) => error.into(),
@@ -357,6 +375,16 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
         | CreateError::Consent(ConsentError::Rejected { .. }) => Problem::defined(error),
         CreateError::Consent(ConsentError::NotReady) => Problem::starting(error),
         CreateError::Consent(_) | _ => Problem::no_consent(error),
+    }
+}
+
+pub(crate) fn encryption_problem(error: EncryptionError) -> Problem {
+    match error {
+        EncryptionError::Upgrade(error) => Problem::upgrade_needed(error),
+        EncryptionError::Change(error) => change_problem(*error),
+        EncryptionError::NoGossipKey | EncryptionError::Mtu { .. } | _ => {
+            Problem::no_data_path(error)
+        }
     }
 }
 

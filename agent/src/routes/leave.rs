@@ -107,13 +107,20 @@ async fn leave(
         data_path,
         endpoints,
     } = node;
-    if let Some(DataPathSource { path, firewall, .. }) = data_path {
+    if let Some(DataPathSource {
+        path,
+        firewall,
+        wireguard,
+        ..
+    }) = data_path
+    {
         if !query.force {
             await_unused(&db, &endpoints).await?;
         }
         endpoints.clear().await?;
         remove_networks(&db, &path).await?;
-        let removed = tokio::task::spawn_blocking(move || firewall.remove()).await;
+        let removed =
+            tokio::task::spawn_blocking(move || firewall.remove().and(wireguard.remove())).await;
         if let Err(error) = removed.map_err(Problem::closed)? {
             warn!(%error, "rules are left in the kernel; `networkdb datapath cleanup` removes them");
         }

@@ -8,7 +8,7 @@ pub(crate) mod secret;
 pub(crate) mod values;
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
 use networkdb::internal::Config;
@@ -36,6 +36,9 @@ pub(crate) struct Settings {
     pub(crate) node: NodeConfig,
     pub(crate) address: AddressSettings,
     pub(crate) networks: Vec<NetworkId>,
+    pub(crate) key_file: Option<PathBuf>,
+    /// Whether new networks of the cluster are to be encrypted; `None` to change nothing.
+    pub(crate) encrypted: Option<bool>,
     /// The TCP address of the diagnostic server; `None` if it is off.
     pub(crate) diagnostic: Option<ServerSettings>,
     /// The Unix socket of the diagnostic server.
@@ -86,6 +89,8 @@ impl Settings {
                 bind: args.bind_addr,
             },
             networks: args.network,
+            key_file: args.key_file,
+            encrypted: args.encrypted,
             log_level: args.log_level.unwrap_or_default(),
             log_format: args.log_format.unwrap_or_default(),
         })

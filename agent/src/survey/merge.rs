@@ -127,7 +127,7 @@ fn host(
                 .iter()
                 .map(|it| it.name.as_str())
                 .collect();
-            host.containers = Some(names.len());
+            (host.containers, host.wireguard) = (Some(names.len()), report.wireguard.clone());
             let broken = report
                 .findings
                 .iter()
@@ -199,6 +199,7 @@ fn all_networks(
         network.id = definition.id().to_string();
         network.name = directory.network(&network.id).to_owned();
         network.subnets = definition.subnets.iter().collect();
+        network.encrypted = definition.is_encrypted();
         let used = used.remove(network.id.as_str()).unwrap_or_default();
         network.free_addresses = Some(definition.free_addresses(used.into_iter()));
         all.insert(network.id.clone(), network);

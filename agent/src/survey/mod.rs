@@ -15,6 +15,7 @@ use agent::api::cluster::Cluster;
 use futures_util::future::join_all;
 use libnetwork::cluster;
 use libnetwork::hosts::Host;
+use networkdb::NodeId;
 use networkdb::internal::node::{ChannelRequest, Closed, Peer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,12 +28,16 @@ use self::peers::{Reports, request};
 pub(crate) use self::report::Report;
 use crate::check::{Probe, Prober};
 use crate::containers::HostEndpoints;
-use crate::directory;
+use crate::encryption::Question;
 use crate::findings::{DataPathSource, Monitor};
+use crate::{directory, keys};
 
 /// Time for the answer of a host, and for one that first makes the checks that take long.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 const FULL_MAX: Duration = Duration::from_secs(15);
+
+/// The same for one step of a change. A client waits a minute for all steps.
+const STEP_MAX: Duration = Duration::from_secs(12);
 
 /// The same for a host that seems to be down or old. It answers if only UDP is blocked, or if it has just started.
 const UNLIKELY_MAX: Duration = Duration::from_millis(500);
@@ -46,6 +51,8 @@ const SERVED_MAX: usize = 64;
 pub(crate) enum Request {
     Report { is_full: bool },
     Probe(Probe),
+    Encryption(Question),
+    Keys(keys::Step),
 }
 
 /// Asks other hosts, and answers them. Cheap to clone.
@@ -115,6 +122,8 @@ impl Survey {
                 encode(&Report::read(&self.host, &self.monitor, is_full).await)
             }
             Request::Probe(probe) => self.prober.answer(probe).await,
+            Request::Encryption(question) => encode(&question.answer(&self.host).await),
+            Request::Keys(step) => encode(&self.host.keys.apply(step).await),
         }
     }
 
@@ -140,6 +149,33 @@ impl Survey {
         });
         let peer = peer.ok_or("its address is not known")?;
         Ok(request(db, &peer, None, &asked, FULL_MAX).await?.0)
+    }
+
+    /// Sends requests to several nodes at once. This one can be among them.
+    pub(crate) async fn ask_each<'a, T: DeserializeOwned>(
+        &self,
+        requests: Vec<(&'a NodeId, Request)>,
+    ) -> Vec<(&'a NodeId, Result<T, String>)> {
+        let db = &self.host.db;
+        // A node that is closed reaches no one.
+        let members = &db.members().await.unwrap_or_default();
+        let ask = |node: &'a NodeId, asked| async move {
+            if node == db.id() {
+                return decode(&self.answer(asked).await);
+            }
+            let addr = members
+                .iter()
+                .find(|it| it.id == *node)
+                .and_then(|it| it.addr);
+            let (id, addr) = (node.clone(), addr.ok_or("it is down")?);
+            Ok(request(db, &Peer { id, addr }, None, &asked, STEP_MAX)
+                .await?
+                .0)
+        };
+        let (nodes, asked): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
+        let answers = join_all(nodes.iter().zip(asked).map(|(node, it)| ask(node, it)));
+        let answers = answers.await;
+        nodes.into_iter().zip(answers).collect()
     }
 
     /// Asks all hosts at once.

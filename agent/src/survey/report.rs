@@ -27,6 +27,8 @@ pub(crate) struct Report {
     /// Addresses that it holds for balancers, stopped containers and other programs, by network.
     pub(super) reserved: BTreeMap<String, Vec<IpAddr>>,
     pub(crate) findings: Vec<Located>,
+    /// The implementation of its WireGuard device.
+    pub(super) wireguard: Option<String>,
     /// Time that it needed for the report.
     pub(super) took: Duration,
 }
@@ -70,7 +72,12 @@ impl Report {
                 reserved.entry(network.to_owned()).or_default().push(ip);
             }
         }
+        let device = host
+            .definitions
+            .wireguard()
+            .and_then(|it| it.state().device?.ok());
         Ok(Self {
+            wireguard: device.map(|it| it.to_string()),
             networks: networks.collect(),
             reserved,
             findings: monitor.latest().into_iter().take(FINDINGS_MAX).collect(),

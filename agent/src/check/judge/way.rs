@@ -7,7 +7,7 @@ use agent::api::cluster::ClusterContainer;
 use super::{Judged, Observed, Path, ok, skipped};
 use crate::check::packets::Received;
 use crate::check::probe::{Connected, Side};
-use crate::findings::Located;
+use crate::findings::{CANNOT_ENCRYPT, Located};
 use crate::names::shown;
 
 /// Sender and receiver of both directions, as positions in the arrays of a path.
@@ -160,6 +160,15 @@ impl<'a> Observed<'a> {
         let is_local = ends[0].node == ends[1].node;
         let is_filtered = |(from, _): &(usize, usize)| received[*from].send_error.is_some();
         if lost.is_empty() || path.connected == Some(Ok(Connected::Yes)) {
+            let is_encrypted = self
+                .sides(step, path)?
+                .iter()
+                .all(|it| it.wireguard_port.is_some());
+            let how = if is_encrypted {
+                "encrypted"
+            } else {
+                "in the clear"
+            };
             return match is_local {
                 true => ok(
                     step,
@@ -167,7 +176,7 @@ impl<'a> Observed<'a> {
                 ),
                 false => ok(
                     step,
-                    &format!("packets pass between {from} and {to} in both directions"),
+                    &format!("packets pass between {from} and {to} in both directions, {how}"),
                 ),
             };
         }
@@ -247,7 +256,12 @@ impl<'a> Observed<'a> {
                 format!("packets from {from} do not reach {to}, but those from {to} reach {from}")
             }
         };
+        let port = sides[receiver].wireguard_port.unwrap_or(port);
         for at in [receiver, sender] {
+            let cannot_encrypt = |it: &Located| it.finding.text.starts_with(CANNOT_ENCRYPT);
+            let of_device = sides[at]
+                .wireguard_port
+                .and_then(|_| self.finding(ends[at], cannot_encrypt));
             // A rule that closes the port, or our filter that drops an unknown source.
             let is_cause = |Located { finding, place }: &Located| {
                 let is_filter =
@@ -257,6 +271,7 @@ impl<'a> Observed<'a> {
             if let Some(Located { finding, .. }) = self
                 .finding(ends[at], is_cause)
                 .filter(|_| is_both || at == receiver)
+                .or(of_device)
             {
                 let text = format!("{observed}; {} reports: {}", hosts[at], finding.text);
                 return self.fail(

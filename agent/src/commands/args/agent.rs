@@ -117,6 +117,12 @@ pub(crate) struct AgentArgs {
     /// UDP port for VXLAN; must be the same on all hosts [default: 4789]
     #[arg(long, value_name = "PORT")]
     pub(crate) data_path_port: Option<NonZeroU16>,
+    /// UDP port of WireGuard, which carries the encrypted networks; may differ between hosts [default: 4788]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) wireguard_port: Option<NonZeroU16>,
+    /// Make every new network of the cluster encrypted, as soon as all members can encrypt; false ends that [default: no change]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) encrypted: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]
     pub(crate) data_path_probe: Option<Switch>,
@@ -254,6 +260,8 @@ impl AgentArgs {
             data_path: self.data_path.or(file.data_path),
             data_path_addr: self.data_path_addr.or(file.data_path_addr),
             data_path_port: self.data_path_port.or(file.data_path_port),
+            wireguard_port: self.wireguard_port.or(file.wireguard_port),
+            encrypted: self.encrypted.or(file.encrypted),
             data_path_hold: self.data_path_hold.or(file.data_path_hold),
             data_path_dir: self.data_path_dir.or(file.data_path_dir),
             data_path_probe: self.data_path_probe.or(file.data_path_probe),

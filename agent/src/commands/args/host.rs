@@ -1,9 +1,11 @@
-//! Commands that add hosts to a cluster.
+//! Commands that add hosts to a cluster, and remove them.
 
 use std::num::NonZeroU16;
 
-use clap::ValueEnum as _;
+use clap::{Subcommand, ValueEnum as _};
+use diagnostic::flags::ServerArgs;
 
+use super::OutputFormat;
 use super::agent::DiagnosticChanges;
 use crate::address::Wanted;
 
@@ -23,6 +25,12 @@ pub(crate) struct UpArgs {
     /// UDP port of VXLAN, the same on all hosts. Hosts that join later inherit it [default: 4789]
     #[arg(long, value_name = "PORT")]
     pub(crate) data_path_port: Option<NonZeroU16>,
+    /// Encrypt the traffic between hosts of every new network of the cluster; false ends that. Existing networks stay as they are
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) encrypted: Option<bool>,
+    /// UDP port of WireGuard, which carries the encrypted networks. Hosts that join later inherit it [default: 4788 if it is free]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) wireguard_port: Option<NonZeroU16>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
@@ -36,6 +44,39 @@ pub(crate) struct AddArgs {
     /// As for `networkdb up` on each of them. An interface or a subnet also applies to this host, if it is no member yet
     #[arg(long, value_name = "IP|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
+    /// As for `networkdb up` on this host
+    #[arg(long)]
+    pub(crate) encrypted: bool,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct KeyArgs {
+    #[command(subcommand)]
+    pub(crate) action: KeyAction,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum KeyAction {
+    /// Give all members a new gossip key, end all earlier tokens, and list the hosts that have got it
+    ///
+    /// Each member gets the key sealed to its own. Traffic continues. If the command is interrupted, the cluster stays whole and
+    /// earlier tokens may still be valid: run it again.
+    Rotate(RotateArgs),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RotateArgs {
+    /// Name or id of a host to remove for good, even if it is up. It then reaches neither gossip nor any encrypted network
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) remove: Vec<String>,
+    /// Leave out members that are down or old. They are cut off until they join again with a new token, and keep their state
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
 }
 
 impl UpArgs {
@@ -50,6 +91,9 @@ impl UpArgs {
             changes.map(|it| format!("--diagnostic-changes={}", it.get_name())),
             self.data_path_port
                 .map(|it| format!("--data-path-port={it}")),
+            self.encrypted.map(|it| format!("--encrypted={it}")),
+            self.wireguard_port
+                .map(|it| format!("--wireguard-port={it}")),
             self.foreground.then(|| "--foreground".to_owned()),
         ];
         flags.into_iter().flatten()

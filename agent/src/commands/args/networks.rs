@@ -21,7 +21,7 @@ pub(crate) enum NetworkAction {
     ///
     /// Prints the id as well if the network exists and has the given settings.
     Create(CreateNetworkArgs),
-    /// Change the MTU or the labels of a network of the cluster
+    /// Change the MTU or the labels of a network of the cluster, or encrypt it
     ///
     /// Running containers follow.
     Update(UpdateNetworkArgs),
@@ -62,6 +62,9 @@ pub(crate) struct CreateNetworkArgs {
     /// Containers reach nothing outside of the network
     #[arg(long)]
     pub(crate) internal: bool,
+    /// Encrypt its traffic between hosts [default: as `networkdb up --encrypted` has set]
+    #[arg(long)]
+    pub(crate) encrypted: bool,
     /// Services of Docker swarm can use it. In Docker it is then also NAME-local, which needs no manager; an existing network keeps
     /// its name, and swarm gets it as NAME-swarm
     #[arg(long)]
@@ -87,6 +90,9 @@ pub(crate) struct UpdateNetworkArgs {
     /// MTU of the containers; 0 for the largest one that all hosts allow
     #[arg(long, value_name = "BYTES", group = "change")]
     pub(crate) mtu: Option<u32>,
+    /// Encrypt its traffic between hosts from now on. Done when every attached host has confirmed. It cannot be undone
+    #[arg(long, group = "change")]
+    pub(crate) encrypted: bool,
     /// Label to add or to replace
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label, group = "change")]
     pub(crate) labels: Vec<(String, String)>,

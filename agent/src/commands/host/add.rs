@@ -8,7 +8,7 @@ use std::thread;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Home, check_root, current_token, up};
+use super::{Home, check_root, current_token, encryption, up};
 use crate::address::Wanted;
 use crate::commands::args::{AddArgs, UpArgs};
 use crate::{print_error, print_line};
@@ -55,6 +55,9 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
             up::describe_address(&home).await?
         ));
         up::connect_engines(&home).await;
+    }
+    if args.encrypted {
+        encryption::set_up(&home, Some(true)).await?;
     }
     let token = current_token(&home).await?;
     let flag = args.advertise_addr.as_ref();

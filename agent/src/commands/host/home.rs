@@ -14,9 +14,10 @@ use super::service;
 use super::token::JoinToken;
 use crate::address::Stored;
 use crate::commands::args::AgentArgs;
+use crate::datapath::WIREGUARD_PORT;
+use crate::keys::{self, Ring};
 use crate::private_file::write_private;
-use crate::settings::{self, secret};
-use crate::{fresh_key, print_error};
+use crate::{fresh_key, print_error, settings};
 
 const HOME: &str = "/var/lib/networkdb";
 
@@ -26,11 +27,12 @@ const DIAGNOSTIC_PORT: u16 = 2_000;
 const PORTS_MAX: u16 = 100;
 
 /// Keys of the config file that should be equal on all hosts. A token passes them on.
-const SHARED: [&str; 6] = [
+const SHARED: [&str; 7] = [
     "cluster",
     "preset",
     "memory-max",
     "data-path-port",
+    "wireguard-port",
     "compat",
     "diagnostic-changes",
 ];
@@ -84,20 +86,33 @@ impl Home {
         Client::new(ServerAddr::Unix(self.socket()))
     }
 
-    /// Returns the gossip keys in base64.
-    pub(super) fn read_keys(&self) -> Result<Vec<String>> {
-        let text = secret::read_secret("the gossip key", &self.keys())?;
-        let lines = text.lines().map(str::trim);
-        let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-        Ok(keys.map(str::to_owned).collect())
+    /// Returns the gossip keys.
+    pub(super) fn read_keys(&self) -> Result<Ring> {
+        keys::read(&self.keys())
+    }
+
+    /// Returns true if a token is from this host's cluster, which has rotated its key without this host.
+    pub(super) fn is_left_out(&self, token: &JoinToken) -> bool {
+        let is_former = |own: Ring| {
+            own.has_any(&token.former) && !own.lines().iter().any(|it| token.keys.contains(it))
+        };
+        self.read_keys().is_ok_and(is_former)
     }
 
     /// Refuses the token of another cluster than that of this host's key.
     pub(super) fn check_token(&self, token: &JoinToken) -> Result<()> {
         let path = self.keys();
-        if !path.exists() || self.read_keys()?.iter().any(|it| token.keys.contains(it)) {
+        if !path.exists() || self.is_left_out(token) {
             return Ok(());
         }
+        let own = self.read_keys()?;
+        if own.lines().iter().any(|it| token.keys.contains(it)) {
+            return Ok(());
+        }
+        ensure!(
+            !Ring::parse(&token.keys.join("\n"))?.has_any(&own.former),
+            "this token has ended, because the key of the cluster was rotated; `networkdb token` prints the current one"
+        );
         ensure!(
             !self.config().exists(),
             "this host is a member of another cluster: run `networkdb leave` first"
@@ -108,13 +123,13 @@ impl Home {
         )
     }
 
-    /// Writes the keys of a token, or a new one. Keys that exist stay.
+    /// Writes the keys of a token, or a new one. Keys that exist stay, unless the token replaces them.
     pub(super) fn provide_keys(&self, token: Option<&JoinToken>) -> Result<()> {
         let mut dir = DirBuilder::new();
         let created = dir.recursive(true).mode(0o700).create(&self.0);
         created.with_context(|| format!("cannot create {}", self.0.display()))?;
         let path = self.keys();
-        if path.exists() {
+        if path.exists() && !token.is_some_and(|it| self.is_left_out(it)) {
             return Ok(());
         }
         let keys = match token {
@@ -129,7 +144,9 @@ impl Home {
                 vec![fresh_key()?.to_base64()]
             }
         };
-        write_private(&path, &(keys.join("\n") + "\n"))
+        let mut ring = Ring::parse(&keys.join("\n"))?;
+        ring.former = token.map(|it| it.former.clone()).unwrap_or_default();
+        write_private(&path, &ring.to_string())
     }
 
     /// Returns the config file, `None` if there is none.
@@ -160,9 +177,13 @@ impl Home {
             ("data-path", json!(if is_observer() { "off" } else { "on" })),
             ("join", json!([])),
         ];
-        Ok(Config::from_iter(
-            settings.map(|(key, value)| (key.to_owned(), value)),
-        ))
+        let mut config = Config::from_iter(settings.map(|(key, value)| (key.to_owned(), value)));
+        // The next port is that of VXLAN.
+        let mut ports = (WIREGUARD_PORT - PORTS_MAX..=WIREGUARD_PORT).rev();
+        let free = ports.find(|port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port)).is_ok());
+        let other = free.filter(|port| *port != WIREGUARD_PORT && !is_observer());
+        config.extend(other.map(|port| ("wireguard-port".to_owned(), port.into())));
+        Ok(config)
     }
 
     pub(super) fn write_config(&self, config: &Config) -> Result<()> {

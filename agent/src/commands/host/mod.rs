@@ -3,6 +3,7 @@
 //! All that `up` writes is in one directory, where its settings can be edited. `networkdb leave` removes it.
 
 mod add;
+mod encryption;
 mod home;
 mod service;
 mod token;
@@ -85,8 +86,10 @@ async fn current_token(home: &Home) -> Result<JoinToken> {
     let (own, others) = members(home).await.context("the agent does not answer")?;
     let live = others.into_iter().filter(|it| it.state == StateName::Alive);
     let members = [own].into_iter().chain(live.filter_map(|it| it.addr));
+    let ring = home.read_keys()?;
     Ok(JoinToken {
-        keys: home.read_keys()?,
+        keys: ring.lines(),
+        former: ring.former,
         members: members.take(MEMBERS_MAX).collect(),
         settings: home::shared(&home.read_config()?.unwrap_or_default()),
     })

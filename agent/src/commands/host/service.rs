@@ -24,11 +24,8 @@ const SYSTEMD: &str = "/run/systemd/system";
 /// Unit of the agent.
 const AGENT_UNIT: &str = "networkdb.service";
 
-/// Unit of the shim, which its sockets start.
-const SHIM_UNIT: &str = "networkdb-shim.service";
-
-/// The units. The Debian package has the same.
-const UNITS: [(&str, &str); 4] = [
+/// The units. The Debian package has the same. Sockets start the services besides that of the agent.
+const UNITS: [(&str, &str); 6] = [
     (
         AGENT_UNIT,
         include_str!("../../../systemd/networkdb.service"),
@@ -42,8 +39,16 @@ const UNITS: [(&str, &str); 4] = [
         include_str!("../../../systemd/networkdb-docker.socket"),
     ),
     (
-        SHIM_UNIT,
+        "networkdb-shim.service",
         include_str!("../../../systemd/networkdb-shim.service"),
+    ),
+    (
+        "networkdb-wireguard.socket",
+        include_str!("../../../systemd/networkdb-wireguard.socket"),
+    ),
+    (
+        "networkdb-wireguard.service",
+        include_str!("../../../systemd/networkdb-wireguard.service"),
     ),
 ];
 
@@ -152,7 +157,7 @@ pub(super) fn start(home: &Home) -> Result<Started> {
             UNITS
                 .iter()
                 .map(|(name, _)| name)
-                .filter(|it| **it != SHIM_UNIT),
+                .filter(|it| **it == AGENT_UNIT || it.ends_with(".socket")),
         );
         let cursor = journal_cursor();
         let mut started = Started::Unit { cursor };
@@ -234,7 +239,9 @@ pub(super) fn remove() -> Result<()> {
     if !has_systemd() || !is_written() {
         return Ok(());
     }
-    let names = UNITS.map(|(name, _)| name);
+    let mut names = UNITS.map(|(name, _)| name).to_vec();
+    // An earlier version has written fewer.
+    names.retain(|name| Path::new(DIR).join(name).exists());
     run("systemctl", &[&["disable", "--now"], &names[..]].concat())?;
     for name in names {
         remove_file(&Path::new(DIR).join(name))?;

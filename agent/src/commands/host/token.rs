@@ -29,6 +29,8 @@ pub(crate) struct JoinToken {
     pub(crate) members: Vec<String>,
     /// Keys of the config file that should be equal on all hosts.
     pub(super) settings: Config,
+    /// Ids of earlier keys of the cluster.
+    pub(super) former: Vec<u32>,
 }
 
 /// Content of a token. Newer versions can add fields.
@@ -41,6 +43,9 @@ struct Data {
     /// A JSON object, or empty. 86a5d80 ignores it.
     #[prost(string, tag = "3")]
     settings: String,
+    /// 86a5d80 ignores them.
+    #[prost(fixed32, repeated, tag = "4")]
+    former: Vec<u32>,
 }
 
 /// A token that cannot be used.
@@ -65,6 +70,7 @@ impl JoinToken {
         is_usable.then_some(Self {
             keys: data.keys.iter().map(|key| STANDARD.encode(key)).collect(),
             members: data.members,
+            former: data.former,
             settings: match data.settings.as_str() {
                 "" => Config::new(),
                 text => serde_json::from_str(text).ok()?,
@@ -103,6 +109,7 @@ impl fmt::Display for JoinToken {
         let data = Data {
             keys: keys.collect(),
             members: self.members.clone(),
+            former: self.former.clone(),
             settings: match self.settings.is_empty() {
                 true => String::new(),
                 false => serde_json::Value::from(self.settings.clone()).to_string(),
@@ -158,6 +165,7 @@ mod tests {
             keys: vec![STANDARD.encode([7; 32]), STANDARD.encode([255; 16])],
             members: vec!["10.0.0.1:7946".to_owned(), "[fd00::1]:7947".to_owned()],
             settings: Config::from_iter([("data-path-port".to_owned(), 4_790.into())]),
+            former: vec![1, u32::MAX],
         }
     }
 

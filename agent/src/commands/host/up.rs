@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::home::{self, Config, Home};
 use super::service::{self, Started};
 use super::token::JoinToken;
-use super::{check_root, print_token, token_input};
+use super::{check_root, encryption, print_token, token_input};
 use crate::address::{Address, Choice, HostView, Stored, no_address};
 use crate::commands::args::UpArgs;
 use crate::{print_error, print_line};
@@ -61,6 +61,9 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
             "It only observes. Its diagnostic server listens on port {port}."
         ));
     } else {
+        if has_joined {
+            encryption::set_up(&home, args.encrypted).await?;
+        }
         connect_engines(&home).await;
     }
     let has_findings = print_findings(&home).await;
@@ -77,9 +80,7 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     if home::is_observer() {
         return Ok(ExitCode::SUCCESS);
     }
-    print_line(
-        "Traffic of containers between hosts is not encrypted yet.\n\nTo add another host, run this there. It calls sudo itself:",
-    );
+    print_line("\nTo add another host, run this there. It calls sudo itself:");
     print_token(&home).await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -104,7 +105,8 @@ pub(super) async fn start(
         "the agent runs already: run `networkdb down` first"
     );
     token.map_or(Ok(()), |token| home.check_token(token))?;
-    let is_member = is_running && has_member(home).await;
+    let is_left_out = token.is_some_and(|token| home.is_left_out(token));
+    let is_member = is_running && !is_left_out && has_member(home).await;
     let joining = token.filter(|_| !is_member);
     let config = match &before {
         Some(config) => config.clone(),
@@ -116,7 +118,7 @@ pub(super) async fn start(
     let is_changed = before.as_ref() != Some(&config);
     let last = Stored::read(home.dir()).address;
     let address = address.filter(|it| last.as_ref() != Some(it));
-    if is_running && (is_changed || address.is_some()) {
+    if is_running && (is_changed || is_left_out || address.is_some()) {
         service::stop(home)?;
         is_running = false;
     }
@@ -129,7 +131,8 @@ pub(super) async fn start(
         home.write_config(&config)?;
     }
     if args.foreground {
-        return Err(service::agent(home).exec()).context("cannot start the agent");
+        let encrypted = args.encrypted.map(|it| format!("--encrypted={it}"));
+        return Err(service::agent(home).args(encrypted).exec()).context("cannot start the agent");
     }
     if !is_running {
         wait_until_ready(home, &mut service::start(home)?).await?;
@@ -148,6 +151,9 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     }
     if let Some(port) = args.data_path_port {
         config.insert("data-path-port".to_owned(), json!(port));
+    }
+    if let Some(port) = args.wireguard_port {
+        config.insert("wireguard-port".to_owned(), json!(port));
     }
     if let Some(changes) = args.diagnostic_changes {
         config.insert("diagnostic-changes".to_owned(), json!(changes));

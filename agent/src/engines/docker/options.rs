@@ -12,6 +12,9 @@ const MTU: &str = "com.docker.network.driver.mtu";
 /// option that its file lacks, except for three. Of these, this one means the id of a network outside of Docker.
 const COPY_OF: &str = "com.docker.network.windowsshim.hnsid";
 
+/// Names of the option for encryption. Docker's overlay encrypts with any value.
+const ENCRYPTED: [&str; 2] = ["encrypted", "com.docker.network.driver.encrypted"];
+
 /// Options that Docker sets itself.
 const IMPLIED: [&str; 2] = [
     "com.docker.network.enable_ipv4",
@@ -42,6 +45,7 @@ pub(super) fn read(
             "the option {name}={value} is not supported: {advice}"
         ))
     });
+    settings.options.encrypted = ENCRYPTED.iter().any(|name| options.contains_key(*name));
     settings.options.driver = options;
     let mtu = mtu.map(|text| {
         text.trim()
@@ -81,11 +85,6 @@ fn refusal(name: &str, value: &str) -> Option<&'static str> {
             &[""],
             "traffic leaves through docker_gwbridge; set the option there",
         ),
-        // Docker's overlay encrypts with any value.
-        "encrypted" | "com.docker.network.driver.encrypted" => (
-            &[],
-            "traffic between hosts is not encrypted; connect the hosts by a VPN",
-        ),
         _ => return None,
     };
     (!harmless.contains(&value)).then_some(advice)
@@ -111,7 +110,6 @@ mod tests {
             "com.docker.network.bridge.enable_ip_masquerade=False",
             "com.docker.network.bridge.gateway_mode_ipv6=routed",
             "com.docker.network.host_ipv4=192.0.2.1",
-            "encrypted=",
             "com.docker.network.driver.mtu=large",
         ] {
             assert!(
@@ -119,6 +117,13 @@ mod tests {
                 "{option}"
             );
         }
+    }
+
+    #[test]
+    fn encryption_is_on_with_any_value() {
+        let is_encrypted = |option| settings_with(option).unwrap().options.encrypted;
+        assert!(is_encrypted("encrypted=") && is_encrypted("encrypted=false"));
+        assert!(!is_encrypted("other="));
     }
 
     #[test]

@@ -180,10 +180,20 @@ fn needed_ports(own: SocketAddr, source: Option<&DataPathSource>, facts: &Facts)
         let local = source.path.local();
         // Tunnels on another address may have a network of their own.
         let members = members.iter().copied().filter(|_| local == own.ip());
+        let path = facts.data_path.as_ref();
+        let has_plain = path.is_some_and(|it| it.networks.len() > it.encrypted.len());
+        let plain = (has_plain || !facts.tables.is_all_encrypted).then_some(source.port);
+        let encrypted = path
+            .and_then(|it| it.wireguard.device.as_ref())
+            .map(|_| source.wireguard_port);
         Ports {
             local,
             peers: select(tunnels(facts).chain(members)),
-            ports: vec![(Protocol::Udp, source.port)],
+            ports: plain
+                .into_iter()
+                .chain(encrypted)
+                .map(|port| (Protocol::Udp, port))
+                .collect(),
         }
     });
     [gossip].into_iter().chain(vxlan).collect()

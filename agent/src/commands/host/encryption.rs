@@ -1,0 +1,107 @@
+//! The part of `networkdb up` that turns encryption on, and says what is encrypted.
+
+use std::net::{IpAddr, SocketAddr};
+
+use agent::api::definitions::overlay;
+use agent::api::encryption::Encryption;
+use agent::api::networks::NetworkList;
+use anyhow::{Result, bail};
+use diagnostic::ClientError;
+use diagnostic::api::Node;
+use ipnet::IpNet;
+
+use super::Home;
+use crate::{print_error, print_line};
+
+/// Addresses that the Internet does not route: those of RFC 1918, 3927, 4193, 4291 and 6598.
+const PRIVATE: [&str; 8] = [
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "169.254.0.0/16",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "fc00::/7",
+    "fe80::/10",
+];
+
+/// Limit on the plain networks that are named.
+const NAMED_MAX: usize = 5;
+
+/// Applies `--encrypted`, and prints the state.
+pub(super) async fn set_up(home: &Home, new_networks: Option<bool>) -> Result<()> {
+    let client = home.client();
+    let request = new_networks.map_or_else(Encryption::get, Encryption::put);
+    let state = match agent::call(&client, &request).await {
+        // The agent that runs is older than this program.
+        Err(ClientError::Refused(problem)) if problem.status() == 404 && new_networks.is_none() => {
+            Encryption::default()
+        }
+        Err(ClientError::Refused(problem)) if problem.status() == 404 => {
+            bail!("--encrypted: the agent is older than this program; run `networkdb down` first")
+        }
+        Err(ClientError::Refused(problem)) => bail!("--encrypted: {problem}"),
+        state => state?,
+    };
+    let networks = agent::call(&client, &NetworkList::get()).await?.networks;
+    let plain = networks
+        .iter()
+        .filter(|it| it.definition.driver == overlay() && !it.encrypted);
+    let plain: Vec<&str> = plain.map(|it| it.definition.name.as_str()).collect();
+    let ip = client
+        .call(&Node::get())
+        .await?
+        .advertised_addr
+        .parse::<SocketAddr>()?
+        .ip();
+    let subject = match networks.iter().any(|it| it.encrypted) {
+        true => "Traffic of new networks",
+        false => "Traffic of containers",
+    };
+    print_line(&match (state.new_networks, is_public(ip)) {
+        (true, _) => "Traffic of new networks between hosts is encrypted.".to_owned(),
+        (false, false) => format!("{subject} between hosts is not encrypted."),
+        (false, true) => format!(
+            "{subject} between hosts is not encrypted, and the address of this host is public. To encrypt it, run: networkdb up --encrypted"
+        ),
+    });
+    if state.new_networks && !plain.is_empty() {
+        let more = if plain.len() > NAMED_MAX {
+            " and more"
+        } else {
+            ""
+        };
+        let named = plain[..plain.len().min(NAMED_MAX)].join(", ");
+        print_line(&format!(
+            "That of {named}{more} is not. To encrypt a network, run: networkdb network update NAME --encrypted"
+        ));
+    }
+    print_device(&state);
+    Ok(())
+}
+
+fn print_device(state: &Encryption) {
+    if let Some(port) = state
+        .port
+        .filter(|_| state.wireguard.is_some() || state.error.is_some())
+    {
+        print_line(&format!(
+            "WireGuard uses UDP port {port}, which the other hosts must reach."
+        ));
+    }
+    if state.wireguard.as_deref() == Some("wireguard-go") {
+        print_line("The kernel has no WireGuard, so wireguard-go encrypts. That is slower.");
+    }
+    if let Some(error) = &state.error {
+        print_error(&format!(
+            "this host refuses the containers of encrypted networks: {error}"
+        ));
+    }
+}
+
+fn is_public(ip: IpAddr) -> bool {
+    let mut private = PRIVATE
+        .iter()
+        .map(|net| net.parse::<IpNet>().expect("a valid subnet"));
+    !private.any(|net| net.contains(&ip))
+}

@@ -1,0 +1,55 @@
+//! `networkdb key rotate`: replaces the gossip key, and removes hosts for good.
+
+use std::process::ExitCode;
+
+use agent::api::encryption::{RotatedHost, Rotation, RotationRequest};
+use anyhow::Result;
+
+use super::args::{KeyAction, OutputFormat};
+use super::report::{exit_code, print_json, print_table};
+use crate::print_line;
+
+/// Runs the command.
+pub(crate) async fn run(KeyAction::Rotate(args): &KeyAction) -> Result<ExitCode> {
+    let (client, mut request) = (args.server.client()?, RotationRequest::default());
+    (request.remove, request.force) = (args.remove.clone(), args.force);
+    let rotated = async {
+        let rotation = agent::call(&client, &request.send()).await?;
+        match args.output {
+            OutputFormat::Json => print_json(&rotation)?,
+            OutputFormat::Text => print(&rotation),
+        }
+        Ok(())
+    };
+    Ok(exit_code(&client, rotated.await))
+}
+
+fn print(rotation: &Rotation) {
+    let groups = [
+        (&rotation.recipients, "has the new key"),
+        (&rotation.left_out, "left out"),
+        (&rotation.removed, "removed"),
+    ];
+    let rows = groups.into_iter().flat_map(|(hosts, result)| {
+        hosts.iter().map(
+            move |RotatedHost {
+                      node,
+                      name,
+                      address,
+                      ..
+                  }| {
+                let address = address.map_or("-".to_owned(), |it| it.to_string());
+                [name.clone(), address, node.clone(), result.to_owned()]
+            },
+        )
+    });
+    print_table(["NAME", "ADDRESS", "ID", "RESULT"], rows);
+    print_line(
+        "\nAll earlier tokens have ended. If a host with the new key is not yours, run: networkdb key rotate --remove ID",
+    );
+    if !rotation.left_out.is_empty() {
+        print_line(
+            "On each host that was left out, upgrade networkdb if it is old, and run the command that `networkdb token` prints here.",
+        );
+    }
+}

@@ -1,0 +1,163 @@
+//! The gossip keys of this agent: its key file, and its part in a rotation.
+//!
+//! Each step is on the disk before it takes effect. `ring` has the rules, and `rotation` runs the steps on all hosts.
+
+mod ring;
+mod rotation;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use libnetwork::cluster::Definitions;
+use networkdb::internal::NetworkDb;
+use networkdb::internal::NodeTag;
+use networkdb::{GossipKey, Keyring};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::info;
+
+use self::ring::Rank;
+pub(crate) use self::ring::Ring;
+pub(crate) use self::rotation::rotate;
+use crate::private_file::write_private;
+use crate::settings::secret::read_secret;
+
+/// Pause between two looks for the proofs of the other hosts, and their number.
+const PAUSE: Duration = Duration::from_millis(20);
+const LOOKS: u32 = 400;
+
+/// A step of a rotation. The answer has the ranks of the host's keys.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Step {
+    Read,
+    /// The key is sealed to the node.
+    Add {
+        generation: u64,
+        sealed: Vec<u8>,
+    },
+    Withdraw(Rank),
+    /// Waits for the proofs of the nodes with these tags. Without them, the last step would end their tunnels.
+    Promote {
+        key: Rank,
+        recipients: Vec<u64>,
+    },
+    Finish(Rank),
+}
+
+/// The gossip keys. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Keys {
+    db: NetworkDb,
+    definitions: Definitions,
+    /// `None` without keys. Locked during a change.
+    file: Arc<Mutex<Option<PathBuf>>>,
+    is_unfinished: Arc<AtomicBool>,
+}
+
+impl Keys {
+    /// Takes the file from which the node has its keys.
+    pub(crate) fn new(db: &NetworkDb, definitions: &Definitions, file: Option<PathBuf>) -> Self {
+        let ring = file.as_deref().and_then(|path| read(path).ok());
+        Self {
+            db: db.clone(),
+            definitions: definitions.clone(),
+            file: Arc::new(Mutex::new(file)),
+            is_unfinished: Arc::new(ring.is_some_and(|it| it.is_unfinished()).into()),
+        }
+    }
+
+    /// Returns true between the first and the last step of a rotation.
+    pub(crate) fn is_unfinished(&self) -> bool {
+        self.is_unfinished.load(Ordering::Relaxed)
+    }
+
+    /// Reads the keys from a file, which is used from now on. Returns false if that would turn the keys on or off.
+    pub(crate) async fn reload(&self, path: Option<PathBuf>) -> Result<bool> {
+        let mut file = self.file.lock().await;
+        let Some(path) = path.as_ref().filter(|_| file.is_some()) else {
+            return Ok(path == *file);
+        };
+        self.activate(&read(path)?).await?;
+        *file = Some(path.clone());
+        Ok(true)
+    }
+
+    /// Makes a step of a rotation.
+    pub(crate) async fn apply(&self, step: Step) -> Result<Vec<Rank>, String> {
+        self.try_apply(step)
+            .await
+            .map_err(|error| format!("{error:#}"))
+    }
+
+    async fn try_apply(&self, step: Step) -> Result<Vec<Rank>> {
+        let file = self.file.lock().await;
+        let path = file.clone().context("it has no key file")?;
+        let before = read(&path)?;
+        let mut ring = before.clone();
+        match step {
+            Step::Read => return Ok(ring.ranks()),
+            Step::Add { generation, sealed } => {
+                let line = self
+                    .db
+                    .key()
+                    .unseal(&sealed)
+                    .context("it cannot read the new key")?;
+                let keyring = Keyring::parse(&String::from_utf8_lossy(&line))?;
+                ring.add(keyring.primary().clone(), generation)?;
+            }
+            Step::Withdraw(key) => ring.withdraw(key),
+            Step::Promote { key, recipients } => {
+                self.await_proofs(ring.key(key)?, recipients).await?;
+                ring.promote(key)?;
+            }
+            Step::Finish(key) => ring.finish(key)?,
+        }
+        if ring != before {
+            let text = ring.to_string();
+            spawn_blocking(move || write_private(&path, &text)).await??;
+        }
+        self.activate(&ring).await?;
+        Ok(ring.ranks())
+    }
+
+    async fn await_proofs(&self, key: &GossipKey, mut tags: Vec<u64>) -> Result<()> {
+        for _ in 0..LOOKS {
+            tags.retain(|tag| {
+                self.definitions
+                    .attestation(NodeTag(*tag))
+                    .is_none_or(|it| !it.proves(key))
+            });
+            if tags.is_empty() {
+                return Ok(());
+            }
+            sleep(PAUSE).await;
+        }
+        bail!(
+            "it has not heard from {} hosts that they have the new key",
+            tags.len()
+        )
+    }
+
+    async fn activate(&self, ring: &Ring) -> Result<()> {
+        self.is_unfinished
+            .store(ring.is_unfinished(), Ordering::Relaxed);
+        let keyring = ring.keyring();
+        if self.db.keyring().borrow().as_ref() != Some(&keyring) {
+            self.db.set_keyring(keyring).await?;
+            info!("gossip keys changed");
+        }
+        Ok(())
+    }
+}
+
+/// Reads a key file.
+pub(crate) fn read(path: &Path) -> Result<Ring> {
+    let name = format!("key file {}", path.display());
+    Ring::parse(&read_secret(&name, path)?).context(name)
+}

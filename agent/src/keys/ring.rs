@@ -1,0 +1,249 @@
+//! The key file, and the steps that replace its keys. Does no I/O.
+//!
+//! A rotation *adds* a key on all hosts, then *promotes* it on all, and then *finishes* by removing the earlier keys. Keys are
+//! ordered by generation and id, and the primary key of a host only moves up. So however rotations stop or overlap, every host has
+//! the primary key of every other one.
+//!
+//! Generations and former keys are comments in the file, which older agents skip.
+
+use std::fmt;
+
+use networkdb::internal::keyring::KEYS_MAX;
+use networkdb::{GossipKey, KeyFileError, Keyring};
+use serde::{Deserialize, Serialize};
+
+/// Start of the line before a key that a rotation has made.
+const GENERATION: &str = "# generation ";
+
+/// Start of the line with the ids of removed keys.
+const FORMER: &str = "# former keys ";
+
+/// Limit on these ids. They are part of each token.
+const FORMER_MAX: usize = 16;
+
+/// Position of a key in the order.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub(crate) struct Rank {
+    /// 0 for a key from a token or from the operator.
+    pub(super) generation: u64,
+    pub(super) id: u32,
+}
+
+/// Content of a key file.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct Ring {
+    /// The primary key is first.
+    keys: Vec<(Rank, GossipKey)>,
+    /// Ids of removed keys, the latest first. By them a host that was left out recognises a token of its cluster.
+    pub(crate) former: Vec<u32>,
+}
+
+/// Why a step is refused.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Refusal {
+    Overtaken,
+    Full,
+}
+
+impl Rank {
+    pub(super) fn of(key: &GossipKey, generation: u64) -> Self {
+        let id = u32::from_be_bytes(key.id().0);
+        Self { generation, id }
+    }
+}
+
+impl Ring {
+    pub(crate) fn parse(text: &str) -> Result<Self, KeyFileError> {
+        let keyring = Keyring::parse(text)?;
+        let lines: Vec<&str> = text.lines().map(str::trim).collect();
+        let keys = keyring.keys().map(|key| {
+            let pair = lines.windows(2).find(|pair| pair[1] == key.to_base64());
+            let generation = pair.and_then(|pair| pair[0].strip_prefix(GENERATION)?.parse().ok());
+            (Rank::of(key, generation.unwrap_or_default()), key.clone())
+        });
+        let former = lines.iter().filter_map(|line| line.strip_prefix(FORMER));
+        let former = former.flat_map(str::split_whitespace);
+        let former = former.filter_map(|id| u32::from_str_radix(id, 16).ok());
+        Ok(Self {
+            keys: keys.collect(),
+            former: former.take(FORMER_MAX).collect(),
+        })
+    }
+
+    pub(super) fn keyring(&self) -> Keyring {
+        Keyring::parse(&self.to_string()).expect("each step keeps the keys valid")
+    }
+
+    /// Returns the ranks of the keys, the primary first.
+    pub(super) fn ranks(&self) -> Vec<Rank> {
+        self.keys.iter().map(|(rank, _)| *rank).collect()
+    }
+
+    /// Returns the keys in base64, the primary first.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        self.keys.iter().map(|(_, key)| key.to_base64()).collect()
+    }
+
+    /// Returns true if one of the keys has one of these ids.
+    pub(crate) fn has_any(&self, ids: &[u32]) -> bool {
+        self.keys.iter().any(|(rank, _)| ids.contains(&rank.id))
+    }
+
+    /// Returns true if a rotation has added a key, and has not removed the others.
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.keys.len() > 1 && self.keys.iter().any(|(rank, _)| rank.generation > 0)
+    }
+
+    pub(super) fn key(&self, rank: Rank) -> Result<&GossipKey, Refusal> {
+        let found = self.keys.iter().find(|(other, _)| *other == rank);
+        found.map(|(_, key)| key).ok_or(Refusal::Overtaken)
+    }
+
+    pub(super) fn add(&mut self, key: GossipKey, generation: u64) -> Result<(), Refusal> {
+        let rank = Rank::of(&key, generation);
+        if rank < self.keys[0].0 || self.has_any(&[rank.id]) {
+            return Err(Refusal::Overtaken);
+        }
+        if self.keys.len() == KEYS_MAX {
+            return Err(Refusal::Full);
+        }
+        self.keys.push((rank, key));
+        Ok(())
+    }
+
+    /// Removes a key that was not added everywhere.
+    pub(super) fn withdraw(&mut self, rank: Rank) {
+        let primary = self.keys[0].0;
+        self.keys
+            .retain(|(other, _)| *other != rank || *other == primary);
+    }
+
+    /// Makes a key the primary one. All hosts must have it.
+    pub(super) fn promote(&mut self, rank: Rank) -> Result<(), Refusal> {
+        let position = self.keys.iter().position(|(other, _)| *other == rank);
+        let position = position.filter(|_| rank >= self.keys[0].0);
+        self.keys.swap(0, position.ok_or(Refusal::Overtaken)?);
+        Ok(())
+    }
+
+    /// Removes the keys below one. All hosts must have promoted it.
+    pub(super) fn finish(&mut self, rank: Rank) -> Result<(), Refusal> {
+        if self.keys[0].0 < rank {
+            return Err(Refusal::Overtaken);
+        }
+        for (earlier, _) in self.keys.extract_if(.., |(other, _)| *other < rank) {
+            self.former.insert(0, earlier.id);
+        }
+        self.former.truncate(FORMER_MAX);
+        Ok(())
+    }
+}
+
+/// Writes the file.
+impl fmt::Display for Ring {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (rank, key) in &self.keys {
+            if rank.generation > 0 {
+                writeln!(f, "{GENERATION}{}", rank.generation)?;
+            }
+            writeln!(f, "{}", key.to_base64())?;
+        }
+        let former: Vec<String> = self.former.iter().map(|id| format!("{id:08x}")).collect();
+        match former.is_empty() {
+            true => Ok(()),
+            false => writeln!(f, "{FORMER}{}", former.join(" ")),
+        }
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Overtaken => f.write_str("another rotation has changed its keys"),
+            Self::Full => write!(
+                f,
+                "its key file has {KEYS_MAX} keys; remove those that are not the first one on any host"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use rand::SeedableRng as _;
+    use rand::rngs::StdRng;
+
+    use super::*;
+
+    const HOSTS: usize = 3;
+
+    fn key(number: usize) -> GossipKey {
+        GossipKey::generate_from(&mut StdRng::seed_from_u64(number as u64))
+    }
+
+    /// A rotation as `rotation` runs it: each step on all hosts, in any order, before the next one.
+    #[derive(Default)]
+    struct Run {
+        /// 0 read, 1 add, 2 promote, 3 finish, 4 done, 5 withdraw, 6 failed.
+        step: u8,
+        answered: [bool; HOSTS],
+        generation: u64,
+    }
+
+    impl Run {
+        fn advance(&mut self, key: &GossipKey, host: usize, ring: &mut Ring) {
+            if std::mem::replace(&mut self.answered[host], true) {
+                return;
+            }
+            let rank = Rank::of(key, self.generation);
+            let done = match self.step {
+                0 => {
+                    let seen = ring.ranks().into_iter().map(|it| it.generation + 1);
+                    self.generation = seen.fold(self.generation, u64::max);
+                    Ok(())
+                }
+                1 => ring.add(key.clone(), self.generation),
+                2 => ring.promote(rank),
+                3 => ring.finish(rank),
+                5 => return ring.withdraw(rank),
+                _ => return,
+            };
+            if done.is_err() || self.answered == [true; HOSTS] {
+                self.answered = [false; HOSTS];
+                self.step = match (done, self.step) {
+                    (Ok(()), step) => step + 1,
+                    (Err(_), 1) => 5,
+                    (Err(_), _) => 6,
+                };
+            }
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(500))]
+
+        #[test]
+        fn rotations_that_stop_or_overlap_split_no_cluster(steps in vec((0..3_usize, 0..HOSTS), 0..150)) {
+            let mut rings = vec![Ring::parse(&key(9).to_base64()).unwrap(); HOSTS];
+            let (mut runs, keys): ([Run; 4], _) = (Default::default(), [0, 1, 2, 3].map(key));
+            let last = (0..4 * HOSTS).map(|step| (3, step % HOSTS));
+            for (run, host) in steps.into_iter().chain(last) {
+                runs[run].advance(&keys[run], host, &mut rings[host]);
+                // The agent restarts.
+                rings[host] = Ring::parse(&rings[host].to_string()).unwrap();
+                for ring in &rings {
+                    prop_assert!(rings.iter().all(|other| other.key(ring.keys[0].0).is_ok()));
+                }
+            }
+            // One more rotation mends all.
+            for ring in &rings {
+                prop_assert_eq!(ring.lines(), [keys[3].to_base64()]);
+                prop_assert!(!ring.is_unfinished() && ring.former.contains(&Rank::of(&key(9), 0).id));
+            }
+        }
+    }
+}
