@@ -46,7 +46,7 @@ shim() {
 @test "the package is installed and upgraded, and containers keep their connections" {
     [[ $(dpkg-deb --field "$BATS_FILE_TMPDIR/1.deb" Depends) == "libc6 (>= 2."*nftables* ]]
     install_version 1
-    in_system 1 networkdb up
+    in_system 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted}
     command=$(in_system 1 networkdb token)
     on 2 sh -c "$command"
     in_system 1 networkdb network create app
@@ -61,6 +61,7 @@ shim() {
     [ "$(in_system 1 sh -c 'readlink /proc/$(systemctl show -P MainPID networkdb-shim)/exe')" = /usr/bin/networkdb ]
     [ "$(in_system 1 ps -o user:20= -C networkdb | sort -u)" = networkdb ]
     is_locked_out "$(shim)" in_system 1
+    [ -z "${TESTKIT_ENCRYPTED:-}" ] || unshare --net ip link add type wireguard || in_system 1 systemctl is-active networkdb-wireguard
 }
 
 @test "the socket for Docker refuses a large request" {
@@ -104,7 +105,7 @@ shim() {
     in_system 1 docker rm -f web
     in_system 1 dpkg --remove networkdb
     lacks_network app in_system 1
-    run -1 in_system 1 pgrep networkdb
+    run -1 in_system 1 pgrep 'networkdb|wireguard'
     in_system 1 dpkg --purge networkdb
     # shellcheck disable=SC2016 # The shell of the host expands it.
     in_system 1 sh -c 'for path in /var/lib/networkdb /run/networkdb /run/docker/plugins/networkdb.sock \

@@ -81,9 +81,19 @@ teardown() {
     for option in bridge.host_binding_ipv4=127.0.0.1 bridge.enable_icc=false bridge.enable_ip_masquerade=false; do
         fails_with "${option%=*}" net 1 -o "com.docker.network.$option" app
     done
-    fails_with encrypted net 1 -o encrypted app
     net 1 -o com.docker.network.bridge.name=br-mail -o com.docker.network.bridge.enable_icc=true app
     everywhere app
+}
+
+@test "Docker's option encrypts a network, and never gives a plain one" {
+    net 1 -o encrypted secret
+    everywhere secret
+    at 2 networkdb network ls | grep ' secret .* yes$'
+    at 1 docker run -d --name web --network secret --stop-signal KILL box sleep 1000
+    at 2 docker run -d --name client --network secret --stop-signal KILL box sleep 1000
+    eventually at 2 docker exec client ping -c 1 -W 1 web
+    [ "$(at 2 docker exec client cat /sys/class/net/eth0/mtu)" = 1390 ]
+    at 2 networkdb check client web | grep 'directions, encrypted'
 }
 
 @test "the agent chooses the subnets that a request leaves open" {

@@ -55,6 +55,8 @@ boot() {
         mount -o remount,bind,ro proc/sys
         mount -t tmpfs -o mode=755 tmpfs dev
         cp -a /dev/{null,zero,full,random,urandom,tty,ptmx} dev/
+        mkdir dev/net
+        mknod -m 666 dev/net/tun c 10 200
         mkdir -p var/lib/docker
         mount --bind "$0/docker" var/lib/docker
         hostname "host$1"

@@ -1,4 +1,4 @@
-//! Throughput, round trips and new connections over TCP, from one host to another in five ways.
+//! Throughput, round trips and new connections over TCP, from one host to another in seven ways.
 //!
 //! Hosts 1 and 2 run Docker, in a swarm and in a cluster. Host 3 is the client of a published port of host 1, whose container is
 //! on host 2. The ways take turns, and each ratio is the median of those of the rounds.
@@ -12,10 +12,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use lab::e2e::process::{SOON, now, until};
 use lab::hosts::{Hosts, enter_file};
+use lab::skip;
 
 use super::engine::{Engine, is_skipped};
 use super::figure::{Report, Unit};
-use super::rows::Mode;
+use super::rows::{Mode, Size};
 
 const PORT: u16 = 80;
 const PUBLISHED: u16 = 8_080;
@@ -39,7 +40,9 @@ struct Way {
 }
 
 pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
-    if is_skipped(mode)? {
+    if is_skipped(mode)?
+        || mode.size == Size::Smoke && skip::unless_installed(&["wg", "wireguard-go"])?
+    {
         return Ok(());
     }
     let hosts = Hosts::up(&format!("benchtr{}", std::process::id() % 10_000), 3, 135)?;
@@ -68,6 +71,11 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         ("time per byte, relative to Docker's overlay", 0, [1, 2]),
         ("round trip, relative to Docker's overlay", 1, [1, 2]),
         ("round trip to a VIP, relative to a container", 1, [2, 3]),
+        (
+            "time per encrypted byte, relative to WireGuard alone",
+            0,
+            [5, 6],
+        ),
     ] {
         let pairs = all[load][one].iter().zip(&all[load][other]);
         let ratios: Vec<f64> = pairs.map(|(one, other)| one / other).collect();
@@ -91,12 +99,24 @@ fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
     let vip: Ipv4Addr = first.run(&create)?.parse()?;
     first.wait_for("docker network inspect ours")?;
     second.wait_for("docker network inspect ours")?;
+    first.run("networkdb network create secret --encrypted --subnet 10.61.0.0/24")?;
+    first.wait_for("docker network inspect secret")?;
+    second.wait_for("docker network inspect secret")?;
+    let (of_secret, _) = container(first, "--network secret")?;
+    let secret = container(second, "--network secret")?;
+    let in_tunnel = bare_tunnel(hosts, [first, second])?;
     let (of_swarm, _) = container(first, "--network swarmed")?;
     let (own, _) = container(first, "--network ours")?;
     let in_swarm = container(second, "--network swarmed")?;
     let plain = container(second, "--network ours")?;
     let member = container(second, "--network ours --label networkdb.service=web")?;
-    for namespace in [&hosts.namespace(2), &in_swarm.0, &plain.0, &member.0] {
+    for namespace in [
+        &hosts.namespace(2),
+        &in_swarm.0,
+        &plain.0,
+        &member.0,
+        &secret.0,
+    ] {
         let listener = enter_file(namespace, || TcpListener::bind(("0.0.0.0", PORT)))??;
         // An error ends one connection. The threads end with the process of the row.
         thread::spawn(move || listener.incoming().flatten().for_each(|it| drop(serve(it))));
@@ -111,6 +131,8 @@ fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
         ("our overlay", own.clone(), (plain.1, PORT)),
         ("virtual IP", own, (vip, PORT)),
         ("published port", hosts.namespace(3), (address, PUBLISHED)),
+        ("WireGuard alone", hosts.namespace(1), (in_tunnel, PORT)),
+        ("our encrypted overlay", of_secret, (secret.1, PORT)),
     ];
     let ways = ways.into_iter().map(|(name, from, to)| {
         let to = to.into();
@@ -120,6 +142,32 @@ fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
         Ok(Way { name, from, to })
     });
     ways.collect()
+}
+
+/// Connects two hosts by the kind of WireGuard that the agents use, with the same MTU. Returns the address of the second one.
+fn bare_tunnel(hosts: &Hosts, engines: [&Engine; 2]) -> Result<Ipv4Addr> {
+    let (dir, address) = (tempfile::tempdir()?, |at| Ipv4Addr::new(10, 62, 0, at));
+    let mut keys = Vec::new();
+    for (at, engine) in (1..).zip(engines) {
+        let file = dir.path().join(format!("key{at}"));
+        std::fs::write(&file, engine.run("wg genkey")?)?;
+        let in_kernel = engine.run("ip link add bare type wireguard");
+        in_kernel.or_else(|_| engine.run("wireguard-go bare"))?;
+        engine.run(&format!(
+            "wg set bare listen-port 51820 private-key {}",
+            file.display()
+        ))?;
+        engine.run(&format!("ip address add {}/24 dev bare", address(at)))?;
+        engine.run("ip link set bare mtu 1440 up")?;
+        keys.push(engine.run("wg show bare public-key")?);
+    }
+    for (engine, other) in engines.into_iter().zip([1, 0]) {
+        let (key, host) = (&keys[other], hosts.address(other + 1));
+        engine.run(&format!(
+            "wg set bare peer {key} endpoint {host}:51820 allowed-ips 10.62.0.0/24"
+        ))?;
+    }
+    Ok(address(2))
 }
 
 /// Starts a container, and returns its network namespace and its address.

@@ -67,7 +67,7 @@ split() {
 }
 
 @test "a layout is refused" {
-    pair_with_layout '"encrypted": true'
+    pair_with_layout '"mtu": 9000'
     for host in 1 2; do
         await_remedy 'its layout is refused' on "$host"
         layout "$host"

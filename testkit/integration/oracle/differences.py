@@ -9,7 +9,7 @@ from commands import Command
 from questions import ABSENT, Lookup, NetworkSettings, Question
 from world import Outcome, State
 
-RESTRICTING_OPTIONS = ("host_binding_ipv4=", "enable_icc=false", "enable_ip_masquerade=false", "encrypted")
+RESTRICTING_OPTIONS = ("host_binding_ipv4=", "enable_icc=false", "enable_ip_masquerade=false")
 
 
 @dataclass(frozen=True)

@@ -14,10 +14,10 @@ use lab::e2e::process::{SOON, Signal, note, now, until};
 use lab::hosts::is_skipped;
 use lab::overlay::{Container, Overlay};
 
-/// Two networks. The layout of the second one is refused, because encryption is not supported.
+/// Two networks. The layout of the second one is refused, because its MTU is too large.
 const CONFIG: &str = r#"{"overlay-networks": {
     "ov1": {"segments": [{"vni": 4097, "subnets": ["10.0.1.0/24"]}]},
-    "secret": {"encrypted": true, "segments": [{"vni": 4098, "subnets": ["10.0.2.0/24"]}]}}}"#;
+    "secret": {"mtu": 9000, "segments": [{"vni": 4098, "subnets": ["10.0.2.0/24"]}]}}}"#;
 
 /// Time within which a fault should be named. Busy machines may take longer.
 const GOAL: Duration = Duration::from_secs(15);

@@ -86,7 +86,7 @@ const FAULTS: &[Fault] = &[
     Fault {
         name: "layout refused",
         make: |lab| lab.request(2, "/joinnetwork?nid=secret"),
-        expected: &[(&[2], Kind::Layout, "encrypted overlays are not supported")],
+        expected: &[(&[2], Kind::Layout, "MTU 9000 is too large")],
         mend: |lab| lab.request(2, "/leavenetwork?nid=secret"),
     },
     Fault {
