@@ -137,7 +137,7 @@ pub(crate) async fn encrypt(
     }
 }
 
-/// Asks the hosts that are attached to a network, failed ones included. Describes those that say no or nothing.
+/// Queries the hosts that are attached to a network, failed ones included. Describes those that say no or nothing.
 async fn refusals(
     host: &HostEndpoints,
     survey: &Survey,

@@ -29,7 +29,7 @@ pub struct Encryption {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct EncryptionSettings {
-    /// True if every new network of the cluster is to be encrypted.
+    /// True if every new network of the cluster must be encrypted.
     pub new_networks: bool,
 }
 

@@ -120,7 +120,7 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
     print_written(&changed, args.output)
 }
 
-/// Encrypts a network, after telling what its containers will notice.
+/// Encrypts a network, after printing what its containers will notice.
 async fn encrypt(client: &Client, network: &NetworkDetails) -> Result<NetworkDetails> {
     let (id, name) = (network.definition.id.as_str(), &network.definition.name);
     if !network.encrypted {

@@ -77,7 +77,7 @@ impl Found {
         })
     }
 
-    /// Does the same, and asks the other hosts for the containers that this one does not know.
+    /// Does the same, and queries the other hosts for the containers that this one does not know.
     async fn read_all(client: &Client, scope: &Scope) -> Result<Self> {
         let mut found = Self::read(client, scope).await?;
         if found.services.iter().any(|it| it.containers.is_none()) {

@@ -85,7 +85,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
 
 /// Returns the command that removes the namespace of a network.
 fn cleanup(network: &str, path: &DataPathFacts) -> String {
-    // The log lies beside the namespaces. The shim of systemd has none, and serves the default directory.
+    // The log is next to the namespaces. The shim of systemd has none, and serves the default directory.
     let dir = path.shim_log.as_deref().and_then(Path::parent);
     let dir = dir.filter(|dir| *dir != Path::new(netns::DIR));
     let flag = dir.map(|dir| format!(" --data-path-dir {}", argument(&dir.to_string_lossy())));

@@ -46,7 +46,7 @@ pub struct Report {
     pub containers: Vec<String>,
     pub services: Vec<String>,
     pub differences: BTreeSet<Difference>,
-    /// What could not be checked, with the reason.
+    /// Parts that could not be checked, with the reasons.
     pub unchecked: BTreeSet<String>,
 }
 

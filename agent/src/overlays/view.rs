@@ -1,4 +1,4 @@
-//! What Docker knows of an overlay on this node, and what a manager knows of its tasks.
+//! Docker's view of an overlay on this node, and a manager's view of its tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

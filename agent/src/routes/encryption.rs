@@ -52,7 +52,7 @@ pub(super) fn endpoints(
         })
 }
 
-/// Tells whether new networks are encrypted, and how this host encrypts.
+/// Returns whether new networks are encrypted, and how this host encrypts.
 #[utoipa::path(get, path = "/v1/encryption", tag = "definitions", operation_id = "getEncryption", responses(
     (status = 200, description = "The state.", body = Encryption)
 ))]
@@ -122,12 +122,12 @@ async fn encrypt_network(
 
 /// Replaces the gossip key on all members, which ends all earlier tokens.
 ///
-/// The agent continues if the client goes away.
+/// The agent continues if the client disconnects.
 #[utoipa::path(post, path = "/v1/keys/rotate", tag = "node", operation_id = "rotateKey", request_body = RotationRequest, responses(
     (status = 200, description = "Only the recipients have a valid key.", body = Rotation),
     (status = 400, description = "Several hosts have a name.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "A host to remove is not known.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Nothing has changed: members are down or old, this host is to be removed, or it has no key file.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Nothing has changed: members are down or old, the request removes this host, or it has no key file.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),

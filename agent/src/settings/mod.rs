@@ -37,7 +37,7 @@ pub(crate) struct Settings {
     pub(crate) address: AddressSettings,
     pub(crate) networks: Vec<NetworkId>,
     pub(crate) key_file: Option<PathBuf>,
-    /// Whether new networks of the cluster are to be encrypted; `None` to change nothing.
+    /// True if new networks of the cluster must be encrypted; `None` to change nothing.
     pub(crate) encrypted: Option<bool>,
     /// The TCP address of the diagnostic server; `None` if it is off.
     pub(crate) diagnostic: Option<ServerSettings>,

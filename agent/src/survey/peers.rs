@@ -59,7 +59,7 @@ impl Reports {
 }
 
 impl Slot {
-    /// Asks the host, unless another caller has begun to after `since`. Returns the start of the request.
+    /// Queries the host, unless another caller has begun to after `since`. Returns the start of the request.
     async fn refresh(
         &self,
         db: &NetworkDb,

@@ -246,7 +246,7 @@ impl Keeper {
     }
 }
 
-/// Decodes a record. Any member can write any key, so only the signature tells whose it is.
+/// Decodes a record. Any member can write any key, so only the signature identifies the node.
 fn decode(db: &NetworkDb, key: &Key, value: &[u8]) -> Option<Attestation> {
     let attestation = Attestation::decode(value, &db.protocol().cluster);
     attestation.filter(|it| it.tag().to_string() == key.as_str())

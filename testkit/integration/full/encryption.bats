@@ -86,12 +86,16 @@ has_peers() {
     [ "$(in_tunnel "$1" "wg show \$DEV peers" | wc -l)" = "$2" ]
 }
 
-@test "tunnels follow another VXLAN port, wrong endpoints, a smaller MTU, and a host with a new key" {
+@test "tunnels follow another VXLAN port, wrong endpoints, another namespace, a smaller MTU, and a host with a new key" {
     on 1 networkdb up --data-path-port 4777
     encrypted_cluster
     for host in 1 2; do
         in_tunnel $host "wg show \$DEV peers | xargs -I KEY wg set \$DEV peer KEY endpoint 10.77.0.$((4 - host)):21771"
     done
+    works 1 2 3
+    # shellcheck disable=SC2016 # The shell of the host expands it.
+    with_mounts 1 'file=$(echo _wireguard-????????????); umount "$file"; unshare --net="$file" true'
+    eventually in_tunnel 1 true
     works 1 2 3
 
     in_network 2 'ip link set eth0 mtu 1400'

@@ -70,7 +70,7 @@ async fn main() -> ExitCode {
     verdict.into()
 }
 
-/// Asks the agent, unless the network is an overlay of Docker.
+/// Queries the agent, unless the network is an overlay of Docker.
 async fn dispatch(mut args: Args) -> Result<Verdict> {
     if let (Ok(node), Some(network)) = (std::env::var(overlays::nodes::NODE), &args.network) {
         return docker::answer(network, &node).await;

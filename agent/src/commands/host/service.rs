@@ -24,7 +24,7 @@ const SYSTEMD: &str = "/run/systemd/system";
 /// Unit of the agent.
 const AGENT_UNIT: &str = "networkdb.service";
 
-/// The units. The Debian package has the same. Sockets start the services besides that of the agent.
+/// The units. The Debian package has the same. Sockets start all services but that of the agent.
 const UNITS: [(&str, &str); 6] = [
     (
         AGENT_UNIT,

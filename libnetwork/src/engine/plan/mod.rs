@@ -135,7 +135,7 @@ pub(super) enum Action {
     Swarm(SwarmChange),
     /// Remove the settings of a network of swarm, if the engine allows that.
     RemoveConfig(String),
-    /// Tell the cluster the id that a network has in swarm.
+    /// Publish the id that a network has in swarm.
     ShareId(NetworkId, String),
     /// Create a network of the engine in the cluster.
     Define(String, Name, Settings),

@@ -70,7 +70,7 @@ impl Device {
     }
 
     pub(super) fn is_in(&self, namespace: &File) -> bool {
-        netns::id_of(namespace).ok() == netns::id_of(namespace).ok()
+        netns::id_of(namespace).ok() == netns::id_of(&self.namespace).ok()
     }
 
     pub(super) fn remove(&mut self) -> Result<(), RequestError> {

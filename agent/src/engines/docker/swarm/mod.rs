@@ -161,7 +161,7 @@ impl Client {
 }
 
 impl Docker {
-    /// Waits until services can use a new network, as far as this host can tell. Returns what is still missing.
+    /// Waits until services can use a new network, as far as this host knows. Returns what is still missing.
     pub(crate) async fn await_swarm(&self, network: &NetworkDefinition) -> Option<String> {
         let mut missing = None;
         let waited = timeout(CREATION_MAX, async {
