@@ -90,7 +90,10 @@ restore() {
         on "$1" networkdb leave --force
         join "$1"
     fi
-    on "$1" networkdb attach --network app --name "c$1" --ip "10.50.0.1$1" --netns "/run/netns/$HOSTS-c$1"
+    local attach=(networkdb attach --network app --name "c$1" --ip "10.50.0.1$1" --netns "/run/netns/$HOSTS-c$1") error
+    error=$(on "$1" "${attach[@]}" 2>&1) && return
+    # Its earlier node has left while no other agent ran, and so still has the address.
+    on "$1" networkdb leave --force --node "$(grep -Eow '[0-9a-f]{12}' <<<"$error")" && on "$1" "${attach[@]}"
 }
 
 # Prints the id of a host's node: id_of HOST
