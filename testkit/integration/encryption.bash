@@ -101,12 +101,19 @@ id_of() {
     on "$1" networkdb node ls | awk '/ \* / { print $NF }'
 }
 
-# shellcheck disable=SC2016 # The shells of the hosts expand them.
-# Changes or breaks a host. The step may fail, because earlier ones have broken things: random_step NUMBER
+# Takes a random step. It may fail, because earlier ones have broken things: random_step NUMBER
 random_step() {
     local host=$((RANDOM % 3 + 1)) other=$((RANDOM % 2 + 2)) kind=$((RANDOM % 24)) address=$((RANDOM % 20))
     echo "step $1: kind $kind, hosts $host and $other"
-    case $kind in
+    take_step $kind $host $other $address || return 0
+    echo "done: $kind"
+}
+
+# shellcheck disable=SC2016,SC2086 # The shells of the hosts expand the commands. The variables are numbers.
+# Changes or breaks a host. Host 1 never leaves or moves, so those kinds take the other one: take_step KIND HOST [OTHER ADDRESS]
+take_step() {
+    local host=$2 other=${3:-} address=${4:-}
+    case $1 in
         0) on $other networkdb leave --force && join $other && restore $other ;;
         1) on $host networkdb detach --network app "c$host" ;;
         2 | 3) restore $host ;;
@@ -129,8 +136,7 @@ random_step() {
         21) in_network $host 'ip route flush table main; ip route add 10.77.0.0/24 dev eth0; ip route add default via 10.77.0.1' ;;
         22) lease $other "10.77.0.$((other * 50 + address))" ;;
         23) sleep 0.3 ;;
-    esac || return 0
-    echo "done: $kind"
+    esac
 }
 
 # Takes random steps while the containers talk, and then mends all: random_steps COUNT

@@ -57,6 +57,7 @@ shim() {
     on 2 networkdb run --network app --name pings -- ping -i 0.01 web >"$BATS_TEST_TMPDIR/pings" 3>&- &
     eventually grep 'bytes from' "$BATS_TEST_TMPDIR/pings"
     install_version 2
+    eventually in_system 1 networkdb key rotate
     no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
     [ "$(in_system 1 sh -c 'readlink /proc/$(systemctl show -P MainPID networkdb-shim)/exe')" = /usr/bin/networkdb ]
     [ "$(in_system 1 ps -o user:20= -C networkdb | sort -u)" = networkdb ]

@@ -78,6 +78,11 @@ join_old() {
     capture
     inside c1 ping -c 1 -W 5 -M 'do' -s 1322 10.50.0.12
     fails_with 'too long' inside c1 ping -c 1 -M 'do' -s 1323 10.50.0.12
+    inside c1 ping -i 0.005 10.50.0.12 >"$BATS_TEST_TMPDIR/pings" 3>&- &
+    grows "$BATS_TEST_TMPDIR/pings" 400
+    no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
+    in_tunnel 2 'ip -6 route flush table all'
+    works 1 2 3
     wire_is_clean
 }
 
@@ -111,4 +116,19 @@ has_peers() {
     has_peers 1 2
     on 3 networkdb leave --force
     eventually has_peers 1 1
+}
+
+@test "each fault of the device is repaired by itself, and a host that obeys is removed" {
+    encrypted_cluster
+    for kind in $(seq 10 21); do
+        [ "$kind" != 16 ] || ! has_kernel_wireguard || continue
+        echo "kind $kind"
+        take_step "$kind" 2
+        works 1 2 3
+    done
+    on 1 networkdb key rotate --remove "$(id_of 3)"
+    gets_no_reply c3 10.50.0.11
+    eventually fails_with 'removed from the cluster for good' on 3 networkdb status
+    eventually sees 2 alive 1
+    works 1 2
 }

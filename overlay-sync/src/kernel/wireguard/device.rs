@@ -106,8 +106,6 @@ impl Device {
             is_up.map_err(|error| WireGuardError::of_port(error, port))?;
         }
         self.set_address(link.index, local)?;
-        self.inside
-            .request(addresses::link_route(link.index, local.is_ipv6()))?;
         // It notices within a second that a link in another namespace is up, and reports no error.
         if implementation == Implementation::WireguardGo && !link.is_up {
             let opened = wait("open its port", || Ok(is_bound(port)?.then_some(())));
@@ -197,17 +195,23 @@ impl Device {
         Ok(peers.collect())
     }
 
-    /// Makes the tunnel address the only one of the link.
+    /// Makes the tunnel address the only one of the link, and routes all others through it.
     fn set_address(&mut self, index: u32, local: IpAddr) -> Result<(), RequestError> {
-        let (own, found) = (
-            IpNet::from(local),
-            addresses::list(&mut self.inside, Some(index))?,
-        );
-        if found.iter().all(|(_, net)| *net != own) {
-            self.inside.request(addresses::add_address(index, own))?;
+        let (own, socket) = (IpNet::from(local), &mut self.inside);
+        // Without its local route, an address receives nothing. The kernel adds that only together with the address.
+        let is_local =
+            addresses::outgoing_link(socket, local).ok().flatten() == Some(links::LOOPBACK);
+        let mut has_own = false;
+        for (_, net) in addresses::list(socket, Some(index))? {
+            match net == own && is_local {
+                true => has_own = true,
+                false => socket.request(addresses::remove_address(index, net))?,
+            }
         }
-        let mut others = found.into_iter().filter(|(_, net)| *net != own);
-        others.try_for_each(|(_, net)| self.inside.request(addresses::remove_address(index, net)))
+        if !has_own {
+            socket.request(addresses::add_address(index, own))?;
+        }
+        socket.request(addresses::link_route(index, local.is_ipv6()))
     }
 }
 
