@@ -3,6 +3,14 @@
 
 WIRE=${BASH_SOURCE[0]%/*}/wire.py
 
+# Succeeds if a command succeeds, and its output matches a regular expression: prints PATTERN COMMAND...
+prints() {
+    local printed
+    printed=$("${@:2}" 2>&1) && [[ $printed =~ $1 ]] && return
+    echo "expected '$1': $printed"
+    return 1
+}
+
 # Forms a cluster whose networks are encrypted.
 encrypted_cluster() {
     on 1 networkdb up --encrypted
@@ -152,6 +160,9 @@ random_steps() {
         eventually restore $host
     done
     eventually on 1 networkdb key rotate
-    works 1 2 3
+    # `status` may report for minutes that hosts have come and gone.
+    for host in 1 2 3; do
+        eventually reaches "c$host" "10.50.0.1$((host % 3 + 1))"
+    done
     echo "# $(grep -c '^done' "$BATS_TEST_TMPDIR/steps") steps of $(grep '^done' "$BATS_TEST_TMPDIR/steps" | sort -u | wc -l) kinds took effect" >&3
 }

@@ -23,28 +23,29 @@ gets_clear_frame() {
     join 3
     containers 1 2 3
     fails_with 'network update app --encrypted' on 2 networkdb network create --encrypted app
-    on 1 networkdb check c1 c2 | grep 'in the clear'
+    eventually prints 'in the clear' on 1 networkdb check c1 c2
     inside c2 python3 "$BATS_TEST_DIRNAME/packets.py" answer c2 9000 >"$BATS_TEST_TMPDIR/received" 2>&1 3>&- &
     eventually grep listening "$BATS_TEST_TMPDIR/received"
     talk 1 2 3
     capture
     eventually exceeds clear 100
     gets_clear_frame plain
-    inside c2 busybox nc -l -p 7000 >"$BATS_TEST_TMPDIR/stream" < <(sleep 100 3>&-) 3>&- &
-    eventually sh -c "ip netns exec $HOSTS-c2 ss -ltn | grep :7000"
+    inside c2 sh -c 'sleep 1000 | busybox nc -l -p 7000' >"$BATS_TEST_TMPDIR/stream" 3>&- &
+    eventually prints :7000 inside c2 ss -ltn
     inside c1 bash -c 'while echo line; do sleep 0.02; done >/dev/tcp/10.50.0.12/7000' 3>&- &
     grows "$BATS_TEST_TMPDIR/stream"
 
     on 3 networkdb down
     fails_with 'stays as it is' on 1 networkdb network update app --encrypted
     on 3 networkdb up
+    eventually on 1 curl -sf -X POST 'localhost:2000/v1/definitions/networks/app/encrypt?dry_run=true'
     run -0 on 1 networkdb network update app --encrypted
     [[ $output == *'MTU becomes 1390'*'has confirmed'* ]]
     capture
     works 1 2 3
     grows "$BATS_TEST_TMPDIR/stream" 50
-    inside c1 ping -c 1 -W 5 -M 'do' -s 1362 10.50.0.12
-    fails_with 'too long' inside c1 ping -c 1 -M 'do' -s 1363 10.50.0.12
+    eventually inside c1 ping -c 1 -W 1 -M 'do' -s 1362 10.50.0.12
+    eventually fails_with 'too long' inside c1 ping -c 1 -M 'do' -s 1363 10.50.0.12
     # The packets of a container without its interface must not take its default route.
     inside c3 ip route del 10.50.0.0/24
     wire_is_clean
@@ -52,7 +53,7 @@ gets_clear_frame() {
     run ! gets_clear_frame encrypted
     grep after-encrypted "$BATS_TEST_TMPDIR/received"
     on 3 networkdb network ls | grep ' app .* yes$'
-    on 3 networkdb check c1 c2 | grep 'directions, encrypted'
+    eventually prints 'directions, encrypted' on 3 networkdb check c1 c2
 }
 
 @test "restarts and rotations lose no packet, end the tokens, and show no key" {
@@ -60,20 +61,20 @@ gets_clear_frame() {
     on 3 python3 "$BATS_TEST_DIRNAME/packets.py" answer other 4788 >"$BATS_TEST_TMPDIR/other" 2>&1 3>&- &
     eventually grep listening "$BATS_TEST_TMPDIR/other"
     on 1 networkdb up --encrypted | grep 'UDP port 4788'
-    join 2 | grep 'is encrypted'
-    join 3 | grep 'UDP port 4787'
+    join 2
+    join 3
+    eventually prints 'is encrypted.*UDP port 4787' on 3 networkdb up
     containers 1 2 3
-    has_kernel_wireguard || on 1 networkdb node ls | grep 'wireguard-go encrypts on .*, .*, .* slower'
+    has_kernel_wireguard || eventually prints 'wireguard-go encrypts on .*, .*, .* slower' on 1 networkdb node ls
     before=$(on 1 networkdb token)
     capture
-    inside c1 ping -i 0.005 10.50.0.12 >"$BATS_TEST_TMPDIR/pings" 3>&- &
+    inside c1 ping -i 0.02 10.50.0.12 >"$BATS_TEST_TMPDIR/pings" 3>&- &
     grows "$BATS_TEST_TMPDIR/pings"
     signal 2 KILL '^networkdb agent'
     on 1 sh -c 'networkdb down && networkdb up'
     on 2 networkdb up
     for host in 1 2; do
-        eventually sees 3 alive $host
-        [ "$(on $host networkdb key rotate | grep -c 'has the new key')" = 3 ]
+        eventually prints '(.*has the new key){3}' on $host networkdb key rotate
     done
     no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
     wire_is_clean
@@ -100,7 +101,7 @@ gets_clear_frame() {
     fails_with "$second" on 1 networkdb key rotate --remove "$third"
     # A thief does not let the agent obey.
     signal 3 STOP '^networkdb agent'
-    reaches c3 10.50.0.11
+    eventually reaches c3 10.50.0.11
     run -0 on 1 networkdb key rotate --remove "$third" --force
     [[ $output == *10.77.0.2*'has the new key'*10.77.0.3*'left out'*10.77.0.4*removed* ]]
     eventually gets_no_reply c3 10.50.0.11
@@ -127,8 +128,8 @@ gets_clear_frame() {
     on 1 networkdb up --encrypted
     join 2
     containers 1 2
-    run -0 on 3 unshare --mount --propagation slave sh -c "mount --bind /dev/null $(command -v wireguard-go); $(on 1 networkdb token)"
-    [[ $output == *'wireguard-go is not installed'* ]]
+    on 3 unshare --mount --propagation slave sh -c "mount --bind /dev/null $(command -v wireguard-go); $(on 1 networkdb token)"
+    eventually prints 'refuses the containers.*wireguard-go is not installed' on 3 networkdb up
     ip netns add "$HOSTS-c3"
     fails_with 'app is encrypted, and this host cannot encrypt' on 3 networkdb attach --network app --name c3 --netns "/run/netns/$HOSTS-c3"
     eventually fails_with 'apt-get install -y wireguard-go' on 3 networkdb status
@@ -138,7 +139,7 @@ gets_clear_frame() {
     in_network 2 'nft add rule inet own in udp dport 4788 drop'
     eventually fails_with 'closes 4788/udp' on 2 networkdb status
     in_tunnel 1 "ip link del \$DEV"
-    fails_with 'closes 4788/udp' on 1 networkdb check c1 c2
+    eventually fails_with 'closes 4788/udp' on 1 networkdb check c1 c2
     eventually fails_with 'no WireGuard handshake has succeeded: UDP port 4788' on 1 networkdb status
 }
 
@@ -153,7 +154,7 @@ gets_clear_frame() {
     talk 1 2 3
     capture
     in_network 2 'ip -4 address flush dev eth0; ip address add 10.82.0.22/24 dev eth0; ip route add default via 10.82.0.1'
-    eventually sh -c "testkit hosts exec $HOSTS 1 -- networkdb node ls | grep 10.82.0.22"
+    eventually prints 10.82.0.22 on 1 networkdb node ls
     works 1 2 3
     wire_is_clean
 }

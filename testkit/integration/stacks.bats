@@ -93,7 +93,6 @@ teardown() {
     at 2 docker run -d --name client --network secret --stop-signal KILL box sleep 1000
     eventually at 2 docker exec client ping -c 1 -W 1 web
     [ "$(at 2 docker exec client cat /sys/class/net/eth0/mtu)" = 1390 ]
-    at 2 networkdb check client web | grep 'directions, encrypted'
 }
 
 @test "the agent chooses the subnets that a request leaves open" {

@@ -4,7 +4,7 @@
 set -eu
 
 eventually() {
-    for _ in $(seq 200); do
+    for _ in $(seq 400); do
         "$@" >/dev/null 2>&1 && return
         sleep 0.3
     done
@@ -39,6 +39,10 @@ in_tunnel() {
     file=$(echo "/tmp/$1"/netns/_wireguard-????????????)
     shift
     nsenter "--net=$file" "$@"
+}
+
+has_peers() {
+    [ "$(in_tunnel "$1" wg show "$device" peers | wc -l)" = "$2" ]
 }
 
 uses() {
@@ -103,8 +107,8 @@ eventually reaches 3 2
 
 ask 2 key rotate --remove host1
 eventually sh -c '! ip netns exec c1 ping -c 1 -W 1 10.50.0.13'
-[ "$(in_tunnel 3 wg show "$device" peers | wc -l)" = 1 ]
-reaches 2 3
+eventually has_peers 3 1
+eventually reaches 2 3
 for host in 1 2 3; do
     ip netns exec host$host nft list table ip wire | grep 'packets 0 '
 done

@@ -159,7 +159,7 @@ fn find_removed(
         found.retain(|node, _| node.as_str() == id);
         if found.is_empty() {
             let text = format!(
-                "there is no host {}; `networkdb node ls` lists them",
+                "there is no host {}; `networkdb node ls` lists them. If a run that failed has removed it, leave out --remove",
                 shown(name)
             );
             return Err(Problem::unknown_member(text));
