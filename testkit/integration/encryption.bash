@@ -122,7 +122,7 @@ random_step() {
 take_step() {
     local host=$2 other=${3:-} address=${4:-}
     case $1 in
-        0) on $other networkdb leave --force && join $other && restore $other ;;
+        0) on 1 networkdb up && on $other networkdb leave --force && join $other && restore $other ;;
         1) on $host networkdb detach --network app "c$host" ;;
         2 | 3) restore $host ;;
         4) signal $host KILL '^networkdb agent' ;;
@@ -159,7 +159,9 @@ random_steps() {
     for host in 1 2 3; do
         eventually restore $host
     done
-    eventually on 1 networkdb key rotate
+    # A node that has left unheard counts as down.
+    eventually sees 3 alive 1
+    eventually on 1 networkdb key rotate --force
     # `status` may report for minutes that hosts have come and gone.
     for host in 1 2 3; do
         eventually reaches "c$host" "10.50.0.1$((host % 3 + 1))"
