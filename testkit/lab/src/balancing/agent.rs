@@ -152,7 +152,10 @@ impl Agent {
             .map(|(last, weight)| (format!("10.8.0.{last}"), *weight))
             .collect();
         until(&format!("{wanted:?}"), SOON, || {
-            let services = self.services()?;
+            // The data path takes a network a moment after the node.
+            let Ok(services) = self.services() else {
+                return Ok(false);
+            };
             let vip = services.held.iter().find(|held| held.frontend == VIP);
             let is_right = vip.map_or(wanted.is_empty(), |vip| vip.targets == wanted);
             Ok(services.operations == 0 && is_right)
