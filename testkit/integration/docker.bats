@@ -151,8 +151,14 @@ serves() {
 }
 
 @test "services of a Compose file run on three hosts, and on one" {
-    # All hosts create the network at the same time. Version 1 of Compose fails if it appears in between.
+    # With TESTKIT_AT_ONCE all hosts create the network at the same time. Version 1 of Compose fails if it appears in between, and
+    # Docker before version 25 can then have it twice.
     local services=(web api db) processes=()
+    if [ -z "${TESTKIT_AT_ONCE:-}" ]; then
+        eventually compose 1 up -d web 3>&-
+        eventually at 2 docker network inspect compose_default
+        eventually at 3 docker network inspect compose_default
+    fi
     for host in 1 2 3; do
         eventually compose $host up -d "${services[host - 1]}" 3>&- &
         processes+=($!)
