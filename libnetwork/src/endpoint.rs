@@ -100,6 +100,21 @@ pub struct Endpoint {
     /// The container has passed the check of its service, or has opened its port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_serving: bool,
+    /// Set if the plugin of an engine has requested it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) plug: Option<Plug>,
+}
+
+/// The container for which the plugin of an engine has requested an endpoint.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct Plug {
+    /// Name of the engine.
+    pub engine: String,
+    /// Id of the container in the engine.
+    pub container: String,
+    /// Name of the network in the engine.
+    pub network: String,
 }
 
 /// Stage in the life of an endpoint.
@@ -177,7 +192,35 @@ impl Endpoint {
 
     /// Returns true if it belongs to a container of an engine.
     pub(crate) fn is_of(&self, engine: &str) -> bool {
-        self.is_of_engine && self.engine.as_deref().unwrap_or(DEFAULT_ENGINE) == engine
+        self.engine() == Some(engine)
+    }
+
+    /// Returns the name of the engine that runs its container.
+    #[must_use]
+    pub fn engine(&self) -> Option<&str> {
+        let own = self.engine.as_deref().unwrap_or(DEFAULT_ENGINE);
+        let of_plugin = self.plug.as_ref().map(|it| it.engine.as_str());
+        of_plugin.or(self.is_of_engine.then_some(own))
+    }
+
+    /// Returns its container if the plugin of an engine has requested it.
+    #[must_use]
+    pub fn plug(&self) -> Option<&Plug> {
+        self.plug.as_ref()
+    }
+
+    /// Returns true if a plugin has requested it for an interface of a container.
+    pub(crate) fn is_plugged_at(&self, container: &str, interface: &str) -> bool {
+        self.plug
+            .as_ref()
+            .is_some_and(|it| it.container == container)
+            && self.interface == interface
+    }
+
+    /// Returns the name that its interface must have, if it must have a certain one.
+    pub(crate) fn fixed_interface(&self) -> Option<&str> {
+        let is_fixed = self.plug.is_some() && !self.interface.is_empty();
+        is_fixed.then_some(&self.interface)
     }
 
     /// Returns true if it has an address.

@@ -164,7 +164,7 @@ impl ServiceDefinition {
     }
 }
 
-fn excerpt(text: &str) -> String {
+pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(EXCERPT_MAX).collect()
 }
 

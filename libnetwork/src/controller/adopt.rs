@@ -121,7 +121,8 @@ impl Host {
             let interface = self.namespaces.interface_with(&path, endpoint.mac());
             // The engine renames it after the move.
             let interface = interface.filter(|name| *name != engine_port(&endpoint.id));
-            endpoint.interface = interface.unwrap_or_default();
+            let fixed = endpoint.fixed_interface().map(str::to_owned);
+            endpoint.interface = fixed.or(interface).unwrap_or_default();
             endpoint.namespace = path;
             endpoint.is_starting = false;
         }

@@ -12,6 +12,7 @@ use tokio::join;
 use tokio::sync::MutexGuard;
 use tracing::warn;
 
+use super::plugins::Plugged;
 use super::{
     AttachError, DetachError, Endpoint, HOST, Host, NewEndpoint, NoEndpoint, PublishedPort, Stored,
 };
@@ -24,6 +25,8 @@ pub(super) enum Owner {
     Caller,
     /// An engine, with its name if that is known.
     Engine(Option<String>),
+    /// An engine that calls a plugin. The controller does the same as for [`Owner::Caller`].
+    Plugin(Box<Plugged>),
 }
 
 impl Host {
@@ -60,12 +63,13 @@ impl Host {
             }
             None => {}
         }
-        if owner == Owner::Caller {
+        if !matches!(owner, Owner::Engine(_)) {
             self.check_namespace((&network, &*driver), &new.namespace, &namespace_id)
                 .await?;
         }
         self.remove_ended(&new.ports).await?;
-        self.check_ports((&network, &*driver), &new.ports)?;
+        let plugged = matches!(owner, Owner::Plugin(_)).then_some(&namespace_id);
+        self.check_ports((&network, &*driver), &new.ports, plugged)?;
         self.choose_ports(&mut new.ports)?;
         let ip = new.ip;
         let mut endpoint = self.new_endpoint(&network, new, namespace_id, owner);
@@ -99,7 +103,7 @@ impl Host {
         namespace_id: NamespaceId,
         owner: Owner,
     ) -> Endpoint {
-        Endpoint {
+        let mut endpoint = Endpoint {
             id: self.new_id(&format!("{}/{}", network.id, new.name)),
             network: network.id.clone(),
             name: new.name,
@@ -115,12 +119,16 @@ impl Host {
             member: None,
             is_serving: false,
             is_starting: new.is_for_engine,
-            is_of_engine: owner != Owner::Caller,
-            engine: match owner {
-                Owner::Engine(name) => name,
-                Owner::Caller => None,
-            },
+            is_of_engine: false,
+            engine: None,
+            plug: None,
+        };
+        match owner {
+            Owner::Caller => {}
+            Owner::Engine(name) => (endpoint.is_of_engine, endpoint.engine) = (true, name),
+            Owner::Plugin(plugged) => plugged.complete(&mut endpoint),
         }
+        endpoint
     }
 
     /// Refuses the namespace of the host for networks of containers, and that of a container for the network of the host.
@@ -224,8 +232,7 @@ impl Host {
             self.network(network.id.as_str()).await?;
             self.endpoints.begin(&endpoint.key(), &endpoint.id).await?;
             // Refused ports are those of other containers.
-            let ports = self.forwarded_ports(network);
-            driver.set_up(network, &ports).await?;
+            self.set_up(driver, network).await?;
         }
         endpoint.addresses = match driver.assign(network, &endpoint.id, ip).await? {
             Some(addresses) => addresses,
@@ -244,8 +251,7 @@ impl Host {
             false => self.network(endpoint.network.as_str()).await?,
         };
         let _lock = self.network_locks.lock(network.id.as_str()).await;
-        let ports = self.forwarded_ports(&network);
-        let refused = driver.set_up(&network, &ports).await?;
+        let refused = self.set_up(&*driver, &network).await?;
         let is_own = |(port, _): &(ForwardedPort, KernelError)| endpoint.has_port(port);
         match refused.into_iter().find(is_own) {
             Some((_, error)) => Err(error.into()),

@@ -38,19 +38,26 @@ impl Controller {
         (ip, mac): (IpAddr, Option<Mac>),
         namespace: PathBuf,
     ) -> Result<Endpoint, AttachError> {
-        // The container may still have the interface of an endpoint that this host has forgotten.
-        self.hold(engine, network).await?;
-        let (found, driver) = self.0.network(network.as_str()).await?;
-        self.0.remove_unknown_ports(&found, &*driver).await?;
-        self.0
-            .remove_stale_records(&*driver, network, Some(ip))
-            .await?;
+        self.remove_forgotten(engine, network, Some(ip)).await?;
         let new = NewEndpoint {
             ip: Some(ip),
             mac,
             ..NewEndpoint::new(temporary_name(engine, &self.0.new_id(engine)), namespace)
         };
         self.attach_for(engine, network, new).await
+    }
+
+    /// Removes the interfaces and records of endpoints that this host has forgotten. A running container has the address `ip`.
+    pub(super) async fn remove_forgotten(
+        &self,
+        engine: &str,
+        network: &NetworkId,
+        ip: Option<IpAddr>,
+    ) -> Result<(), AttachError> {
+        self.hold(engine, network).await?;
+        let (found, driver) = self.0.network(network.as_str()).await?;
+        self.0.remove_unknown_ports(&found, &*driver).await?;
+        Ok(self.0.remove_stale_records(&*driver, network, ip).await?)
     }
 
     async fn attach_for(

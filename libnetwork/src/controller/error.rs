@@ -65,6 +65,9 @@ pub enum AttachError {
     /// The driver needs the namespace of the host, but the container has one of its own.
     #[error("{} is not the network namespace of this host", .0.display())]
     OwnNamespace(PathBuf),
+    /// The request of a plugin cannot be fulfilled. The text has the reason.
+    #[error("{0}")]
+    Request(String),
     /// Containers in the network have no published ports.
     #[error("network {0} cannot publish ports")]
     NoPorts(Name),

@@ -18,6 +18,9 @@ use crate::drivers::{Driver, Gateway, Network, port_name};
 /// Private subnet (RFC 4193) of the gateway on a host with IPv6. The host translates it, so all hosts have the same one.
 const IPV6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd6e, 0x9c41, 0x27d3, 0, 0, 0, 0, 0), 64);
 
+/// Name of the interface in a container whose engine chooses the names of the others.
+pub(super) const INTERFACE: &str = "gw0";
+
 impl Host {
     /// Adds IPv6 to a new gateway network if the cluster uses it. The host may have no other way out.
     pub(super) fn add_gateway_subnet(&self, network: &Name, subnets: Subnets) -> Subnets {
@@ -71,6 +74,7 @@ impl Host {
             aliases: Vec::new(),
             addresses: Vec::new(),
             mac: None,
+            interface: container.plug.as_ref().map_or("", |_| INTERFACE).to_owned(),
             ports: Vec::new(),
             uses_gateway: false,
             member: None,

@@ -9,10 +9,10 @@ const LOCKS: usize = 64;
 
 /// Locks by name. Several names can share one.
 #[derive(Debug)]
-pub(super) struct Locks([Mutex<()>; LOCKS]);
+pub(crate) struct Locks([Mutex<()>; LOCKS]);
 
 impl Locks {
-    pub(super) async fn lock(&self, name: &str) -> MutexGuard<'_, ()> {
+    pub(crate) async fn lock(&self, name: &str) -> MutexGuard<'_, ()> {
         self.0[Self::index(name)].lock().await
     }
 

@@ -19,6 +19,7 @@ mod locks;
 mod mtu;
 mod names;
 mod namespaces;
+mod plugins;
 mod port_range;
 mod ports;
 mod services;
@@ -43,12 +44,13 @@ pub(crate) use self::engines::temporary_name;
 pub use self::error::{AttachError, CreateError, DetachError, NoEndpoint};
 use self::local::LocalNetworks;
 pub use self::local::NewNetwork;
-use self::locks::Locks;
+pub(crate) use self::locks::Locks;
 use self::names::Names;
 pub use self::names::{EndpointRecords, HeldByShim};
 #[doc(hidden)]
 pub use self::namespaces::Namespaces;
 use self::namespaces::OfKernel;
+pub use self::plugins::PlugRequest;
 pub use self::port_range::{PortError, PortRange};
 pub use self::ports::PublishedPort;
 pub use self::steps::DriverInfo;
@@ -56,7 +58,7 @@ use crate::cluster::leases::disk;
 use crate::dns::{container_key, zone_key};
 use crate::drivers::{Driver, Gateway, Network};
 use crate::endpoint::Phase;
-pub use crate::endpoint::{Endpoint, NewEndpoint};
+pub use crate::endpoint::{Endpoint, NewEndpoint, Plug};
 use crate::fault::{Fault, Faults};
 
 /// Network namespace of this host.

@@ -62,7 +62,7 @@ impl Codec for EndpointRecords {
 /// Names and sockets that this host has passed to the name server.
 #[derive(Debug, Default)]
 pub(super) struct Names {
-    shim: Option<Shim>,
+    pub(super) shim: Option<Shim>,
     /// Networks whose names are followed. The value becomes true when they are known.
     followed: Mutex<BTreeMap<NetworkId, watch::Receiver<bool>>>,
     /// Names of an earlier run.
@@ -144,6 +144,9 @@ impl Controller {
     pub(crate) async fn set_view(&self, endpoint: &Endpoint, view: View) {
         let host = &self.0;
         let is_known = |id: &Key| host.endpoints.any(|it| it.id == *id);
+        if !view.replaced.is_empty() {
+            host.replace_servers(endpoint, view.replaced.clone()).await;
+        }
         {
             let mut views = host.names.early_views.lock();
             views.insert(endpoint.id.clone(), view);
@@ -301,7 +304,8 @@ impl Host {
             return set_text(&key, scope.to_string());
         }
         // The rules outlive the sockets, also if the shim and the agent have ended.
-        let has_engine = container.is_of_engine || shim.text(&dns::engine_key(number)).is_some();
+        let has_engine =
+            container.engine().is_some() || shim.text(&dns::engine_key(number)).is_some();
         let path = container.namespace.clone();
         if has_engine && !container.is_starting && !blocking(move || release(&path, number)).await {
             // The shim passes all its queries on.
@@ -433,7 +437,7 @@ fn intercept(shim: &Shim, container: &Endpoint) -> Result<(), AttachError> {
 }
 
 /// Returns copies of the sockets in an entry that receive queries.
-fn sockets_of(entry: &Entry) -> io::Result<(UdpSocket, TcpListener)> {
+pub(super) fn sockets_of(entry: &Entry) -> io::Result<(UdpSocket, TcpListener)> {
     match entry.descriptors.as_slice() {
         [udp, tcp, ..] => Ok((udp.try_clone()?.into(), tcp.try_clone()?.into())),
         _ => Err(io::ErrorKind::InvalidData.into()),
@@ -452,7 +456,7 @@ fn release(namespace: &Path, number: u64) -> bool {
     released.is_ok()
 }
 
-fn fault_of(container: &Endpoint, effect: &str, error: &dyn std::error::Error) -> Fault {
+pub(super) fn fault_of(container: &Endpoint, effect: &str, error: &dyn std::error::Error) -> Fault {
     let name = container.name.to_string();
     let text = format!("container {name} {effect}: {error}");
     let remedy = "the agent tries again; if this lasts, restart the container";

@@ -7,12 +7,13 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 use overlay_sync::kernel::host_bridge::{ForwardedPort, free_port};
+use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::record::Protocol;
 use serde::{Deserialize, Serialize};
 
 use super::port_range::{PortError, PortRange};
 use super::{AttachError, Endpoint, GATEWAY, Host};
-use crate::drivers::{Driver, Gateway, Network, is_running};
+use crate::drivers::{Driver, Gateway, Network, RefusedPorts, is_running};
 
 /// Limit on the attempts to find a port that no other container has.
 const CHOICES_MAX: usize = 100;
@@ -131,11 +132,12 @@ impl Host {
         Ok(())
     }
 
-    /// Refuses ports that a container of a network cannot have.
+    /// Refuses ports that a container of a network cannot have. A plugin requests those of its container `plugged` in each network.
     pub(super) fn check_ports(
         &self,
         (network, driver): (&Network, &dyn Driver),
         ports: &[PublishedPort],
+        plugged: Option<&NamespaceId>,
     ) -> Result<(), AttachError> {
         if ports.is_empty() {
             return Ok(());
@@ -143,7 +145,9 @@ impl Host {
         if network.internal || driver.gateway() == Gateway::None {
             return Err(AttachError::NoPorts(network.name.clone()));
         }
-        let attached = self.endpoints.filter(|other| !other.ports.is_empty());
+        let attached = self
+            .endpoints
+            .filter(|other| !other.ports.is_empty() && !plugged.is_some_and(|it| other.is_in(it)));
         for port in ports {
             let has_port = |other: &&Endpoint| other.ports.iter().any(|held| held.excludes(port));
             if let Some(other) = attached.iter().find(has_port) {
@@ -167,13 +171,28 @@ impl Host {
         Ok(())
     }
 
-    /// Returns the ports that are forwarded to the containers of a network. The gateway network also has those of containers that
+    /// Prepares this host for the containers of a network, and forwards their ports. Returns those that cannot be forwarded.
+    pub(super) async fn set_up(
+        &self,
+        driver: &dyn Driver,
+        network: &Network,
+    ) -> Result<RefusedPorts, AttachError> {
+        let all = self.forwarded_ports(network, |_| true);
+        let unreserved = self.forwarded_ports(network, |it| it.plug.is_some());
+        driver.set_up_sharing(network, &all, &unreserved).await
+    }
+
+    /// Returns the ports that are forwarded to some containers of a network. The gateway network also has those of containers that
     /// are in networks without a gateway of their own.
-    pub(super) fn forwarded_ports(&self, network: &Network) -> BTreeSet<ForwardedPort> {
+    fn forwarded_ports(
+        &self,
+        network: &Network,
+        is_wanted: fn(&Endpoint) -> bool,
+    ) -> BTreeSet<ForwardedPort> {
         let is_gateway = network.name.as_str() == GATEWAY;
         let with_ports = self.endpoints.filter(|it| {
             let is_here = it.network == network.id || is_gateway && it.uses_gateway;
-            is_here && !it.ports.is_empty()
+            is_here && !it.ports.is_empty() && is_wanted(it)
         });
         if with_ports.is_empty() {
             return BTreeSet::new();

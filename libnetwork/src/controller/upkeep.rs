@@ -100,8 +100,7 @@ impl Host {
 
     /// Repairs what a driver needs for a network, and its published ports.
     async fn repair(&self, driver: &dyn Driver, network: &Network) -> Result<(), AttachError> {
-        let ports = self.forwarded_ports(network);
-        let refused = driver.set_up(network, &ports).await?.into_iter().next();
+        let refused = self.set_up(driver, network).await?.into_iter().next();
         let refused = refused.map_or(Ok(()), |(_, error)| Err(error.into()));
         self.report_network("ports", (&network.id, network.name.as_str()), refused);
         Ok(())
@@ -203,7 +202,7 @@ impl Host {
                 continue;
             };
             let action = format!("connect/{}", stored.id());
-            let is_attached = matches!(&stored, Stored::Attached(it) if !it.is_of_engine);
+            let is_attached = matches!(&stored, Stored::Attached(it) if it.engine().is_none());
             let checked = match stored {
                 Stored::Incomplete(id) => {
                     let removed = self.clear(driver, &network.id, &key, &id).await;

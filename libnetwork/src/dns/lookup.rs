@@ -47,6 +47,7 @@ impl<'a> Networks<'a> {
         for source in &view.networks {
             let names = match &source.names {
                 Origin::Engine(names) => Names::Engine(names),
+                Origin::Replaced(zone) => Names::Zone(zone),
                 Origin::Cluster(id) => match zones.iter().position(|(of, _)| *of == id) {
                     Some(at) => Names::Zone(zones.remove(at).1),
                     // The container has left it.
@@ -133,7 +134,11 @@ mod tests {
         let ids = ["app", "proxy"].map(|id| NetworkId::new(id).unwrap());
         let zones = [Zone::parse("App", APP), Zone::parse("z.proxy", PROXY)];
         let zones: Vec<_> = ids.iter().zip(&zones).collect();
-        let view = View { networks }.into_lowercase();
+        let view = View {
+            networks,
+            ..View::default()
+        }
+        .into_lowercase();
         let networks = Networks::new(&view, &zones);
         names.map(|name| match networks.find(name) {
             Some(Found::Addresses(addresses)) => addresses[0].to_string(),

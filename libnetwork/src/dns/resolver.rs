@@ -28,6 +28,9 @@ const FORWARDS_MAX: [usize; 2] = [128, 1_024];
 /// Longest wait for the name server of an engine. Docker tries three servers for 4 s each.
 const RELAY_WAIT: Duration = Duration::from_secs(13);
 
+/// Longest wait until an engine reports the networks of a new container. Programs of musl repeat a query after 2.5 s.
+const VIEW_WAIT: Duration = Duration::from_secs(2);
+
 /// State that the queries of all containers share.
 #[derive(Debug)]
 pub(super) struct Resolver {
@@ -146,7 +149,8 @@ impl Resolver {
         let networks = networks.filter(|id| presence.is_none_or(|it| it.is_in(id)));
         let zones: Vec<_> = networks.filter_map(|id| zones.get_key_value(id)).collect();
         let networks = Networks::new(&settings.view, &zones);
-        let is_closed = settings.scope.is_internal && settings.relay.is_none();
+        let is_closed =
+            settings.is_internal() && settings.relay.is_none() && !settings.view.is_pending;
         reply(query, &networks, transport).or_else(|| is_closed.then(|| deny(query, &networks)))
     }
 
@@ -159,6 +163,10 @@ impl Resolver {
     ) -> Result<(Outcome, Vec<u8>), Outcome> {
         let overloaded = |_| Outcome::Overloaded;
         let _waiting = client.waiting.try_acquire().map_err(overloaded)?;
+        let mut changes = self.changes.subscribe();
+        let reported = changes.wait_for(|()| !client.settings.read().view.is_pending);
+        // Without the view, the names of our networks are all that is known.
+        drop(timeout(VIEW_WAIT, reported).await);
         let relay = client.settings.read().relay.clone();
         if let Some(relay) = relay {
             match timeout(RELAY_WAIT, relay.ask(query, transport)).await {
@@ -168,13 +176,21 @@ impl Resolver {
                 Err(_) => return Err(Outcome::Failed),
             }
         }
-        if client.settings.read().scope.is_internal {
+        if client.settings.read().is_internal() {
             return Err(Outcome::Failed);
         }
         let _own = client.forwards.try_acquire().map_err(overloaded)?;
         let _total = self.forwards.try_acquire().map_err(overloaded)?;
-        let answer = self.upstream.ask(query, transport).await;
+        let own = client.settings.read().view.upstream.clone();
+        let answer = self.upstream.ask(&own, query, transport).await;
         Ok((Outcome::Host, answer.ok_or(Outcome::Failed)?))
+    }
+}
+
+impl Settings {
+    /// Returns true if no network of the container leads to the outside.
+    fn is_internal(&self) -> bool {
+        self.scope.is_internal && !self.view.has_way_out
     }
 }
 

@@ -51,9 +51,22 @@ pub(super) struct Upstream {
 }
 
 impl Upstream {
-    /// Returns the answer of a name server, `None` if none answers. If all refuse, returns a refusal.
-    pub(super) async fn ask(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let servers = servers_in(&resolvconf::read(FILE.as_ref()).unwrap_or_default());
+    /// Returns the answer of a name server, `None` if none answers. If all refuse, returns a refusal. The `own` servers of a container
+    /// replace those of the host.
+    pub(super) async fn ask(
+        &self,
+        own: &[IpAddr],
+        query: &[u8],
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        let servers = match own {
+            [] => servers_in(&resolvconf::read(FILE.as_ref()).unwrap_or_default()),
+            own => own
+                .iter()
+                .take(SERVERS_MAX)
+                .map(|ip| (*ip, PORT).into())
+                .collect(),
+        };
         self.ask_each(servers, |server| {
             let query = query.to_vec();
             async move {

@@ -1,15 +1,27 @@
 //! The networks of a container, in the order in which its engine searches them for a name.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
 use networkdb::NetworkId;
 use serde::{Deserialize, Serialize};
 
+use super::Zone;
+
 /// All networks of one container.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
 pub(crate) struct View {
     /// The networks, in the engine's order of lookup.
     pub(crate) networks: Vec<Source>,
+    /// The engine has not reported the container yet. Queries for unknown names wait for that.
+    pub(crate) is_pending: bool,
+    /// A network of the engine leads to the outside.
+    pub(crate) has_way_out: bool,
+    /// Name servers of the engine whose queries our server answers.
+    pub(crate) replaced: Vec<Ipv4Addr>,
+    /// Name servers that are asked in place of those of the host.
+    pub(crate) upstream: Vec<IpAddr>,
 }
 
 /// A network of a container.
@@ -28,12 +40,15 @@ pub(crate) enum Origin {
     Cluster(NetworkId),
     /// A network of the engine, with the names that it has on this host. They include the forms `NAME.NETWORK`.
     Engine(BTreeSet<String>),
+    /// A network of an engine whose name server is replaced.
+    Replaced(Zone),
 }
 
 impl View {
-    /// Returns true if the view changes no answer, because it has no links and no second network.
+    /// Returns true if the view changes no answer, because it has no links, no second network and no other servers.
     pub(crate) fn is_trivial(&self) -> bool {
-        self.networks.len() <= 1 && self.networks.iter().all(|it| it.links.is_empty())
+        let has_links = self.networks.iter().any(|it| !it.links.is_empty());
+        self.networks.len() <= 1 && !has_links && !self.is_pending && self.upstream.is_empty()
     }
 
     /// Converts all names to lower case, in which they are compared.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_sync::record::{EndpointRecord, Protocol};
+use serde::{Deserialize, Serialize};
 
 use crate::definitions::Name;
 use crate::services::ServiceDefinition;
@@ -17,7 +18,7 @@ const NO_ADDRESS: &str = "-";
 /// Names and addresses of a network.
 ///
 /// Its text has lines as in `/etc/hosts`: an address, then its names. Lines such as `_http._tcp.web 80` have the port of a service.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Zone {
     /// Name of the network.
     pub(super) name: String,

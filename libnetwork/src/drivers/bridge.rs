@@ -43,12 +43,20 @@ struct KnownBridge {
 
 impl KnownBridge {
     /// Makes the kernel follow. Returns the ports that other programs use.
-    fn set(&mut self, mut bridge: HostBridge) -> Result<RefusedPorts, AttachError> {
+    fn set(
+        &mut self,
+        mut bridge: HostBridge,
+        unreserved: &BTreeSet<ForwardedPort>,
+    ) -> Result<RefusedPorts, AttachError> {
         let (mut host, mut refused) = (Namespace::host()?, Vec::new());
         self.reserved.retain(|port, _| bridge.ports.contains(port));
         for port in &bridge.ports {
             if !self.reserved.contains_key(port) {
-                match port.reserve() {
+                let reserved = match unreserved.contains(port) {
+                    true => port.leave_unreserved(),
+                    false => port.reserve(),
+                };
+                match reserved {
                     Ok(reserved) => drop(self.reserved.insert(*port, reserved)),
                     Err(error) => refused.push((*port, error)),
                 }
@@ -82,6 +90,15 @@ impl Driver for Bridge {
         network: &Network,
         ports: &BTreeSet<ForwardedPort>,
     ) -> Result<RefusedPorts, AttachError> {
+        self.set_up_sharing(network, ports, &BTreeSet::new()).await
+    }
+
+    async fn set_up_sharing(
+        &self,
+        network: &Network,
+        ports: &BTreeSet<ForwardedPort>,
+        unreserved: &BTreeSet<ForwardedPort>,
+    ) -> Result<RefusedPorts, AttachError> {
         let bridge = HostBridge {
             name: bridge_name(&network.id),
             gateways: gateways(network.subnets).collect(),
@@ -89,11 +106,11 @@ impl Driver for Bridge {
             is_isolating: !network.icc,
             ports: ports.clone(),
         };
-        let bridges = Arc::clone(&self.bridges);
+        let (bridges, unreserved) = (Arc::clone(&self.bridges), unreserved.clone());
         blocking(move || {
             let mut bridges = bridges.lock();
             let known = bridges.entry(bridge.name.clone()).or_default();
-            known.set(bridge)
+            known.set(bridge, &unreserved)
         })
         .await
     }
@@ -123,10 +140,11 @@ impl Driver for Bridge {
             },
         };
         let (bridge, icc) = (bridge_name(&network.id), network.icc);
+        let fixed = endpoint.fixed_interface().map(str::to_owned);
         blocking(move || {
             let mut host = Namespace::host()?;
             forget_flows(&interface.addresses)?;
-            let name = host.connect(&bridge, &mut container, &interface)?;
+            let name = host.connect_as(&bridge, &mut container, &interface, fixed.as_deref())?;
             host.configure_ports([&interface.port], !icc)?;
             Ok(name)
         })

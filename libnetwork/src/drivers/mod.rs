@@ -120,6 +120,16 @@ pub trait Driver: fmt::Debug + Send + Sync {
         ports: &BTreeSet<ForwardedPort>,
     ) -> Result<RefusedPorts, AttachError>;
 
+    /// Does the same, but opens no socket on the `unreserved` ones of the ports, because a container engine may do that.
+    async fn set_up_sharing(
+        &self,
+        network: &Network,
+        ports: &BTreeSet<ForwardedPort>,
+        _unreserved: &BTreeSet<ForwardedPort>,
+    ) -> Result<RefusedPorts, AttachError> {
+        self.set_up(network, ports).await
+    }
+
     /// Removes what [`Driver::set_up`] has created. No container of this host is in the network.
     async fn tear_down(&self, network: &NetworkId) -> Result<(), DetachError>;
 

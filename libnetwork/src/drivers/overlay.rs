@@ -269,6 +269,7 @@ impl Driver for Overlay {
             gateways: Vec::new(),
         };
         let of_engine = endpoint.is_starting.then(|| engine_port(&endpoint.id));
+        let fixed = endpoint.fixed_interface().map(str::to_owned);
         blocking(move || {
             let (mut namespace, _) = open(&path)?;
             match of_engine {
@@ -276,7 +277,12 @@ impl Driver for Overlay {
                     namespace.connect_host(&bridge, &container, &interface, &name)?;
                     Ok(name)
                 }
-                None => Ok(namespace.connect(&bridge, &mut container, &interface)?),
+                None => Ok(namespace.connect_as(
+                    &bridge,
+                    &mut container,
+                    &interface,
+                    fixed.as_deref(),
+                )?),
             }
         })
         .await

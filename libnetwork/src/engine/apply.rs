@@ -50,6 +50,10 @@ impl Reconciler {
                     .await?;
                 info!(engine = name, %network, %address, "running container connected again");
             }
+            Action::Replug(network, request) => {
+                let endpoint = controller.replug(&network, request).await?;
+                info!(engine = name, %network, addresses = ?endpoint.addresses, "running container connected again");
+            }
             Action::Identify(endpoint, identity) => self.identify(&endpoint, identity).await?,
             Action::SetView(endpoint, instance, view) => {
                 controller.set_view(&endpoint, view.clone()).await;
@@ -141,7 +145,12 @@ impl Reconciler {
     }
 
     /// Removes a network from the cluster, unless it is in use. It then returns to the engine.
-    async fn undefine(&self, id: String, network: NetworkId) -> Result<(), BoxError> {
+    pub(super) async fn undefine(&self, id: String, network: NetworkId) -> Result<(), BoxError> {
+        let _removing = self.0.removals.lock(network.as_str()).await;
+        if self.state().memory.dropped.contains_key(&id) {
+            // A later network can have the same id in the cluster.
+            return Ok(());
+        }
         self.0
             .controller
             .unhold(self.0.engine.name(), &network)
@@ -231,6 +240,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
             format!("container {name} at {address} is not connected"),
             restart(),
         ),
+        Action::Replug(..) => (format!("container {name} is not connected"), restart()),
         Action::Identify(..) | Action::SetView(..) => (
             format!("container {name} is not found by its names"),
             restart(),

@@ -14,7 +14,7 @@
 //! | `requests` | what an engine asks while it creates a network, or starts or stops a container |
 //!
 //! **To connect another engine**, implement [`Engine`], run [`Reconciler::run`] in a task, and pass the calls of the engine to
-//! the other methods of the reconciler.
+//! the other methods of the reconciler: [`Reconciler::reserve`] if it configures interfaces itself, else [`Reconciler::plug`].
 
 mod apply;
 mod plan;

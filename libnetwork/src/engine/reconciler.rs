@@ -18,7 +18,7 @@ use super::plan::{Facts, Memory, Pool, Requested, plan};
 use super::schedule::Schedule;
 use super::{Engine, Network, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
-use crate::controller::{Controller, Endpoint};
+use crate::controller::{Controller, Endpoint, Locks};
 use crate::fault::{Fault, Subject};
 
 /// Interval between two full readings of the engine. They repair what its events have missed.
@@ -48,6 +48,8 @@ pub(super) struct Shared {
     pub(super) wake: Notify,
     /// Changes at the end of each round.
     pub(super) progress: watch::Sender<Progress>,
+    /// One is held while its network is removed from the cluster.
+    pub(super) removals: Locks,
     state: Mutex<State>,
     start: Instant,
 }
@@ -94,6 +96,7 @@ impl Reconciler {
             definitions: definitions.clone(),
             wake: Notify::new(),
             progress: watch::Sender::default(),
+            removals: Locks::default(),
             state: Mutex::default(),
             start: now(),
             engine,

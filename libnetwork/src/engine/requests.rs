@@ -1,6 +1,7 @@
 //! Requests that an engine sends while it creates a network, or starts or stops a container. It waits for the answer.
 //!
-//! They name a network only by its IPv4 subnet, so an engine has one network for each subnet. They do not name the container.
+//! Those of Docker name a network only by its IPv4 subnet, so an engine has one network for each subnet. They do not name the
+//! container. An engine with a plugin needs only [`Reconciler::plug`] and [`Reconciler::unplug`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use networkdb::{NetworkId, WriteError};
+use networkdb::{BoxError, NetworkId, WriteError};
 use overlay_sync::network::NetworkConfigError;
 use overlay_sync::{Mac, Vni};
 use tokio::time::timeout;
@@ -17,8 +18,9 @@ use super::plan::{Creation, Pool, Requested};
 use super::reconciler::State;
 use super::{Reconciler, Settings};
 use crate::addresses::{Subnets, SubnetsError};
-use crate::controller::{AttachError, DetachError, Endpoint, Identity};
+use crate::controller::{AttachError, DetachError, Endpoint, Identity, PlugRequest};
 use crate::definitions::{Conflict, Name, NetworkDefinition, OptionsError};
+use crate::dns::View;
 use crate::endpoint::Phase;
 
 /// Longest wait after the start until running containers have their addresses back. Docker does not answer while it starts.
@@ -265,6 +267,75 @@ impl Reconciler {
             self.0.controller.delete_endpoint(&endpoint).await?;
             self.0.wake.notify_one();
         }
+        Ok(())
+    }
+
+    /// Connects a container to the network with the subnet `pool`, for the plugin of the engine. The engine need not answer until
+    /// this returns.
+    pub async fn plug(&self, pool: IpNet, request: PlugRequest) -> Result<Endpoint, RequestError> {
+        let (controller, mut progress) = (&self.0.controller, self.0.progress.subscribe());
+        let wait = START_MAX.saturating_sub(self.now());
+        // As in `reserve`.
+        drop(timeout(wait, progress.wait_for(|it| it.has_settled)).await);
+        let network = self.network_with(pool).await?;
+        let endpoint = controller.plug(network.as_str(), request).await?;
+        let view = {
+            let mut state = self.state();
+            state.memory.starting.insert(endpoint.id.clone());
+            // The container may be in any network of the engine as well.
+            let replaced = state.networks.iter().flat_map(|it| &it.name_servers);
+            View {
+                is_pending: true,
+                replaced: replaced.copied().collect(),
+                ..View::default()
+            }
+        };
+        controller.set_view(&endpoint, view).await;
+        Ok(endpoint)
+    }
+
+    /// Removes a network from the cluster that the engine had until a user began to create another one with its name.
+    pub async fn finish_removal(&self, name: &str) -> Result<(), BoxError> {
+        let known = self.0.definitions.known_networks();
+        let Some(network) = known
+            .find(name)
+            .filter(|it| it.swarm().is_none())
+            .map(NetworkDefinition::id)
+        else {
+            return Ok(());
+        };
+        let earlier: Vec<String> = {
+            let state = self.state();
+            let bound = state
+                .memory
+                .bound
+                .iter()
+                .filter(|(_, (of, _))| *of == network);
+            bound.map(|(id, _)| id.clone()).collect()
+        };
+        for id in earlier {
+            self.undefine(id, network.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Reverses [`Reconciler::plug`]. Does nothing if the container has no such interface.
+    pub async fn unplug(&self, container: &str, interface: &str) -> Result<(), DetachError> {
+        let (engine, controller) = (self.0.engine.name(), &self.0.controller);
+        // First, because a late snapshot would bring the endpoint back.
+        for endpoint in self
+            .endpoints()
+            .iter()
+            .filter(|it| it.is_plugged_at(container, interface))
+        {
+            let released = endpoint
+                .addresses
+                .iter()
+                .map(|it| ((endpoint.network.clone(), it.addr()), self.now()));
+            self.state().memory.released.extend(released);
+        }
+        controller.unplug(engine, container, interface).await?;
+        self.0.wake.notify_one();
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! The networks and containers of an engine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
@@ -10,6 +10,7 @@ use overlay_sync::Mac;
 
 use crate::NetworkDefinition;
 use crate::addresses::overlap;
+use crate::controller::PublishedPort;
 use crate::definitions::NetworkOptions;
 
 /// State of an engine.
@@ -26,6 +27,9 @@ pub struct Snapshot {
     pub containers: Vec<Container>,
     /// Its place in a swarm.
     pub swarm: Swarm,
+    /// It calls a plugin for each container, and leaves interfaces, published ports and names to
+    /// [`Reconciler::plug`](super::Reconciler::plug).
+    pub has_plugin: bool,
 }
 
 /// The place of an engine in a swarm of Docker.
@@ -93,6 +97,8 @@ pub struct Network {
     pub settings: Settings,
     /// Why no network of the cluster can have its settings.
     pub unsupported: Option<String>,
+    /// Addresses of the name server that an engine with a plugin runs for it.
+    pub name_servers: Vec<Ipv4Addr>,
 }
 
 /// Settings of a network.
@@ -135,6 +141,10 @@ pub struct Container {
     pub is_ready: bool,
     /// Its health; `None` if it just runs and the engine does not check it.
     pub health: Option<Health>,
+    /// Its published ports, if the engine has a plugin.
+    pub ports: Vec<PublishedPort>,
+    /// The name servers that its user has chosen, if the engine has a plugin.
+    pub name_servers: Vec<IpAddr>,
     /// Why the engine does not describe it.
     pub error: Option<String>,
 }
@@ -165,6 +175,8 @@ pub struct Attachment {
     pub network_name: String,
     /// IPv4 address of a running container.
     pub address: Option<IpAddr>,
+    /// Its IPv6 address in a network of an engine with a plugin.
+    pub ipv6_address: Option<IpAddr>,
     /// Its MAC address.
     pub mac: Option<Mac>,
     /// Names of the container in this network, besides its own.

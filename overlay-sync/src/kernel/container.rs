@@ -111,7 +111,18 @@ impl Namespace {
         container: &mut Self,
         interface: &Interface,
     ) -> Result<String, KernelError> {
-        let connected = self.try_connect(bridge, container, interface);
+        self.connect_as(bridge, container, interface, None)
+    }
+
+    /// Does the same, and gives the interface a certain name if there is one.
+    pub fn connect_as(
+        &mut self,
+        bridge: &str,
+        container: &mut Self,
+        interface: &Interface,
+        name: Option<&str>,
+    ) -> Result<String, KernelError> {
+        let connected = self.try_connect(bridge, container, interface, name);
         connected.map_err(|error| {
             // Nothing may be left of a failed attempt.
             drop(self.disconnect(&interface.port));
@@ -124,10 +135,11 @@ impl Namespace {
         bridge: &str,
         container: &mut Self,
         interface: &Interface,
+        name: Option<&str>,
     ) -> Result<String, RequestError> {
         let found = links::get_named(&mut self.socket, bridge)?;
         let bridge = found.ok_or_else(|| RequestError::custom("the bridge does not exist"))?;
-        let name = container.free_name()?;
+        let name = name.map_or_else(|| container.free_name(), |it| Ok(it.to_owned()))?;
         let end = ContainerEnd {
             name: &name,
             mac: interface.mac,

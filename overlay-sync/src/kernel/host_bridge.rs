@@ -73,6 +73,19 @@ impl ForwardedPort {
         })
     }
 
+    /// Leaves it to a container engine to reserve the port. Fails if only this process could pass its data on.
+    pub fn leave_unreserved(&self) -> Result<PortReservation, KernelError> {
+        if self.needs_relay() {
+            let what = format!("publish port {}", self.host_addr());
+            let reason = "no rule forwards it to the container; use an IPv4 address of the host";
+            return Err(kernel_error(what, RequestError::custom(reason)));
+        }
+        Ok(PortReservation {
+            _reserved: None,
+            _relay: None,
+        })
+    }
+
     /// Returns true if no rule can forward the port, so that this process passes its data on.
     pub(super) fn needs_relay(&self) -> bool {
         let is_beyond_rules = |ip: IpAddr| ip.is_ipv6() && (self.to.is_ipv4() || ip.is_loopback());

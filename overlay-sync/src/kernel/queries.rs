@@ -27,6 +27,9 @@ const PORT: u16 = 53;
 /// Table with the rules.
 const TABLE: &str = "networkdb-names";
 
+/// Table with the rules for the addresses of further name servers.
+const FURTHER_TABLE: &str = "networkdb-further-names";
+
 /// Source address of the queries for the other name server. Those of programs come from 127.0.0.1.
 const RELAY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 
@@ -101,6 +104,32 @@ impl Namespace {
         })
     }
 
+    /// Redirects the queries for further name servers to the sockets at `server`, which have these UDP and TCP ports. Replaces the
+    /// servers of an earlier call.
+    pub fn intercept_further(
+        &self,
+        further: &[Ipv4Addr],
+        server: Ipv4Addr,
+        [udp, tcp]: [u16; 2],
+    ) -> Result<(), KernelError> {
+        let redirects = further.iter().flat_map(|address| {
+            [(UDP, udp), (TCP, tcp)].map(|(protocol, to)| Redirect {
+                protocol,
+                from: (*address, PORT),
+                to,
+                except: RELAY,
+            })
+        });
+        let redirects: Vec<_> = redirects.collect();
+        let set = netns::inside(self.file(), || {
+            Ok(redirect(FURTHER_TABLE, server, &redirects))
+        });
+        let set = set.unwrap_or_else(|error| Err(error.into()));
+        set.map_err(|error| {
+            kernel_error(format!("set table {FURTHER_TABLE} in a container"), error)
+        })
+    }
+
     /// Makes UDP sockets that have already sent queries to `server` follow the current rules. `port` is that of
     /// [`QuerySockets::udp`].
     ///
@@ -111,7 +140,9 @@ impl Namespace {
 
     /// Lets the queries to `server` reach the name server that the namespace had before.
     pub fn release_queries(&self, server: Ipv4Addr) -> Result<(), KernelError> {
-        let removed = netns::inside(self.file(), || Ok(redirect::remove(TABLE)));
+        let removed = netns::inside(self.file(), || {
+            Ok(redirect::remove(TABLE).and_then(|()| redirect::remove(FURTHER_TABLE)))
+        });
         let removed = removed.unwrap_or_else(|error| Err(error.into()));
         removed.map_err(|error| {
             kernel_error(format!("remove table {TABLE} from a container"), error)
@@ -163,7 +194,7 @@ impl QuerySockets {
         let ports = [self.udp.local_addr()?, self.tcp.local_addr()?].map(|it| it.port());
         let redirects = protocols.iter().map(|protocol| Redirect {
             protocol: *protocol,
-            from: PORT,
+            from: (server, PORT),
             to: ports[usize::from(*protocol == TCP)],
             except: RELAY,
         });

@@ -48,8 +48,8 @@ const CHAIN: &[u8] = b"output\0";
 pub(super) struct Redirect {
     /// Number of the protocol in the IP header.
     pub(super) protocol: u8,
-    /// Port to which they are sent.
-    pub(super) from: u16,
+    /// Address and port to which they are sent.
+    pub(super) from: (Ipv4Addr, u16),
     /// Port that receives them.
     pub(super) to: u16,
     /// Source address whose packets pass unchanged.
@@ -92,7 +92,7 @@ impl Message {
     }
 }
 
-/// Redirects packets that processes in the namespace of this thread send to an address of the loopback device. Replaces the rules
+/// Redirects packets of processes in the namespace of this thread to an address of the loopback device. Replaces the rules
 /// of the table in one step.
 pub(super) fn redirect(
     table: &str,
@@ -145,7 +145,7 @@ fn name_of(table: &str) -> Vec<u8> {
     attribute(1, &[table.as_bytes(), &[0]].concat())
 }
 
-/// Returns the expressions of a rule, same as `ip saddr != EXCEPT ip daddr ADDRESS udp dport FROM dnat to ADDRESS:TO`.
+/// Returns the expressions of a rule, same as `ip saddr != EXCEPT ip daddr . udp dport FROM dnat to ADDRESS:TO`.
 fn expressions(address: Ipv4Addr, redirect: Redirect) -> Vec<u8> {
     // Registers.
     const FIRST: u32 = 1;
@@ -180,9 +180,9 @@ fn expressions(address: Ipv4Addr, redirect: Redirect) -> Vec<u8> {
         load(1, 12, 4),
         compare(UNEQUAL, &redirect.except.octets()),
         load(1, 16, 4),
-        is(&address),
+        is(&redirect.from.0.octets()),
         load(2, 2, 2),
-        is(&redirect.from.to_be_bytes()),
+        is(&redirect.from.1.to_be_bytes()),
         set(FIRST, &address),
         set(SECOND, &redirect.to.to_be_bytes()),
         expression(b"nat\0", &nat),

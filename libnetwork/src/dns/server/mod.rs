@@ -305,7 +305,7 @@ impl Container {
     }
 
     fn is_empty(&self) -> bool {
-        self.served.is_none() && self.engine.is_none() && self.view.networks.is_empty()
+        self.served.is_none() && self.engine.is_none() && self.view == View::default()
     }
 }
 

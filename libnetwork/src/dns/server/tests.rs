@@ -216,7 +216,13 @@ fn view_counts_while_its_entry_exists() {
         names: Origin::Engine(["web".to_owned()].into()),
     };
     let networks = vec![source];
-    let view = file_of(&serde_json::to_string(&View { networks }).unwrap());
+    let view = file_of(
+        &serde_json::to_string(&View {
+            networks,
+            ..View::default()
+        })
+        .unwrap(),
+    );
     let view = entry(VIEWS, "1", "", vec![view.unwrap().into()]);
     bed.server.put(&view);
     bed.send(1, "web");

@@ -8,7 +8,7 @@ use networkdb::{Key, NetworkId};
 
 use super::names::{Views, names};
 use super::{Action, Facts, LATE, Plan, SHORTLY, UNFINISHED, argument};
-use crate::controller::{Endpoint, Identity};
+use crate::controller::{Endpoint, Identity, Plug, PlugRequest};
 use crate::endpoint::Phase;
 use crate::engine::{Attachment, Container};
 use crate::fault::{Fault, Subject};
@@ -214,11 +214,25 @@ impl Claim<'_> {
         {
             return;
         }
-        let action = Action::Reclaim(
-            network.clone(),
-            (address, self.attachment.mac),
-            namespace.clone(),
-        );
+        let (network_id, mac) = (network.clone(), self.attachment.mac);
+        let action = match facts.snapshot.has_plugin {
+            true => Action::Replug(
+                network_id,
+                PlugRequest {
+                    plug: Plug {
+                        engine: facts.engine.to_owned(),
+                        container: self.container.id.clone(),
+                        network: self.attachment.network_name.clone(),
+                    },
+                    namespace: namespace.clone(),
+                    ips: vec![address],
+                    ports: self.container.ports.clone(),
+                    mac,
+                    ..PlugRequest::default()
+                },
+            ),
+            false => Action::Reclaim(network_id, (address, mac), namespace.clone()),
+        };
         let key = format!("address/{network}/{address}");
         match plan.steps.contains_key(&key) {
             true => self.report(facts, "another container has its address", plan),

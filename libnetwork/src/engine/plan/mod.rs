@@ -21,7 +21,7 @@ use overlay_sync::Mac;
 use serde::{Deserialize, Serialize};
 
 use super::{Settings, Snapshot, SwarmChange};
-use crate::controller::{Endpoint, Identity};
+use crate::controller::{Endpoint, Identity, PlugRequest};
 use crate::definitions::{Name, NetworkDefinition, Networks};
 use crate::dns::View;
 use crate::endpoint::Phase;
@@ -149,6 +149,8 @@ pub(super) enum Action {
     Unhold(NetworkId),
     /// Create the endpoint of a running container.
     Reclaim(NetworkId, (IpAddr, Option<Mac>), PathBuf),
+    /// Do the same for an engine with a plugin.
+    Replug(NetworkId, PlugRequest),
     /// Give an endpoint the names and the namespace of its container.
     Identify(Endpoint, Identity),
     /// Tell the name server about the networks of a container, and about the instance of the engine.

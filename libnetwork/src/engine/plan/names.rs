@@ -8,7 +8,7 @@ use networkdb::NetworkId;
 use super::Facts;
 use crate::controller::{Endpoint, temporary_name};
 use crate::definitions::Name;
-use crate::dns::{Origin, Source, View};
+use crate::dns::{Origin, Source, View, Zone, line_of};
 use crate::engine::{Attachment, Container, Network, Snapshot};
 
 /// Computes the views of the containers in one snapshot.
@@ -70,16 +70,27 @@ impl<'a> Views<'a> {
                 &network.name,
             )
         });
+        let mut view = View::default();
+        if snapshot.has_plugin {
+            let mut foreign = networks.iter().map(|(_, it)| it).filter(|it| !it.is_ours);
+            view.replaced = foreign
+                .clone()
+                .flat_map(|it| &it.name_servers)
+                .copied()
+                .collect();
+            view.has_way_out = foreign.any(|it| !it.settings.internal);
+            view.upstream.clone_from(&container.name_servers);
+        }
         let sources = networks.into_iter().map(|(attachment, network)| Source {
             links: attachment.links.clone(),
             names: match self.bound.get(&network.id) {
                 Some(id) => Origin::Cluster(id.clone()),
+                None if snapshot.has_plugin => Origin::Replaced(zone_of(snapshot, network)),
                 None => Origin::Engine(self.names_in(network)),
             },
         });
-        View {
-            networks: sources.collect(),
-        }
+        view.networks = sources.collect();
+        view
     }
 
     fn names_in(&mut self, network: &'a Network) -> BTreeSet<String> {
@@ -96,4 +107,24 @@ impl<'a> Views<'a> {
         });
         names.clone()
     }
+}
+
+/// Returns the names that the server of an engine has for one of its networks.
+fn zone_of(snapshot: &Snapshot, network: &Network) -> Zone {
+    let mut lines = Vec::new();
+    let is_listed = |it: &&Container| it.is_running && !network.name_servers.is_empty();
+    for container in snapshot.containers.iter().filter(is_listed) {
+        for attachment in container.attachments.iter().filter(|it| it.is_in(network)) {
+            let names = [&container.name]
+                .into_iter()
+                .chain(&attachment.names)
+                .cloned();
+            let addresses = attachment
+                .address
+                .into_iter()
+                .chain(attachment.ipv6_address);
+            lines.extend(addresses.filter_map(|address| line_of(address, names.clone())));
+        }
+    }
+    Zone::parse(&network.name, &lines.join("\n"))
 }

@@ -1,0 +1,249 @@
+//! Endpoints for engines that call a plugin, as Podman and the runtimes of CNI do.
+//!
+//! Such an engine creates only the namespace. So the controller configures the interface, connects the container to the outside,
+//! forwards its ports and removes the endpoint when the namespace ends.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use networkdb::NetworkId;
+use overlay_sync::Mac;
+
+use super::names::{fault_of, sockets_of};
+use super::{
+    AttachError, Controller, DetachError, Endpoint, Host, NewEndpoint, Owner, Plug, PublishedPort,
+    gateway, run_to_end, temporary_name,
+};
+use crate::definitions::Name;
+use crate::dns;
+use crate::drivers::{Network, blocking, is_running, open};
+use crate::services::{Member, excerpt, read_labels};
+
+/// Longest name of an interface, in bytes.
+const INTERFACE_MAX: usize = 15;
+
+/// The request of an engine's plugin for an endpoint.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct PlugRequest {
+    /// The container.
+    pub plug: Plug,
+    /// Its network namespace.
+    pub namespace: PathBuf,
+    /// Name of its new interface.
+    pub interface: String,
+    /// Its own name, then the others.
+    pub names: Vec<String>,
+    /// Certain addresses, at most one of each family. By default the host chooses them.
+    pub ips: Vec<IpAddr>,
+    /// A certain MAC address.
+    pub mac: Option<Mac>,
+    /// Its published ports. They have no effect in an internal network.
+    pub ports: Vec<PublishedPort>,
+    /// Its labels. Those for services count.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// The parts of a request that a [`NewEndpoint`] lacks.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Plugged {
+    plug: Plug,
+    interface: String,
+    other_names: Vec<String>,
+    member: Option<Member>,
+}
+
+impl Plugged {
+    pub(super) fn complete(self, endpoint: &mut Endpoint) {
+        (endpoint.plug, endpoint.interface) = (Some(self.plug), self.interface);
+        (endpoint.other_names, endpoint.member) = (self.other_names, self.member);
+    }
+}
+
+impl Controller {
+    /// Connects the container of an engine to a network, which is given by id or name. Fails if it has the interface already.
+    pub async fn plug(&self, network: &str, request: PlugRequest) -> Result<Endpoint, AttachError> {
+        check_interface(&request.interface)?;
+        let (host, network) = (Arc::clone(&self.0), network.to_owned());
+        run_to_end(async move { host.plug(&network, request).await }).await
+    }
+
+    /// Reverses [`Controller::plug`]. Does nothing if the container has no such interface.
+    pub async fn unplug(
+        &self,
+        engine: &str,
+        container: &str,
+        interface: &str,
+    ) -> Result<(), DetachError> {
+        for endpoint in self.endpoints() {
+            if endpoint.is_of(engine) && endpoint.is_plugged_at(container, interface) {
+                self.delete_endpoint(&endpoint).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the endpoint of a running container that this host has forgotten. Its interface keeps its name.
+    pub(crate) async fn replug(
+        &self,
+        network: &NetworkId,
+        mut request: PlugRequest,
+    ) -> Result<Endpoint, AttachError> {
+        let (mut namespace, id) = open(&request.namespace)?;
+        let earlier = request.mac.and_then(|mac| namespace.interface_with(mac));
+        request.interface = earlier.unwrap_or_default();
+        self.remove_forgotten(&request.plug.engine, network, request.ips.first().copied())
+            .await?;
+        {
+            let name = id.number().to_string();
+            let _lock = self.0.gateway_locks.lock(&name).await;
+            if !self.0.endpoints.any(|it| it.is_in(&id)) {
+                // It leads to the gateway network that was lost.
+                blocking(move || namespace.disconnect(gateway::INTERFACE)).await?;
+            }
+        }
+        let (host, network) = (Arc::clone(&self.0), network.clone());
+        run_to_end(async move { host.plug(network.as_str(), request).await }).await
+    }
+}
+
+impl Host {
+    async fn plug(
+        self: &Arc<Self>,
+        network: &str,
+        request: PlugRequest,
+    ) -> Result<Endpoint, AttachError> {
+        let (network, _) = self.network(network).await?;
+        let member = member_of(&request.labels)?;
+        let (mut namespace, _) = open(&request.namespace)?;
+        if !request.interface.is_empty() && namespace.has_interface(&request.interface)? {
+            return Err(AttachError::Request(format!(
+                "the container has an interface {} already",
+                request.interface
+            )));
+        }
+        // They may have the name or the address.
+        for ended in self
+            .endpoints
+            .filter(|it| it.network == network.id && it.plug.is_some())
+        {
+            if !is_running(&ended) {
+                self.delete_endpoint(&ended.id).await?;
+            }
+        }
+        let name = self.free_name(&network, &request);
+        let (mut aliases, mut other_names) = (Vec::new(), Vec::new());
+        for text in request.names.into_iter().filter(|it| it != name.as_str()) {
+            match Name::try_from(text.clone()) {
+                Ok(alias) => aliases.push(alias),
+                Err(_) => other_names.push(text),
+            }
+        }
+        let new = NewEndpoint {
+            aliases,
+            ip: request.ips.first().copied(),
+            mac: request.mac,
+            ports: if network.internal {
+                Vec::new()
+            } else {
+                request.ports
+            },
+            ..NewEndpoint::new(name, request.namespace)
+        };
+        let plugged = Plugged {
+            plug: request.plug,
+            interface: request.interface,
+            other_names,
+            member,
+        };
+        let endpoint = self
+            .attach(network.id.as_str(), new, Owner::Plugin(Box::new(plugged)))
+            .await?;
+        if let Some(ip) = request.ips.iter().find(|ip| !endpoint.has_address(**ip)) {
+            self.delete_endpoint(&endpoint.id).await?;
+            let given: Vec<_> = endpoint
+                .addresses
+                .iter()
+                .map(|it| it.addr().to_string())
+                .collect();
+            return Err(AttachError::Request(format!(
+                "the container cannot have {ip}: it has the same offset in each subnet, which makes {}",
+                given.join(" and ")
+            )));
+        }
+        self.fit_new(&endpoint).await;
+        Ok(endpoint)
+    }
+
+    /// Returns the name of a container, or another one if no endpoint can have that.
+    fn free_name(&self, network: &Network, request: &PlugRequest) -> Name {
+        let own = request
+            .names
+            .first()
+            .and_then(|it| Name::try_from(it.clone()).ok());
+        let is_free = |name: &Name| {
+            !self
+                .endpoints
+                .any(|it| it.network == network.id && it.name == *name)
+        };
+        let engine = &request.plug.engine;
+        own.filter(is_free)
+            .unwrap_or_else(|| temporary_name(engine, &self.new_id(engine)))
+    }
+
+    /// Lets our name server answer the queries that a container sends to the servers of its engine.
+    pub(super) async fn replace_servers(&self, container: &Endpoint, servers: Vec<Ipv4Addr>) {
+        if let Ok((network, _)) = self.network(container.network.as_str()).await {
+            self.open_queries(&network, container).await;
+        }
+        let key = dns::container_key(container.namespace_id.number());
+        let ports_of = |(udp, tcp): (UdpSocket, TcpListener)| {
+            Some([udp.local_addr().ok()?.port(), tcp.local_addr().ok()?.port()])
+        };
+        let sockets = self
+            .names
+            .shim
+            .as_ref()
+            .and_then(|shim| shim.read(&key, sockets_of)?.ok());
+        // A container without sockets is a fault already.
+        let (Some(ports), Some(namespace)) =
+            (sockets.and_then(ports_of), container.open_namespace())
+        else {
+            return;
+        };
+        let replaced =
+            blocking(move || namespace.intercept_further(&servers, dns::SERVER, ports)).await;
+        let fault = replaced
+            .err()
+            .map(|error| fault_of(container, "may not find others by name", &error));
+        self.faults.set(&format!("servers/{}", container.id), fault);
+    }
+}
+
+/// Returns the place in a service that labels ask for.
+fn member_of(labels: &BTreeMap<String, String>) -> Result<Option<Member>, AttachError> {
+    let (found, errors) = read_labels(labels);
+    if !errors.is_empty() {
+        return Err(AttachError::Request(errors.join("; ")));
+    }
+    Ok(found.map(|(service, labels)| Member {
+        service,
+        is_ready: true,
+        labels: Some(labels),
+    }))
+}
+
+/// Refuses a name that the kernel would refuse or change, and that of the interface to the outside.
+fn check_interface(name: &str) -> Result<(), AttachError> {
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"/:%".contains(&byte);
+    let is_possible = (1..=INTERFACE_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
+    match is_possible && ![".", "..", gateway::INTERFACE].contains(&name) {
+        true => Ok(()),
+        false => Err(AttachError::Request(format!(
+            "an interface cannot have the name {:?}",
+            excerpt(name)
+        ))),
+    }
+}
