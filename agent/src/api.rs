@@ -9,6 +9,8 @@ pub mod endpoints;
 pub mod engines;
 pub mod hosts;
 pub mod networks;
+#[doc(hidden)]
+pub mod plugins;
 pub mod services;
 
 use std::fmt;

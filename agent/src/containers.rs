@@ -7,6 +7,8 @@ use agent::api::definitions::NetworkDefinition;
 use diagnostic::api::Problem;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::{self, Definitions};
+use libnetwork::controller::Endpoint;
+use libnetwork::engine::Health;
 use libnetwork::{Controller, Fault};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Lookup;
@@ -15,6 +17,7 @@ use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::sync::watch;
 
 use crate::engines::docker::{Docker, ID_MIN};
+use crate::engines::plugged::Plugged;
 use crate::keys::Keys;
 
 /// The parts that have started.
@@ -25,6 +28,8 @@ pub(crate) struct Started {
     pub(crate) controller: Option<Controller>,
     /// Needs a shim.
     pub(crate) docker: Option<Docker>,
+    /// Starts with the controller.
+    pub(crate) plugged: Option<Plugged>,
     /// Why a part has not started.
     pub(crate) fault: Option<Fault>,
 }
@@ -88,6 +93,23 @@ impl HostEndpoints {
         docker.ok_or_else(|| Problem::no_data_path("no shim runs, so no engine is connected"))
     }
 
+    /// Returns the engines of this host that have a plugin.
+    pub(crate) fn plugged(&self) -> Result<Plugged, Problem> {
+        self.controller()?;
+        let plugged = self.started.borrow().plugged.clone();
+        plugged.ok_or_else(|| Problem::starting("this host has just started"))
+    }
+
+    /// Returns the health that its engine reports for the container of an endpoint.
+    pub(crate) fn health(&self, endpoint: &Endpoint) -> Option<Health> {
+        let (started, name) = (self.started.borrow().clone(), endpoint.name.as_str());
+        match endpoint.engine()? {
+            "docker" => started.docker?.health(name),
+            "podman" => started.plugged?.podman.health(name),
+            _ => None,
+        }
+    }
+
     /// Returns what does not work for the containers of this host.
     pub(crate) fn faults(&self) -> Vec<Fault> {
         let started = self.started.borrow().clone();
@@ -99,6 +121,7 @@ impl HostEndpoints {
             .into_iter()
             .chain(of_controller)
             .chain(of_docker)
+            .chain(started.plugged.iter().flat_map(|it| it.podman.faults()))
             .chain(self.definitions.hidden_routes(&own.unwrap_or_default()))
             .collect()
     }

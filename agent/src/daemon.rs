@@ -28,6 +28,7 @@ use crate::commands::args::AgentArgs;
 use crate::containers::{HostEndpoints, Started};
 use crate::datapath::RunningDataPath;
 use crate::engines::docker::Docker;
+use crate::engines::plugged::Plugged;
 use crate::findings::Monitor;
 use crate::keys::Keys;
 use crate::process::log::Log;
@@ -341,7 +342,9 @@ async fn serve_containers(
             held,
         )
     });
+    let plugged = Plugged::new(&controller, definitions, host.socket.as_deref());
     started.send_modify(|it| {
+        it.plugged = Some(plugged.clone());
         it.controller = Some(controller.clone());
         it.docker = docker.as_ref().map(|(docker, _)| docker.clone());
     });
@@ -352,7 +355,12 @@ async fn serve_containers(
     };
     // It fails only when the node has stopped.
     let services = async { services.await.unwrap_or_default() };
-    tokio::join!(engines, services, find_plugins(db, &controller, started));
+    tokio::join!(
+        engines,
+        plugged.run(),
+        services,
+        find_plugins(db, &controller, started)
+    );
     Ok(())
 }
 

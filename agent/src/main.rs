@@ -8,7 +8,7 @@
 //! | `address` | selects the address of the host, and follows it |
 //! | `commands` | the command line and the other subcommands |
 //! | `routes` | the HTTP API and the metrics |
-//! | `engines` | Docker |
+//! | `engines`, `plugin` | Docker, Podman and CNI in the agent; this program as their plugin |
 //! | `findings` | what `networkdb status` reports |
 //! | `survey`, `check`, `directory` | ask all hosts; follow the way between two containers; names for ids |
 //! | `datapath`, `containers`, `shim` | the parts that connect containers |
@@ -29,6 +29,7 @@ mod findings;
 mod firewall;
 mod keys;
 mod names;
+mod plugin;
 mod private_file;
 mod process;
 mod routes;
@@ -58,6 +59,9 @@ fn main() -> ExitCode {
     // A start through /proc/self/exe names the process "exe". An error only concerns the output of `ps`.
     if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe") {
         rustix::thread::set_name(c"networkdb").unwrap_or_default();
+    }
+    if let Some(code) = plugin::run() {
+        return code;
     }
     match dispatch(Args::parse()) {
         Ok(code) => code,

@@ -217,6 +217,12 @@ fn fill(root: &Path, tree: &Path, binaries: &Path, manuals: &Path) -> io::Result
             0o755,
         )?;
     }
+    let plugins = tree.join("usr/libexec/netavark");
+    fs::create_dir_all(&plugins)?;
+    for dir in plugins.ancestors().take(2) {
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o755))?;
+    }
+    std::os::unix::fs::symlink("../../bin/networkdb", plugins.join("networkdb"))?;
     for script in ["postinst", "prerm", "postrm"] {
         let from = root.join("agent/debian").join(script);
         copy(&from, &format!("DEBIAN/{script}"), 0o755)?;
@@ -282,8 +288,9 @@ Depends: {libraries}nftables, systemd, init-system-helpers
 Recommends: iproute2
 Suggests: wireguard-go
 Description: connect containers on many hosts
- Containers of many hosts reach each other by name, also those of Docker. There
- is no server to run: the hosts find each other and share what they know.
+ Containers of many hosts reach each other by name, also those of Docker,
+ Podman and containerd. There is no server to run: the hosts find each other
+ and share what they know.
 "
     )
 }

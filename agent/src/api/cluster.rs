@@ -161,6 +161,10 @@ pub struct ClusterContainer {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub health: Option<Health>,
+    /// Its engine: `docker`, `podman` or `cni`; absent if a command has attached it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub engine: Option<String>,
 }
 
 /// Health of a container.

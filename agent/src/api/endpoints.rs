@@ -13,7 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
 /// Limit on the published ports of a container.
-const PORTS_MAX: usize = 1_024;
+#[doc(hidden)]
+pub const PORTS_MAX: usize = 1_024;
 
 /// The containers of this host that are attached to networks.
 #[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
@@ -121,7 +122,7 @@ impl AttachedEndpoint {
 }
 
 /// Reads published ports and ranges of them.
-fn ranges<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PublishedPort>, D::Error> {
+pub(super) fn ranges<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PublishedPort>, D::Error> {
     let mut ports = Vec::new();
     for text in Vec::<String>::deserialize(from)? {
         ports.extend(text.parse::<PortRange>().map_err(D::Error::custom)?.ports());

@@ -14,7 +14,7 @@ pub struct Engines {
 /// A container engine.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 pub struct Engine {
-    /// Its name, for example `docker`.
+    /// Its name: `docker`, `podman`, or `cni` for all runtimes of CNI.
     pub name: String,
     /// Its version.
     pub version: String,
@@ -53,5 +53,11 @@ impl Engines {
     #[must_use]
     pub fn remove() -> Call<()> {
         Call::new(Method::DELETE, &["engines"])
+    }
+
+    /// Requests to remove them from one engine.
+    #[must_use]
+    pub fn remove_one(engine: &str) -> Call<()> {
+        Call::new(Method::DELETE, &["engines", engine])
     }
 }

@@ -7,6 +7,7 @@ use agent::api::check::{CheckRequest, CheckStep, Outcome, Step};
 use agent::api::cluster::{Cluster, ClusterContainer, ClusterService, Health, HostState};
 use overlay_sync::record::Protocol;
 
+use super::judge::remedy::by_engine;
 use super::judge::{failed, listed};
 use super::probe::Side;
 use crate::directory;
@@ -360,10 +361,11 @@ fn apart(cluster: &Cluster, from: &[&ClusterContainer], to: &str, networks: &[&s
         .iter()
         .filter(|it| networks.contains(&it.id.as_str()));
     let remedy = match shared.find(|it| it.free_addresses.is_some()) {
-        Some(network) => format!(
-            "connect {name} to that network; with Docker, on {} run: docker network connect {} {name}",
-            shown(host),
-            line(&network.name)
+        Some(network) => by_engine(
+            from[0],
+            &shown(host),
+            &format!("connect {name} to that network"),
+            &format!("network connect {} {name}", line(&network.name)),
         ),
         None => "connect both to a network of the cluster; for those, run: networkdb network ls"
             .to_owned(),

@@ -1,6 +1,7 @@
 //! Turns the observations of a check into its steps. Does no I/O.
 
 mod port;
+pub(super) mod remedy;
 #[cfg(test)]
 mod tests;
 mod way;
@@ -418,8 +419,11 @@ impl<'a> Observed<'a> {
             ),
             (health, _) => (
                 format!("{to} is {}", health.unwrap_or(Health::Starting)),
-                format!(
-                    "wait, or for its health checks, on {host} run: docker inspect --format '{{{{json .State.Health}}}}' {to}"
+                remedy::by_engine(
+                    path.to,
+                    &host,
+                    "wait, or look at its health checks",
+                    &format!("inspect --format '{{{{json .State.Health}}}}' {to}"),
                 ),
             ),
         };

@@ -18,7 +18,8 @@ pub(crate) use self::agent::{
 };
 pub(crate) use self::cluster::{CheckArgs, ListArgs, NodeAction, NodeArgs, PsArgs};
 pub(crate) use self::containers::{
-    AttachArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RunArgs,
+    AttachArgs, CniArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RemoveEngineArgs,
+    RunArgs,
 };
 pub(crate) use self::host::{AddArgs, KeyAction, KeyArgs, UpArgs};
 pub(crate) use self::networks::{
@@ -116,7 +117,7 @@ pub(crate) enum Command {
     /// Write man pages and shell completions to a directory
     #[command(hide = true)]
     Manual(ManualArgs),
-    /// Show the container engines of this host, or take the networks of the cluster back from them
+    /// Show the container engines of this host, connect a runtime of CNI, or take the networks of the cluster back
     ///
     /// `networkdb up` connects the engines that it finds, and those that are installed later. Exit codes: 0 done; 1 refused, nothing has
     /// changed; 2 wrong usage; 3 agent not reachable.

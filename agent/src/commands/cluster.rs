@@ -114,6 +114,7 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
             it.addresses(),
             or_dash(it.container.service.as_ref()),
             or_dash(it.container.health),
+            or_dash(it.container.engine.as_ref()),
         ]
     });
     print_table(
@@ -124,6 +125,7 @@ async fn list_containers(client: &Client, args: &PsArgs) -> Result<()> {
             "ADDRESS",
             "SERVICE",
             "HEALTH",
+            "ENGINE",
         ],
         rows,
     );

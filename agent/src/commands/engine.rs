@@ -1,12 +1,18 @@
-//! `networkdb engine`: shows and disconnects the container engines of this host.
+//! `networkdb engine`: shows, connects and disconnects the container engines of this host.
 
 use std::process::ExitCode;
 
 use agent::api::engines::{Engine, EngineState, Engines};
-use anyhow::{Result, bail};
-use diagnostic::ClientError;
+use agent::api::networks::NetworkDetails;
+use agent::api::plugins::PluginEngine;
+use anyhow::{Result, bail, ensure};
+use diagnostic::{Client, ClientError, ServerAddr};
 
-use crate::commands::args::EngineAction;
+use super::host::check_root;
+use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
+use crate::engines::podman::service::{is_own_host, program};
+use crate::plugin::cni::config;
+use crate::plugin::{SOCKET, links};
 use crate::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
@@ -14,33 +20,124 @@ const EXIT_NO_ANSWER: u8 = 3;
 
 /// Runs the command.
 pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
-    let (EngineAction::Status(args) | EngineAction::Remove(args)) = action;
-    let client = args.client()?;
-    let done = match action {
-        EngineAction::Status(_) => agent::call(&client, &Engines::get()).await.map(print),
-        EngineAction::Remove(_) => agent::call(&client, &Engines::remove()).await.map(|()| {
-            print_line("The engines of this host have no networks of the cluster. `networkdb up` gives them back.");
-        }),
+    let client = match action {
+        EngineAction::Status(server) | EngineAction::Remove(RemoveEngineArgs { server, .. }) => {
+            server.client()?
+        }
+        EngineAction::Cni(_) => Client::new(ServerAddr::Unix(SOCKET.into())),
     };
-    match done {
+    let done = match action {
+        EngineAction::Status(server) => status(&client, server.agent.is_none()).await,
+        EngineAction::Remove(args) => remove(&client, args).await,
+        EngineAction::Cni(args) => configure_cni(&client, args).await,
+    };
+    match done.map_err(anyhow::Error::downcast::<ClientError>) {
         Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(ClientError::Refused(problem)) => bail!("{problem}"),
-        Err(error) => {
+        Err(Err(error)) => Err(error),
+        Err(Ok(ClientError::Refused(problem))) => bail!("{problem}"),
+        Err(Ok(error)) => {
             print_error(&agent::describe(&client, &error.into()));
             Ok(ExitCode::from(EXIT_NO_ANSWER))
         }
     }
 }
 
-fn print(found: Engines) {
+async fn status(client: &Client, is_local: bool) -> Result<()> {
+    let found = agent::call(client, &Engines::get()).await?;
     if found.engines.is_empty() {
         print_line(
-            "No container engine runs on this host. The agent looks for Docker at /run/docker.sock; rootless Docker is not supported.",
+            "No container engine is connected on this host. The agent looks for Docker at /run/docker.sock, and for podman; rootless \
+             engines are not supported.",
         );
     }
-    for engine in found.engines {
-        print_line(&describe(&engine));
+    found
+        .engines
+        .iter()
+        .for_each(|it| print_line(&describe(it)));
+    if is_local {
+        advise_cni(&found);
     }
+    Ok(())
+}
+
+/// Says how to connect a Podman that starts no plugins of netavark.
+pub(super) fn advise_cni(found: &Engines) {
+    let is_plugged = |engine: &Engine| {
+        [PluginEngine::Podman.name(), PluginEngine::Cni.name()].contains(&engine.name.as_str())
+    };
+    if program().is_some() && !found.engines.iter().any(is_plugged) {
+        print_line(
+            "This Podman is older than 4.5, or does not use netavark. It needs the network backend cni, and for each network: \
+             networkdb engine cni NETWORK",
+        );
+    }
+}
+
+async fn remove(client: &Client, args: &RemoveEngineArgs) -> Result<()> {
+    let engine = args.engine.as_deref().map(str::to_ascii_lowercase);
+    agent::call(
+        client,
+        &engine
+            .as_deref()
+            .map_or_else(Engines::remove, Engines::remove_one),
+    )
+    .await?;
+    let is_for_cni = engine
+        .as_ref()
+        .is_none_or(|it| it == PluginEngine::Cni.name());
+    if is_for_cni && args.server.agent.is_none() && is_own_host() && config::remove(None)? > 0 {
+        print_line("The CNI configurations are removed. `networkdb engine cni` writes them again.");
+    }
+    match engine.as_deref() {
+        Some("cni") => {}
+        Some(engine) => print_line(&format!(
+            "{engine} has no networks of the cluster. `networkdb up` gives them back."
+        )),
+        None => print_line(
+            "The engines of this host have no networks of the cluster. `networkdb up` gives them back.",
+        ),
+    }
+    Ok(())
+}
+
+/// Removes the files that make engines call this program, after the host has left.
+pub(super) fn remove_plugins() -> Result<()> {
+    if is_own_host() {
+        config::remove(None)?;
+    }
+    links::remove_for_podman()
+}
+
+async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
+    let network = args.network.as_str();
+    if args.print {
+        print_line(config::text(network).trim_end());
+        return Ok(());
+    }
+    check_root(&format!("engine cni {network}"))?;
+    if args.remove {
+        // A runtime cannot remove a container without the configuration of its network.
+        let endpoints = agent::call(client, &PluginEngine::Cni.endpoints())
+            .await?
+            .endpoints;
+        if let Some(user) = endpoints.iter().find(|it| it.engine_network == network) {
+            bail!("container {} uses the network", user.endpoint.name);
+        }
+        ensure!(
+            config::remove(Some(network))? > 0,
+            "there is no CNI configuration of ours for {network}"
+        );
+        print_line(&format!("The CNI configuration of {network} is removed."));
+        return Ok(());
+    }
+    let found = agent::call(client, &NetworkDetails::get(network)).await?;
+    let (file, is_first) = config::write(found.definition.name.as_str(), args.default)?;
+    let effect = match is_first {
+        true => "It is the default network of containerd and of a kubelet.",
+        false => "The default network is unchanged.",
+    };
+    print_line(&format!("Wrote {}. {effect}", file.display()));
+    Ok(())
 }
 
 /// Describes an engine in one line.

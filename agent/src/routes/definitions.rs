@@ -149,12 +149,20 @@ async fn create_network(
     }
     let mut details = with_warnings(&all.definitions, &created.definition, unstored).await?;
     details.warnings.extend(details.lacks(&wanted));
+    settle_podman(&all.host, Some(new.name.as_str())).await;
     if is_for_swarm && let Ok(docker) = all.host.docker() {
         details
             .warnings
             .extend(docker.await_swarm(&created.definition).await);
     }
     Ok((reply::<_, NetworkDetails>(created).0, Json(details)))
+}
+
+/// Waits until Podman follows the cluster. It takes longer than a script needs for its next command.
+async fn settle_podman(host: &HostEndpoints, except: Option<&str>) {
+    if let Ok(plugged) = host.plugged() {
+        plugged.podman.settle(except).await;
+    }
 }
 
 /// Refuses to return a plain network for a request of an encrypted one.
@@ -323,11 +331,13 @@ async fn remove_network(
                 // Its last container may have been removed a moment ago.
                 docker.settle().await;
             }
+            settle_podman(&all.host, None).await;
             match remove_when_left(&all.definitions, &path.network).await {
                 // The cluster has lost the network, and the disk is a finding.
                 Err(ChangeError::Write(WriteError::NotStored { .. })) => {}
                 removed => removed.map_err(change_problem)?,
             }
+            settle_podman(&all.host, None).await;
         }
     }
     Ok(StatusCode::NO_CONTENT)

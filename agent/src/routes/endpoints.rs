@@ -88,7 +88,14 @@ impl HostEndpoints {
             // It would connect the containers again.
             docker.pause().await;
         }
+        let podman = self.plugged()?.podman;
+        podman.pause().await;
         let cleared = controller.clear().await.map_err(detach_problem);
+        if cleared.is_err() {
+            podman.connect().await?;
+        } else if let Err(error) = podman.remove().await {
+            warn!(%error, "cannot remove the networks from Podman");
+        }
         match docker {
             Some(docker) if cleared.is_err() => docker.connect().await?,
             Some(docker) => {
@@ -213,7 +220,7 @@ async fn join_service(
         )
     };
     let endpoint = found.ok_or_else(|| Problem::unknown_endpoint(missing()))?;
-    if endpoint.is_of_engine {
+    if endpoint.engine().is_some() {
         return Err(Problem::shape(
             "a container of an engine joins with the label networkdb.service",
         ));
@@ -223,7 +230,7 @@ async fn join_service(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn attach_problem(error: AttachError) -> Problem {
+pub(super) fn attach_problem(error: AttachError) -> Problem {
     match error {
         AttachError::NoNetwork(_) => Problem::undefined(error),
         AttachError::Network(error) => change_problem(error),
@@ -231,7 +238,7 @@ fn attach_problem(error: AttachError) -> Problem {
         AttachError::Exists { .. } | AttachError::Attached(_) | AttachError::PortTaken { .. } => {
             Problem::address_taken(error)
         }
-        AttachError::NoPorts(_) => Problem::shape(error),
+        AttachError::NoPorts(_) | AttachError::Request(_) => Problem::shape(error),
         AttachError::Namespace { .. }
         | AttachError::HostNamespace(_)
         | AttachError::OwnNamespace(_) => Problem::namespace(error),
@@ -257,7 +264,7 @@ fn create_problem(error: CreateError) -> Problem {
     }
 }
 
-fn detach_problem(error: DetachError) -> Problem {
+pub(super) fn detach_problem(error: DetachError) -> Problem {
     match error {
         DetachError::InUse(_) => Problem::network_in_use(error),
         DetachError::Missing(error) => Problem::unknown_endpoint(error),

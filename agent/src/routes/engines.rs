@@ -1,18 +1,40 @@
 //! `/v1/engines`: the container engines of this host.
 
 use agent::api::engines::Engines;
+use agent::api::plugins::PluginEngine;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
-use diagnostic::api::{Json, OpenApiRouter, Problem, no_query};
+use diagnostic::api::{Json, OpenApiRouter, PathParams, Problem, no_query};
+use serde::Deserialize;
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
 use crate::containers::HostEndpoints;
+
+/// Name of an engine.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum EngineName {
+    Docker,
+    Podman,
+    Cni,
+}
+
+/// Path parameters of an engine.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct EnginePath {
+    /// Name of the engine.
+    #[param(inline)]
+    engine: EngineName,
+}
 
 /// Returns all endpoints with their part of the document.
 pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list, connect, remove))
+        .routes(routes!(remove_one))
         .route_layer(from_fn(no_query))
         .with_state(host.clone())
 }
@@ -23,8 +45,12 @@ pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn list(State(host): State<HostEndpoints>) -> Result<Json<Engines>, Problem> {
-    let docker = host.docker()?.status().await;
-    let engines = docker.into_iter().collect();
+    let (docker, plugged) = (host.docker()?, host.plugged()?);
+    let (docker, podman) = tokio::join!(docker.status(), plugged.podman.status());
+    let engines = [docker, podman, plugged.status_of_cni()]
+        .into_iter()
+        .flatten()
+        .collect();
     Ok(Json(Engines { engines }))
 }
 
@@ -37,6 +63,9 @@ async fn list(State(host): State<HostEndpoints>) -> Result<Json<Engines>, Proble
 ))]
 async fn connect(State(host): State<HostEndpoints>) -> Result<StatusCode, Problem> {
     host.docker()?.connect().await?;
+    let podman = host.plugged()?.podman;
+    podman.connect().await?;
+    podman.settle(None).await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -48,10 +77,58 @@ async fn connect(State(host): State<HostEndpoints>) -> Result<StatusCode, Proble
     (status = 409, description = "Containers use the networks, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove(State(host): State<HostEndpoints>) -> Result<StatusCode, Problem> {
-    let docker = host.docker()?;
-    if let Err(error) = docker.remove().await {
-        docker.connect().await?;
-        return Err(Problem::in_use(format!("{error:#}")));
+    remove_from(
+        &host,
+        &[EngineName::Docker, EngineName::Podman, EngineName::Cni],
+    )
+    .await
+}
+
+/// Removes the networks of the cluster from one engine of this host.
+#[utoipa::path(delete, path = "/v1/engines/{engine}", tag = "engines", operation_id = "removeEngine", params(EnginePath), responses(
+    (status = 204, description = "The engine has no networks of the cluster."),
+    (status = 404, description = "There is no such engine.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Containers use the networks, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn remove_one(
+    State(host): State<HostEndpoints>,
+    PathParams(of): PathParams<EnginePath>,
+) -> Result<StatusCode, Problem> {
+    remove_from(&host, &[of.engine]).await
+}
+
+/// Removes the networks from all of some engines, or gives them back.
+async fn remove_from(host: &HostEndpoints, engines: &[EngineName]) -> Result<StatusCode, Problem> {
+    let (docker, plugged) = (host.docker()?, host.plugged()?);
+    let [of_docker, of_podman, of_cni] =
+        [EngineName::Docker, EngineName::Podman, EngineName::Cni].map(|it| engines.contains(&it));
+    if let Some(user) = plugged
+        .endpoints(PluginEngine::Cni)
+        .first()
+        .filter(|_| of_cni)
+    {
+        return Err(Problem::in_use(format!(
+            "container {} of CNI uses a network",
+            user.name
+        )));
     }
-    Ok(StatusCode::NO_CONTENT)
+    let removed = async {
+        if of_docker {
+            docker.remove().await?;
+        }
+        if of_podman {
+            plugged.podman.remove().await?;
+        }
+        anyhow::Ok(())
+    };
+    let Err(error) = removed.await else {
+        return Ok(StatusCode::NO_CONTENT);
+    };
+    if of_docker {
+        docker.connect().await?;
+    }
+    if of_podman {
+        plugged.podman.connect().await?;
+    }
+    Err(Problem::in_use(format!("{error:#}")))
 }

@@ -88,10 +88,7 @@ impl Report {
 }
 
 fn containers(host: &HostEndpoints, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
-    let (docker, services) = (
-        host.docker().ok(),
-        LazyCell::new(|| cluster::services(&host.db)),
-    );
+    let services = LazyCell::new(|| cluster::services(&host.db));
     let is_checked = |endpoint: &Endpoint| {
         let mut own = services.iter().filter(|it| it.network == endpoint.network);
         own.any(|it| Some(&it.name) == endpoint.service() && it.options().check.is_some())
@@ -104,8 +101,8 @@ fn containers(host: &HostEndpoints, endpoints: &[Endpoint]) -> Vec<ClusterContai
         container.aliases = endpoint.further_names().map(str::to_owned).collect();
         container.ports = endpoint.ports.iter().map(ToString::to_string).collect();
         container.service = endpoint.service().map(ToString::to_string);
-        let docker = docker.as_ref().filter(|_| endpoint.is_of_engine);
-        container.health = match docker.and_then(|it| it.health(&container.name)) {
+        container.engine = endpoint.engine().map(str::to_owned);
+        container.health = match host.health(endpoint) {
             _ if endpoint.is_ready() => Some(Health::Ready),
             Some(engine::Health::Starting) => Some(Health::Starting),
             Some(engine::Health::Unhealthy) => Some(Health::Unhealthy),

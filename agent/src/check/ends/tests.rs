@@ -16,6 +16,7 @@ pub(in crate::check) fn cluster() -> Cluster {
         let mut it = ClusterContainer::default();
         (it.name, it.node, it.network) = (words[0].clone(), words[1].clone(), words[2].clone());
         it.addresses = vec![[10, 0, 0, number].into()];
+        it.engine = Some("podman".to_owned());
         it.service = words.get(3).cloned();
         it.health = it.service.as_ref().map(|_| Health::Ready);
         cluster.containers.push(it);
@@ -117,7 +118,7 @@ fn names_mean_what_they_mean_to_a_container() {
         (
             "client",
             "postgres",
-            "in common; connect client to that network; with Docker, on \"host1\" run: docker network connect db client",
+            "in common; connect client to that network; on \"host1\" run: podman network connect db client",
         ),
     ] {
         let found = found(&cluster(), from, to);

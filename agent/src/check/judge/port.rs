@@ -6,7 +6,7 @@ use agent::api::check::Step;
 use agent::api::cluster::Health;
 use overlay_sync::record::Protocol;
 
-use super::{Judged, Observed, Path, listed, ok, skipped};
+use super::{Judged, Observed, Path, listed, ok, remedy, skipped};
 use crate::check::probe::{Connected, Side};
 use crate::names::shown;
 
@@ -26,7 +26,8 @@ impl<'a> Observed<'a> {
         let (step, to, ip) = (Step::Port, path.to, path.addresses[1]);
         let ([_, side], name, host) = (self.sides(step, path)?, &to.name, shown(self.host(to)));
         if to.health == Some(Health::Paused) {
-            let remedy = format!("on {host} run: docker unpause {name}");
+            let remedy =
+                remedy::by_engine(to, &host, "let it continue", &format!("unpause {name}"));
             return self.fail(step, to, format!("{name} is paused"), &remedy);
         }
         let all = listed(
@@ -37,7 +38,7 @@ impl<'a> Observed<'a> {
             "it listens on {}",
             if all.is_empty() { "no port" } else { &all }
         );
-        let start = format!("start the server; with Docker, on {host} run: docker logs {name}");
+        let start = remedy::by_engine(to, &host, "start the server", &format!("logs {name}"));
         let Some((protocol, port)) = path.port else {
             return match self.way.service {
                 Some(_) => self.fail(step, to, format!("{name} listens on no port"), &start),

@@ -81,9 +81,11 @@ impl<'a> Observed<'a> {
                     Some(_) => continue,
                 },
             };
-            let remedy = format!(
-                "undo the change in the container, or restart it; with Docker, on {} run: docker restart {name}",
-                shown(self.host(ends[at]))
+            let remedy = super::remedy::by_engine(
+                ends[at],
+                &shown(self.host(ends[at])),
+                "undo the change in the container, or restart it",
+                &format!("restart {name}"),
             );
             return self.fail(step, ends[at], text, &remedy);
         }

@@ -90,6 +90,35 @@ pub(crate) enum EngineAction {
     Status(ServerArgs),
     /// Remove the networks of the cluster from the engines. The cluster keeps them
     ///
-    /// Refused while containers of the engines use the networks.
-    Remove(ServerArgs),
+    /// Refused while containers of the engines use the networks. For CNI, removes the files that `engine cni` has written.
+    Remove(RemoveEngineArgs),
+    /// Write the CNI configuration of a network to /etc/cni/net.d, for containerd and Podman 4
+    ///
+    /// Also links this program into /opt/cni/bin. The default network of a runtime changes only with --default.
+    Cni(CniArgs),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RemoveEngineArgs {
+    /// Only this engine
+    #[arg(value_parser = ["docker", "podman", "cni"], ignore_case = true)]
+    pub(crate) engine: Option<String>,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct CniArgs {
+    /// Name of the network
+    #[arg(value_parser = name)]
+    pub(crate) network: Name,
+    /// Make it the first file, whose network `ctr run --cni` and a kubelet give to each container
+    #[arg(long, group = "how")]
+    pub(crate) default: bool,
+    /// Print the configuration, and change nothing
+    #[arg(long, group = "how")]
+    pub(crate) print: bool,
+    /// Remove the configuration
+    #[arg(long, group = "how")]
+    pub(crate) remove: bool,
 }

@@ -19,6 +19,7 @@ use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
 use self::home::Home;
+pub(crate) use self::service::installed_program;
 use self::token::JoinToken;
 pub(crate) use self::up::up;
 use crate::print_line;
@@ -58,10 +59,11 @@ pub(crate) fn remove() -> Result<()> {
     }
     service::stop(&home)?;
     service::remove()?;
+    super::engine::remove_plugins()?;
     home.remove()
 }
 
-fn check_root(command: &str) -> Result<()> {
+pub(super) fn check_root(command: &str) -> Result<()> {
     if geteuid().is_root() {
         return Ok(());
     }

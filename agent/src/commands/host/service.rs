@@ -25,7 +25,7 @@ const SYSTEMD: &str = "/run/systemd/system";
 const AGENT_UNIT: &str = "networkdb.service";
 
 /// The units. The Debian package has the same. Sockets start all services but that of the agent.
-const UNITS: [(&str, &str); 6] = [
+const UNITS: [(&str, &str); 8] = [
     (
         AGENT_UNIT,
         include_str!("../../../systemd/networkdb.service"),
@@ -49,6 +49,14 @@ const UNITS: [(&str, &str); 6] = [
     (
         "networkdb-wireguard.service",
         include_str!("../../../systemd/networkdb-wireguard.service"),
+    ),
+    (
+        "networkdb-podman.socket",
+        include_str!("../../../systemd/networkdb-podman.socket"),
+    ),
+    (
+        "networkdb-podman.service",
+        include_str!("../../../systemd/networkdb-podman.service"),
     ),
 ];
 
@@ -284,13 +292,26 @@ fn is_absent(error: &io::Error) -> bool {
     [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind())
 }
 
+/// Returns the path of this program, or of the copy that its units run.
+pub(crate) fn installed_program() -> Result<PathBuf> {
+    let own = std::env::current_exe().context("cannot find this program")?;
+    Ok(if !is_installed(&own) && is_written() {
+        PROGRAM.into()
+    } else {
+        own
+    })
+}
+
+fn is_installed(program: &Path) -> bool {
+    PROGRAMS
+        .iter()
+        .any(|dir| program.parent() == Some(dir.as_ref()))
+}
+
 /// Returns the path under which systemd finds this program. Copies it there if necessary.
 fn install_program() -> Result<PathBuf> {
     let own = std::env::current_exe().context("cannot find this program")?;
-    if own
-        .parent()
-        .is_some_and(|dir| PROGRAMS.iter().any(|it| dir == Path::new(it)))
-    {
+    if is_installed(&own) {
         return Ok(own);
     }
     let new = Path::new(PROGRAM).with_extension("new");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use agent::api::Status;
 use agent::api::endpoints::AttachedEndpoints;
-use agent::api::engines::Engines;
+use agent::api::engines::{EngineState, Engines};
 use anyhow::{Context as _, Result, bail, ensure};
 use diagnostic::ClientError;
 use diagnostic::api::{Members, Node, StateName};
@@ -20,6 +20,8 @@ use super::token::JoinToken;
 use super::{check_root, encryption, print_token, token_input};
 use crate::address::{Address, Choice, HostView, Stored, no_address};
 use crate::commands::args::UpArgs;
+use crate::engines::podman;
+use crate::plugin::links;
 use crate::{print_error, print_line};
 
 /// Longest wait for the agent to start, and then for another member.
@@ -249,18 +251,30 @@ pub(super) async fn describe_address(home: &Home) -> Result<String> {
 
 /// Gives the networks of the cluster to the container engines of this host.
 pub(super) async fn connect_engines(home: &Home) {
+    if let Err(error) = links::add_for_podman()
+        && podman::service::program().is_some()
+    {
+        print_error(&format!("Podman cannot use the networks: {error:#}"));
+    }
     let client = home.client();
     let connected = async {
         client.call(&Engines::connect()).await?;
         client.call(&Engines::get()).await
     };
     match connected.await {
-        Ok(found) => found.engines.iter().for_each(|engine| {
-            let name = &engine.name;
-            print_line(&format!(
-                "Found {name}: its containers can use the networks of the cluster."
-            ));
-        }),
+        Ok(found) => {
+            for engine in found
+                .engines
+                .iter()
+                .filter(|it| it.state == EngineState::Connected)
+            {
+                let name = &engine.name;
+                print_line(&format!(
+                    "Found {name}: its containers can use the networks of the cluster."
+                ));
+            }
+            crate::commands::engine::advise_cni(&found);
+        }
         Err(error) => print_error(&format!(
             "container engines cannot use the networks: {error:#}"
         )),

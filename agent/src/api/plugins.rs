@@ -1,0 +1,152 @@
+//! Resources below `/v1/engines/{engine}`, and the requests of the plugins for Podman and CNI.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use diagnostic::{Call, Method};
+use ipnet::IpNet;
+use libnetwork::controller::PublishedPort;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::endpoints::{AttachedEndpoint, ranges};
+
+/// An engine that starts a plugin for each container.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum PluginEngine {
+    /// Podman with netavark.
+    Podman,
+    /// Any runtime of CNI.
+    Cni,
+}
+
+/// A container to connect.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NewPluggedEndpoint {
+    /// Id or name of the network.
+    pub network: String,
+    /// Its name in the engine.
+    pub engine_network: String,
+    /// Its IPv4 subnet in the engine, if the engine has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub subnet: Option<IpNet>,
+    /// Network namespace of the container, an absolute path.
+    #[schema(value_type = String)]
+    pub netns: PathBuf,
+    /// Name of the container, then its other names.
+    #[serde(default)]
+    pub names: Vec<String>,
+    /// Certain addresses, at most one of each family.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub ips: Vec<IpAddr>,
+    /// A certain MAC address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
+    /// Ports of the host that lead to the container, such as `8080:80/tcp`.
+    #[serde(default, deserialize_with = "ranges")]
+    #[schema(value_type = Vec<String>)]
+    pub ports: Vec<PublishedPort>,
+    /// Labels of the container. Those for services count.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+}
+
+/// The endpoints that the plugin of an engine has requested.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct PluggedEndpoints {
+    /// The endpoints, sorted by network and name.
+    pub endpoints: Vec<PluggedEndpoint>,
+}
+
+/// An endpoint that a plugin has requested.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct PluggedEndpoint {
+    /// The endpoint.
+    #[serde(flatten)]
+    pub endpoint: AttachedEndpoint,
+    /// Id of the container in the engine.
+    pub container: String,
+    /// Name of the network in the engine.
+    pub engine_network: String,
+}
+
+/// Answer to the announcement of a network.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct AnnouncedNetwork {
+    /// An IPv4 subnet that it can have; absent if none is left.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, required = false, nullable = false)]
+    pub free_subnet: Option<IpNet>,
+}
+
+impl PluginEngine {
+    /// Returns its name.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Podman => "podman",
+            Self::Cni => "cni",
+        }
+    }
+
+    /// Requests its endpoints.
+    #[must_use]
+    pub fn endpoints(self) -> Call<PluggedEndpoints> {
+        Call::get(&["engines", self.name(), "endpoints"])
+    }
+
+    /// Requests an interface for a container.
+    #[must_use]
+    pub fn plug(
+        self,
+        container: &str,
+        interface: &str,
+        new: &NewPluggedEndpoint,
+    ) -> Call<AttachedEndpoint> {
+        let path = ["engines", self.name(), "endpoints", container, interface];
+        Call::new(Method::PUT, &path).with_body(new)
+    }
+
+    /// Requests to remove an interface of a container.
+    #[must_use]
+    pub fn unplug(self, container: &str, interface: &str) -> Call<()> {
+        Call::new(
+            Method::DELETE,
+            &["engines", self.name(), "endpoints", container, interface],
+        )
+    }
+}
+
+impl PluggedEndpoint {
+    /// Describes an endpoint, `None` if no plugin has requested it.
+    #[must_use]
+    pub fn new(
+        endpoint: libnetwork::controller::Endpoint,
+        controller: &libnetwork::Controller,
+    ) -> Option<Self> {
+        let plug = endpoint.plug()?.clone();
+        Some(Self {
+            endpoint: AttachedEndpoint::new(endpoint, controller),
+            container: plug.container,
+            engine_network: plug.network,
+        })
+    }
+}
+
+impl AnnouncedNetwork {
+    /// Announces that a user is creating a network in Podman.
+    #[must_use]
+    pub fn post(name: &str) -> Call<Self> {
+        Call::new(Method::POST, &["engines", "podman", "networks", name])
+    }
+}

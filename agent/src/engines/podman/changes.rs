@@ -1,0 +1,82 @@
+//! Notices changes in Podman.
+//!
+//! Its events need a running service, and there is none for the start of a stop. So the files of Podman are watched as well. Both
+//! are only hints: the API says what has changed.
+
+use std::convert::Infallible;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::net::unix::pipe::Receiver;
+use tokio::time::sleep;
+
+use super::service::{API, SETTINGS, SOCKET, Store};
+
+/// Pause after the stream of events has ended.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// The files of Podman's networks and databases.
+#[derive(Debug)]
+pub(super) struct Files(Receiver);
+
+impl Files {
+    pub(super) fn new() -> io::Result<Self> {
+        let file = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        // It is read like a pipe.
+        Receiver::from_owned_fd_unchecked(file).map(Self)
+    }
+
+    /// Watches those that exist.
+    pub(super) fn watch(&self, store: &Store) {
+        let networks = Path::new(SETTINGS).join("networks");
+        let databases = [&store.graph_root, &store.run_root]
+            .map(|dir| [dir.join("db.sql"), dir.join("libpod/bolt_state.db")]);
+        let files = databases
+            .into_iter()
+            .flatten()
+            .map(|it| (it, WatchFlags::MODIFY));
+        for (path, flags) in files.chain([(
+            networks,
+            WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE,
+        )]) {
+            // Podman has only one of the databases, and periodic readings find what is missed.
+            inotify::add_watch(&self.0, path, flags).unwrap_or_default();
+        }
+    }
+
+    /// Waits for a change.
+    pub(super) async fn changed(&self) -> io::Result<()> {
+        loop {
+            self.0.readable().await?;
+            match self.0.try_read(&mut [0; 4096]) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                read => return read.map(drop),
+            }
+        }
+    }
+}
+
+/// Calls `changed` for each event. This keeps the service running.
+pub(super) async fn follow_events(changed: impl Fn()) -> Infallible {
+    loop {
+        // The next reading reports a service that does not answer.
+        drop(read_events(&changed).await);
+        sleep(PAUSE).await;
+    }
+}
+
+async fn read_events(changed: &impl Fn()) -> io::Result<()> {
+    let mut stream = UnixStream::connect(SOCKET).await?;
+    stream
+        .write_all(format!("GET {API}/events HTTP/1.0\r\n\r\n").as_bytes())
+        .await?;
+    let mut buffer = [0; 4096];
+    while stream.read(&mut buffer).await? > 0 {
+        changed();
+    }
+    Ok(())
+}

@@ -1,0 +1,376 @@
+//! Podman as an engine of the reconciler.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use diagnostic::Method;
+use libnetwork::NetworkDefinition;
+use libnetwork::cluster::Definitions;
+use libnetwork::engine::{Engine, EngineError, Settings, Snapshot, SwarmChange};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until};
+use tracing::warn;
+
+use super::changes::{Files, follow_events};
+use super::describe::{self, Inspected, Listed};
+use super::network::{DRIVER, Network};
+use super::service::{self, Info, SETTINGS, get, send};
+
+/// Interval between two full readings while containers run on our networks, and otherwise.
+const PERIODS: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(600)];
+
+/// After a reading that found no change, hints wait for this multiple of its duration, up to a limit. Each health check is a hint.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Time for which the removal of a network is reported.
+const REMOVED_MAX: Duration = Duration::from_secs(30);
+
+/// The API of this host's Podman.
+#[derive(Debug)]
+pub(super) struct Client {
+    definitions: Definitions,
+    /// With the time at which the program was installed.
+    info: tokio::sync::Mutex<Option<(Option<SystemTime>, Info)>>,
+    reading: tokio::sync::Mutex<Reading>,
+    wanted: Mutex<Wanted>,
+    changed: Notify,
+    /// True while the events of Podman matter.
+    is_busy: watch::Sender<bool>,
+    files: Option<Files>,
+}
+
+/// The last answers of Podman.
+#[derive(Debug, Default)]
+struct Reading {
+    networks: Vec<Network>,
+    listed: Vec<Listed>,
+    inspected: BTreeMap<String, Inspected>,
+    /// Networks that a user has removed, by id, with their names and the time.
+    removed: BTreeMap<String, (String, Instant)>,
+    /// Time of the last full reading.
+    refreshed: Option<Instant>,
+}
+
+/// Reasons for the next reading.
+#[derive(Debug, Default)]
+struct Wanted {
+    /// Its time.
+    due: Option<Instant>,
+    /// End of the pause for hints.
+    resume: Option<Instant>,
+    /// Containers to inspect again.
+    stale: BTreeSet<String>,
+    /// Networks that users have created anew. The removal of the earlier ones has had its effect.
+    renewed: BTreeMap<String, Instant>,
+}
+
+impl Client {
+    pub(super) fn new(definitions: &Definitions, is_watching: bool) -> Self {
+        let files = is_watching.then(Files::new).transpose();
+        let files = files.inspect_err(|error| warn!(%error, "changes in Podman are noticed late"));
+        Self {
+            definitions: definitions.clone(),
+            info: tokio::sync::Mutex::default(),
+            reading: tokio::sync::Mutex::default(),
+            wanted: Mutex::default(),
+            changed: Notify::new(),
+            is_busy: watch::Sender::new(false),
+            files: files.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the facts about Podman, `None` if this host has none that starts plugins.
+    pub(super) async fn info(&self) -> Result<Option<Info>, EngineError> {
+        let Some(program) = service::program() else {
+            return Ok(None);
+        };
+        let installed = program.metadata().and_then(|it| it.modified()).ok();
+        let mut known = self.info.lock().await;
+        if known.as_ref().is_none_or(|(time, _)| *time != installed) {
+            *known = Some((installed, get("/info").await?.unwrap_or_default()));
+        }
+        Ok(known
+            .clone()
+            .map(|(_, info)| info)
+            .filter(Info::has_plugins))
+    }
+
+    /// Makes the next snapshot a new one. It also inspects a container again.
+    pub(super) fn invalidate(&self, container: Option<&str>) {
+        let mut wanted = self.wanted.lock();
+        wanted.due = Some(now());
+        wanted.stale.extend(container.map(str::to_owned));
+        self.changed.notify_one();
+    }
+
+    /// Notes that a user is creating a network.
+    pub(super) fn renew(&self, name: &str) {
+        self.wanted.lock().renewed.insert(name.to_owned(), now());
+        self.invalidate(None);
+    }
+
+    /// Returns true if a user has begun to create a network a moment ago.
+    pub(super) fn is_renewed(&self, name: &str) -> bool {
+        self.wanted
+            .lock()
+            .renewed
+            .get(name)
+            .is_some_and(|time| now() - *time < REMOVED_MAX)
+    }
+
+    fn hint(&self) {
+        let mut wanted = self.wanted.lock();
+        wanted.due = wanted.due.or(wanted.resume).or_else(|| Some(now()));
+        self.changed.notify_one();
+    }
+
+    /// Turns the changes of Podman into hints.
+    pub(super) async fn follow(&self) {
+        let of_files = async {
+            while let Some(files) = &self.files
+                && files.changed().await.is_ok()
+            {
+                self.hint();
+            }
+        };
+        let of_events = async {
+            let mut is_busy = self.is_busy.subscribe();
+            while is_busy.wait_for(|it| *it).await.is_ok() {
+                tokio::select! {
+                    _ = follow_events(|| self.hint()) => {}
+                    _ = is_busy.changed() => {}
+                }
+            }
+        };
+        tokio::join!(of_files, of_events);
+    }
+
+    /// Reads the networks and containers if that is due.
+    async fn update(&self, reading: &mut Reading, info: &Info) -> Result<(), EngineError> {
+        let (began, period) = (now(), PERIODS[usize::from(!*self.is_busy.borrow())]);
+        let is_full = reading.refreshed.is_none_or(|time| began - time >= period);
+        {
+            let mut wanted = self.wanted.lock();
+            if !is_full && wanted.due.is_none_or(|due| due > began) {
+                return Ok(());
+            }
+            let stale = std::mem::take(&mut wanted.stale);
+            reading
+                .inspected
+                .retain(|id, _| !is_full && !stale.contains(id));
+            (wanted.due, wanted.resume) = (None, None);
+            wanted
+                .renewed
+                .retain(|_, time| began - *time < 2 * REMOVED_MAX);
+        }
+        // After an error or a cancellation, the next reading is a full one.
+        let refreshed = reading.refreshed.take().filter(|_| !is_full);
+        // Podman creates the directory of its networks now.
+        let networks = get("/networks/json").await?.unwrap_or_default();
+        self.files.iter().for_each(|it| it.watch(&info.store));
+        let has_other_networks = reading.set_networks(networks, began);
+        let has_other_containers = reading.read_containers().await?;
+        reading.refreshed = refreshed.or(Some(began));
+        if !has_other_networks && !has_other_containers {
+            let resume = now() + ((now() - began) * PAUSE_FACTOR).min(PAUSE_MAX);
+            self.wanted.lock().resume = Some(resume);
+        }
+        let is_busy = reading
+            .listed
+            .iter()
+            .any(|it| it.is_running() && (reading.is_ours(it) || !it.status.is_empty()));
+        self.is_busy
+            .send_if_modified(|it| std::mem::replace(it, is_busy) != is_busy);
+        Ok(())
+    }
+
+    async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<Option<Bytes>, EngineError> {
+        let answer = send(method, path, body).await;
+        self.invalidate(None);
+        answer
+    }
+
+    async fn create(&self, name: &str, network: &NetworkDefinition) -> Result<String, EngineError> {
+        let copy = Network::copy(name, &network.id(), &Settings::from(network));
+        let body = serde_json::to_vec(&copy).expect("texts are JSON");
+        let created = self
+            .change(Method::POST, "/networks/create", body.into())
+            .await?;
+        let created = serde_json::from_slice::<Network>(&created.unwrap_or_default());
+        Ok(created
+            .map_err(|error| EngineError::NoAnswer(error.to_string()))?
+            .id)
+    }
+}
+
+impl Reading {
+    /// Returns true if they differ from the last ones.
+    fn set_networks(&mut self, networks: Vec<Network>, now: Instant) -> bool {
+        let earlier = std::mem::replace(&mut self.networks, networks);
+        let is_listed =
+            |all: &[Network], network: &Network| all.iter().any(|it| it.id == network.id);
+        // Without their directory they were lost, not removed.
+        let has_files = Path::new(SETTINGS).join("networks").exists();
+        let gone = earlier
+            .iter()
+            .filter(|it| has_files && !is_listed(&self.networks, it));
+        self.removed
+            .extend(gone.map(|it| (it.id.clone(), (it.name.clone(), now))));
+        earlier.len() != self.networks.len()
+            || !self.networks.iter().all(|it| is_listed(&earlier, it))
+    }
+
+    /// Lists the containers, and inspects those that are in our networks or next to one that is. Returns true if one has changed.
+    async fn read_containers(&mut self) -> Result<bool, EngineError> {
+        let listed: Vec<Listed> = get("/containers/json?all=true").await?.unwrap_or_default();
+        let earlier = std::mem::replace(&mut self.listed, listed);
+        let key = |it: &Listed| {
+            (
+                it.id.clone(),
+                it.pid,
+                BTreeSet::from_iter(it.networks.clone()),
+            )
+        };
+        let kept: BTreeSet<_> = earlier.iter().map(key).collect();
+        let kept: BTreeSet<_> = self
+            .listed
+            .iter()
+            .filter(|it| kept.contains(&key(it)))
+            .map(|it| &it.id)
+            .collect();
+        self.inspected.retain(|id, _| kept.contains(id));
+        let shared: BTreeSet<_> = self
+            .listed
+            .iter()
+            .filter(|it| self.is_ours(it))
+            .flat_map(|it| &it.networks)
+            .collect();
+        for container in &self.listed {
+            let matters = container.networks.iter().any(|it| shared.contains(it));
+            if matters
+                && !self.inspected.contains_key(&container.id)
+                && let Some(found) = get(&format!("/containers/{}/json", container.id)).await?
+            {
+                self.inspected.insert(container.id.clone(), found);
+            }
+        }
+        // Their order varies.
+        self.listed.iter_mut().for_each(|it| it.networks.sort());
+        Ok(earlier != self.listed)
+    }
+
+    fn is_ours(&self, container: &Listed) -> bool {
+        self.networks
+            .iter()
+            .any(|it| it.driver == DRIVER && container.networks.contains(&it.name))
+    }
+}
+
+#[async_trait]
+impl Engine for Client {
+    fn name(&self) -> &str {
+        "podman"
+    }
+
+    async fn observe(&self, _refresh: bool) -> Result<Option<Snapshot>, EngineError> {
+        let info = match service::has_plugin() {
+            true => self.info().await,
+            false => Ok(None),
+        };
+        let Ok(Some(info)) = info else {
+            self.wanted.lock().due = None;
+            self.reading.lock().await.refreshed = None;
+            return info.map(|_| None);
+        };
+        let mut reading = self.reading.lock().await;
+        self.update(&mut reading, &info).await?;
+        let is_recent = |(name, time): &(String, Instant)| {
+            now() - *time < REMOVED_MAX && !self.is_renewed(name)
+        };
+        reading.removed.retain(|_, it| is_recent(it));
+        let (known, mut snapshot) = (self.definitions.known_networks(), Snapshot::default());
+        snapshot.has_plugin = true;
+        snapshot.networks = reading
+            .networks
+            .iter()
+            .map(|it| describe::network(it, &known))
+            .collect();
+        snapshot.containers = describe::containers(&reading.listed, &reading.inspected);
+        snapshot.removed = reading.removed.keys().cloned().collect();
+        Ok(Some(snapshot))
+    }
+
+    async fn changed(&self) {
+        loop {
+            let due = self.wanted.lock().due;
+            let until_due = async {
+                match due {
+                    Some(due) => sleep_until(due).await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                () = until_due => return,
+                () = self.changed.notified() => {}
+            }
+        }
+    }
+
+    async fn create_network(&self, network: &NetworkDefinition) -> Result<String, EngineError> {
+        self.create(&network.local_name(), network).await
+    }
+
+    async fn remove_network(&self, network: &str) -> Result<(), EngineError> {
+        self.change(
+            Method::DELETE,
+            &format!("/networks/{network}"),
+            Bytes::new(),
+        )
+        .await
+        .map(drop)
+    }
+
+    async fn start_container(&self, container: &str) -> Result<(), EngineError> {
+        let started = send(
+            Method::POST,
+            &format!("/containers/{container}/start"),
+            Bytes::new(),
+        )
+        .await;
+        self.invalidate(Some(container));
+        started.map(drop)
+    }
+
+    async fn reconnect(&self, _container: &str, _network_name: &str) -> Result<(), EngineError> {
+        // Its containers know a network by name.
+        Ok(())
+    }
+
+    async fn change_swarm(&self, change: &SwarmChange) -> Result<(), EngineError> {
+        if let SwarmChange::CreateStandIn(network) = change
+            && let Some(swarm) = network.swarm()
+        {
+            return self.create(swarm.name.as_str(), network).await.map(drop);
+        }
+        Err(EngineError::Refused("Podman has no swarm".to_owned()))
+    }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one place at which this adapter reads the clock"
+)]
+fn now() -> Instant {
+    Instant::now()
+}

@@ -1,0 +1,279 @@
+//! Converts the containers of Podman's API into those of the reconciler. A pod is one container, because it has one namespace.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use libnetwork::engine::{self, Attachment, Container, Health, Settings};
+use libnetwork::services::LABEL_PREFIX;
+use libnetwork::{NetworkDefinition, Networks};
+use serde::Deserialize;
+
+use super::network::{DRIVER, Network, PortMapping, or_default};
+use crate::plugin::NO_AGENT;
+
+/// A container in Podman's list.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Listed {
+    pub(super) id: String,
+    #[serde(deserialize_with = "or_default")]
+    names: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) networks: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    labels: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_default")]
+    ports: Vec<PortMapping>,
+    pod: String,
+    pod_name: String,
+    /// It holds the namespace of its pod.
+    is_infra: bool,
+    pub(super) pid: i64,
+    state: String,
+    /// Its health.
+    pub(super) status: String,
+}
+
+/// What only the inspection of a container shows.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Inspected {
+    state: State,
+    network_settings: NetworkSettings,
+    host_config: HostConfig,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct State {
+    error: String,
+    stopped_by_user: bool,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct NetworkSettings {
+    sandbox_key: PathBuf,
+    #[serde(deserialize_with = "or_default")]
+    networks: BTreeMap<String, Connection>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Connection {
+    #[serde(rename = "IPAddress")]
+    address: String,
+    #[serde(rename = "GlobalIPv6Address")]
+    ipv6_address: String,
+    #[serde(rename = "MacAddress")]
+    mac: String,
+    #[serde(rename = "Aliases", deserialize_with = "or_default")]
+    aliases: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct HostConfig {
+    #[serde(deserialize_with = "or_default")]
+    dns: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    restart_policy: RestartPolicy,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct RestartPolicy {
+    name: String,
+}
+
+impl Listed {
+    /// Returns true if it has its network namespace.
+    pub(super) fn is_running(&self) -> bool {
+        ["initialized", "running", "paused", "stopping"].contains(&self.state.as_str())
+    }
+
+    fn health(&self) -> Option<Health> {
+        match (self.state.as_str(), self.status.as_str()) {
+            ("paused", _) => Some(Health::Paused),
+            ("initialized" | "created", _) | ("running", "starting") => Some(Health::Starting),
+            ("running", "healthy") => Some(Health::Healthy),
+            ("running", "unhealthy") => Some(Health::Unhealthy),
+            ("running", _) => None,
+            _ => Some(Health::Stopping),
+        }
+    }
+
+    /// Returns true if it uses the namespace of a pod.
+    fn is_member(&self) -> bool {
+        !self.pod.is_empty() && !self.is_infra && self.networks.is_empty()
+    }
+
+    fn own_labels(&self) -> impl Iterator<Item = (String, String)> {
+        let own = self
+            .labels
+            .iter()
+            .filter(|(key, _)| key.starts_with(LABEL_PREFIX));
+        own.map(|(key, value)| (key.clone(), value.clone()))
+    }
+}
+
+/// Describes a network.
+pub(super) fn network(found: &Network, known: &Networks) -> engine::Network {
+    let mut network = engine::Network::default();
+    (network.id, network.name) = (found.id.clone(), found.name.clone());
+    (network.is_ours, network.copy_of) = (found.driver == DRIVER, found.copy_of());
+    (network.settings, network.unsupported) = found.settings();
+    let is_it = |it: &&NetworkDefinition| {
+        it.subnets
+            .iter()
+            .eq(network.settings.subnets.iter().copied())
+    };
+    if let Some(definition) = known.iter().find(is_it) {
+        // Podman has no place for these. Nor does it need them, because the agent assigns the addresses.
+        let (own, hidden) = (
+            &mut network.settings.options,
+            Settings::from(definition).options,
+        );
+        (own.reserved, own.driver) = (hidden.reserved, hidden.driver);
+    }
+    let servers = found.subnets.iter().filter_map(|it| match it.gateway? {
+        IpAddr::V4(gateway) if found.dns_enabled => Some(gateway),
+        IpAddr::V4(_) | IpAddr::V6(_) => None,
+    });
+    network.name_servers = servers.collect();
+    network
+}
+
+/// Describes all containers and pods. `inspected` has the details of those that matter, by id.
+pub(super) fn containers(
+    all: &[Listed],
+    inspected: &BTreeMap<String, Inspected>,
+) -> Vec<Container> {
+    let none = Inspected::default();
+    let described = all.iter().filter(|it| !it.is_member()).map(|listed| {
+        let mut container = container(listed, inspected.get(&listed.id).unwrap_or(&none));
+        if listed.is_infra {
+            let members: Vec<_> = all
+                .iter()
+                .filter(|it| it.is_member() && it.pod == listed.pod)
+                .collect();
+            add_members(&mut container, &members);
+        }
+        container.health = container.health.filter(|_| container.is_running);
+        container.is_ready =
+            container.is_running && matches!(container.health, None | Some(Health::Healthy));
+        container
+    });
+    described.collect()
+}
+
+fn container(listed: &Listed, inspected: &Inspected) -> Container {
+    let Inspected {
+        state,
+        network_settings,
+        host_config,
+    } = inspected;
+    let mut container = Container::default();
+    container.id.clone_from(&listed.id);
+    container.name = match listed.is_infra {
+        true => listed.pod_name.clone(),
+        false => listed.names.first().cloned().unwrap_or_default(),
+    };
+    (container.is_running, container.health) = (listed.is_running(), listed.health());
+    container.labels = listed.own_labels().collect();
+    container.namespace = Some(network_settings.sandbox_key.clone()).filter(|it| it.is_absolute());
+    container.name_servers = host_config
+        .dns
+        .iter()
+        .filter_map(|it| it.parse().ok())
+        .collect();
+    let ports = listed.ports.iter().flat_map(PortMapping::texts);
+    container.ports = ports.filter_map(|it| it.parse().ok()).collect();
+    let has_policy = !["", "no"].contains(&host_config.restart_policy.name.as_str());
+    container.is_refused = has_policy
+        && !container.is_running
+        && !state.stopped_by_user
+        && state.error.contains(NO_AGENT);
+    for name in &listed.networks {
+        let found = network_settings
+            .networks
+            .get(name)
+            .cloned()
+            .unwrap_or_default();
+        let mut attachment = Attachment::default();
+        attachment.network_name.clone_from(name);
+        (attachment.address, attachment.ipv6_address) =
+            (found.address.parse().ok(), found.ipv6_address.parse().ok());
+        (attachment.mac, attachment.names) = (found.mac.parse().ok(), found.aliases);
+        container.attachments.push(attachment);
+    }
+    container
+}
+
+/// Gives a pod the labels of its members, and the health of those that serve: the ones with labels, or else all that run.
+fn add_members(pod: &mut Container, members: &[&Listed]) {
+    let has_labels = |it: &&&Listed| it.own_labels().next().is_some();
+    // `podman kube play` copies the labels of the pod to each member, also to one that has to end.
+    let adds_labels = |it: &&&Listed| has_labels(it) && pod.labels.is_empty();
+    let mut serving: Vec<_> = members.iter().filter(adds_labels).collect();
+    if serving.is_empty() {
+        serving = members.iter().filter(|it| it.is_running()).collect();
+    }
+    let of_members = serving.iter().filter_map(|it| it.health());
+    let health = pod
+        .health
+        .into_iter()
+        .chain(of_members)
+        .min_by_key(|it| *it == Health::Healthy);
+    pod.health = health.or(serving.is_empty().then_some(Health::Starting));
+    for (key, value) in members.iter().flat_map(|it| it.own_labels()) {
+        pod.labels.entry(key).or_insert(value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(labels: &Value, members: &[(&str, &str, &Value)]) -> Container {
+        let infra = json!({"Pod": "1", "PodName": "shop", "IsInfra": true, "State": "running", "Networks": ["app"], "Labels": labels});
+        let members = members.iter().map(|(state, health, labels)| json!({"Pod": "1", "State": state, "Status": health, "Labels": labels}));
+        let all: Vec<Listed> = serde_json::from_value(members.chain([infra]).collect()).unwrap();
+        let [pod] = containers(&all, &BTreeMap::new()).try_into().unwrap();
+        pod
+    }
+
+    #[test]
+    fn pod_is_ready_when_the_members_that_serve_are() {
+        let (web, none) = (
+            &json!({"networkdb.service": "web", "other": "x"}),
+            &Value::Null,
+        );
+        let of_member = pod(
+            none,
+            &[("running", "healthy", web), ("running", "unhealthy", none)],
+        );
+        assert_eq!(
+            (
+                of_member.name.as_str(),
+                of_member.labels.len(),
+                of_member.is_ready
+            ),
+            ("shop", 1, true)
+        );
+        assert!(!pod(none, &[("exited", "", web), ("running", "", none)]).is_ready);
+        assert!(
+            !pod(
+                web,
+                &[("running", "healthy", none), ("running", "unhealthy", none)]
+            )
+            .is_ready
+        );
+        assert!(!pod(web, &[("stopping", "healthy", none)]).is_ready);
+        assert!(!pod(web, &[]).is_ready);
+        assert!(pod(web, &[("exited", "", web), ("running", "", web)]).is_ready);
+    }
+}

@@ -1,0 +1,214 @@
+//! The plugin for the Container Network Interface, as containerd and Podman 4 call it. See the CNI specification 1.1.0.
+//!
+//! | module | |
+//! |---|---|
+//! | `request` | reads the environment and the configuration, and writes the result |
+//! | `containerd` | finds the name and the labels of a container of `ctr` or `nerdctl` |
+//! | `config` | writes the files that make a runtime call the plugin |
+
+pub(crate) mod config;
+mod containerd;
+mod request;
+
+use agent::api::networks::NetworkDetails;
+use agent::api::plugins::PluginEngine;
+use overlay_sync::kernel::container::Namespace;
+use serde_json::{Value, json};
+
+use self::request::{Config, Target};
+use super::{
+    ANSWER_MAX, Failure, WORK_MAX, await_agent, block_on, call, parse, read_input, require_root,
+    unplug,
+};
+use crate::engines::plugged::Note;
+
+const ENGINE: PluginEngine = PluginEngine::Cni;
+
+/// Versions of the specification that the plugin follows, oldest first.
+const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", NEWEST];
+pub(crate) const NEWEST: &str = "1.1.0";
+
+/// Codes of errors. Those from 100 on are our own.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Code {
+    Version = 1,
+    UnknownContainer = 3,
+    Environment = 4,
+    Io = 5,
+    Decoding = 6,
+    Config = 7,
+    TryAgain = 11,
+    Unavailable = 50,
+    Refused = 100,
+    Differs = 101,
+}
+
+/// An error with its message.
+#[derive(Debug)]
+struct Error(Code, String);
+
+impl Code {
+    fn with(self, text: impl Into<String>) -> Error {
+        Error(self, text.into())
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::NoAgent(text) | Failure::Refused(503, text) => Code::TryAgain.with(text),
+            Failure::Refused(404 | 422, text) => Code::Config.with(text),
+            Failure::Refused(_, text) => Code::Refused.with(text),
+        }
+    }
+}
+
+/// Performs the command of the environment, and returns what to print.
+pub(super) fn run() -> Result<Value, Value> {
+    let mut version = NEWEST.to_owned();
+    let done = block_on(perform(&mut version)).unwrap_or_else(|error| Err(Code::Io.with(error)));
+    done.map_err(
+        |Error(code, text)| json!({"cniVersion": version, "code": code as u32, "msg": text}),
+    )
+}
+
+/// Performs the command. Sets the version of the answer as soon as it is known.
+async fn perform(version: &mut String) -> Result<Value, Error> {
+    let command = std::env::var("CNI_COMMAND").unwrap_or_default();
+    let oldest = match command.as_str() {
+        "ADD" | "DEL" | "VERSION" => VERSIONS[0],
+        "CHECK" => "0.4.0",
+        "STATUS" | "GC" => "1.1.0",
+        _ => {
+            return Err(Code::Environment
+                .with("CNI_COMMAND must be ADD, DEL, CHECK, STATUS, GC or VERSION"));
+        }
+    };
+    let input = read_input().map_err(|error| Code::Io.with(error))?;
+    let json = parse::<Value>(&input).map_err(|error| Code::Decoding.with(error));
+    let asked = json.as_ref().ok().and_then(|it| it["cniVersion"].as_str());
+    let known = VERSIONS.into_iter().find(|it| Some(*it) == asked);
+    known.unwrap_or(NEWEST).clone_into(version);
+    if command == "VERSION" {
+        return Ok(json!({"cniVersion": asked.unwrap_or(NEWEST), "supportedVersions": VERSIONS}));
+    }
+    if !json?.is_object() {
+        return Err(Code::Decoding.with("the request is not a JSON object"));
+    }
+    if known.is_none_or(|known| known < oldest) {
+        return Err(Code::Version.with(format!(
+            "cniVersion: {command} needs a version from {oldest} to {NEWEST}"
+        )));
+    }
+    if command == "DEL" {
+        // It must succeed also with a configuration that ADD has refused.
+        return delete(Target::from_env(false)?).await;
+    }
+    let config: Config = parse(&input).map_err(|error| Code::Config.with(error))?;
+    match command.as_str() {
+        "ADD" => add(&config, &Target::from_env(true)?, version).await,
+        "CHECK" => check(&config, &Target::from_env(true)?).await,
+        "STATUS" => status(&config).await,
+        _ => collect_garbage(&config).await,
+    }
+}
+
+async fn add(config: &Config, target: &Target, version: &str) -> Result<Value, Error> {
+    require_root().map_err(|error| Code::Refused.with(error))?;
+    if !target.namespace.exists() {
+        return Err(Code::UnknownContainer.with("CNI_NETNS does not exist"));
+    }
+    let described = containerd::describe(target).await;
+    let new = config.endpoint(target, described)?;
+    await_agent(ENGINE).await?;
+    let endpoint = call(
+        &ENGINE.plug(&target.container, &target.interface, &new),
+        WORK_MAX,
+    )
+    .await?;
+    Ok(config.result(&endpoint, version))
+}
+
+async fn delete(target: Target) -> Result<Value, Error> {
+    // A rootless container has got no interface.
+    if require_root().is_ok() {
+        let Target {
+            container,
+            interface,
+            namespace,
+            ..
+        } = target;
+        let note = Note {
+            engine: ENGINE,
+            container,
+            interface,
+        };
+        unplug(note, &namespace)
+            .await
+            .map_err(|error| Code::Io.with(error))?;
+    }
+    Ok(Value::Null)
+}
+
+/// Compares the container with the result of ADD, and with what the agent has.
+async fn check(config: &Config, target: &Target) -> Result<Value, Error> {
+    let (endpoints, interface) = (await_agent(ENGINE).await?, &target.interface);
+    let found = endpoints
+        .iter()
+        .find(|it| it.container == target.container && it.endpoint.interface == *interface);
+    let found = found.ok_or_else(|| {
+        Code::UnknownContainer.with(format!(
+            "the agent knows no interface {interface} of the container"
+        ))
+    })?;
+    let namespace = Namespace::open(&target.namespace);
+    let mut namespace =
+        namespace.map_err(|error| Code::UnknownContainer.with(format!("CNI_NETNS: {error}")))?;
+    for address in found
+        .endpoint
+        .addresses
+        .iter()
+        .copied()
+        .chain(config.earlier_addresses(interface))
+    {
+        let state = namespace.interface_state(interface, address.addr());
+        let problem = match state.map_err(|error| Code::Io.with(error.to_string()))? {
+            None => "is missing".to_owned(),
+            Some(state) if !state.is_up => "is down".to_owned(),
+            Some(state) if !state.addresses.contains(&address.addr()) => {
+                format!("lacks the address {address}")
+            }
+            Some(_) => continue,
+        };
+        return Err(Code::Differs.with(format!("{interface} {problem}")));
+    }
+    Ok(Value::Null)
+}
+
+/// Fails if ADD would. Running containers do not need the agent, so the code is never 51.
+async fn status(config: &Config) -> Result<Value, Error> {
+    let unavailable = |failure: Failure| Code::Unavailable.with(failure);
+    call(&ENGINE.endpoints(), ANSWER_MAX)
+        .await
+        .map_err(unavailable)?;
+    call(&NetworkDetails::get(config.network()), ANSWER_MAX)
+        .await
+        .map_err(unavailable)?;
+    Ok(Value::Null)
+}
+
+/// Removes the endpoints of this configuration that the runtime does not list.
+async fn collect_garbage(config: &Config) -> Result<Value, Error> {
+    let valid = config.valid_attachments()?;
+    let mut result = Ok(Value::Null);
+    for found in await_agent(ENGINE).await? {
+        let key = (found.container.as_str(), found.endpoint.interface.as_str());
+        if found.engine_network == config.name && !valid.contains(&key) {
+            result = call(&ENGINE.unplug(key.0, key.1), WORK_MAX)
+                .await
+                .map_err(Error::from)
+                .and(result);
+        }
+    }
+    result
+}

@@ -1,0 +1,185 @@
+//! The plugin for netavark, the network backend of Podman 4.5 and later.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::Path;
+
+use agent::api::definitions::NewNetwork;
+use agent::api::networks::NetworkRequest;
+use agent::api::plugins::{AnnouncedNetwork, NewPluggedEndpoint, PluginEngine};
+use ipnet::IpNet;
+use libnetwork::engine::Settings;
+use libnetwork::{Name, Subnets};
+use rand::TryRng as _;
+use rand::rngs::SysRng;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{
+    WORK_MAX, await_agent, block_on, call, parse, read_input, read_ports, require_root, unplug,
+};
+use crate::engines::plugged::Note;
+use crate::engines::podman::network::{Network, PortMapping, or_default};
+
+const ENGINE: PluginEngine = PluginEngine::Podman;
+
+/// The request of `setup` and `teardown`.
+#[derive(Debug, Deserialize)]
+struct Request {
+    container_id: String,
+    container_name: String,
+    #[serde(default, deserialize_with = "or_default")]
+    port_mappings: Vec<PortMapping>,
+    network: Network,
+    network_options: Options,
+}
+
+#[derive(Debug, Deserialize)]
+struct Options {
+    interface_name: String,
+    #[serde(default, deserialize_with = "or_default")]
+    aliases: Vec<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    static_ips: Vec<IpAddr>,
+    static_mac: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    options: BTreeMap<String, String>,
+}
+
+/// Performs a command, and returns what to print.
+pub(super) fn run(args: &[&str]) -> Result<Value, Value> {
+    let perform = async {
+        match args {
+            [] | ["info"] => {
+                Ok(json!({"version": env!("NETWORKDB_VERSION"), "api_version": "1.0.0"}))
+            }
+            ["create"] => create(parse(&read_input()?)?).await,
+            ["setup", namespace] => setup(parse(&read_input()?)?, namespace.as_ref()).await,
+            ["teardown", namespace] => teardown(parse(&read_input()?)?, namespace.as_ref()).await,
+            _ => Err(
+                "the commands of this plugin are create, setup NETNS, teardown NETNS and info"
+                    .to_owned(),
+            ),
+        }
+    };
+    block_on(perform)
+        .flatten()
+        .map_err(|error| json!({"error": error}))
+}
+
+/// Defines a network in the cluster, and returns its copy.
+async fn create(network: Network) -> Result<Value, String> {
+    require_root()?;
+    let (mut settings, refusal) = network.settings();
+    refusal.map_or(Ok(()), Err)?;
+    let id = match network.copy_of() {
+        // The agent is creating it.
+        Some(id) => id,
+        None => define(&network, &mut settings).await?,
+    };
+    let mut copy = Network::copy(&network.name, &id, &settings);
+    copy.id = network.id;
+    Ok(json!(copy))
+}
+
+/// Creates a network in the cluster. Returns its id, and puts what the cluster has chosen into the settings.
+async fn define(
+    network: &Network,
+    settings: &mut Settings,
+) -> Result<networkdb::NetworkId, String> {
+    let name = Name::try_from(network.name.clone()).map_err(|error| format!("name: {error}"))?;
+    await_agent(ENGINE).await?;
+    let announced = call(&AnnouncedNetwork::post(name.as_str()), WORK_MAX).await?;
+    let mut subnets = settings.subnets.clone();
+    if network.ipv6_enabled && subnets.iter().all(|it| it.addr().is_ipv4()) {
+        // A random unique local prefix (RFC 4193).
+        let random = SysRng.try_next_u64().map_err(|error| error.to_string())?;
+        subnets.push(IpNet::new_assert(
+            Ipv6Addr::from(0xfd << 120 | u128::from(random >> 8) << 64).into(),
+            64,
+        ));
+    }
+    if !subnets.is_empty() && settings.pool().is_none() {
+        subnets.push(announced.free_subnet.ok_or("no subnet is left")?);
+    }
+    let subnets = (!subnets.is_empty())
+        .then(|| Subnets::new(subnets))
+        .transpose();
+    let mut request = NetworkRequest::from(NewNetwork {
+        name,
+        driver: "overlay".to_owned(),
+        vni: None,
+        subnets: subnets.map_err(|error| error.to_string())?,
+        mtu: settings.mtu,
+        internal: settings.internal,
+        icc: true,
+        labels: settings.labels.clone(),
+    });
+    let options = &mut settings.options;
+    (request.ip_ranges, request.gateways) = (options.ranges.clone(), options.gateways.clone());
+    request.encrypted = options.encrypted;
+    let created = call(&request.create(), WORK_MAX).await?;
+    let defined = &created.definition;
+    if defined.internal != settings.internal {
+        return Err(format!(
+            "the cluster has a network {} with another value of --internal",
+            defined.name
+        ));
+    }
+    created
+        .warnings
+        .iter()
+        .for_each(|it| crate::print_error(it));
+    (options.ranges, options.gateways, options.encrypted) =
+        (created.ip_ranges, created.gateways, created.encrypted);
+    let defined = created.definition;
+    (settings.subnets, settings.mtu, settings.labels) =
+        (defined.subnets.into(), defined.mtu, defined.labels);
+    Ok(defined.id)
+}
+
+async fn setup(request: Request, namespace: &Path) -> Result<Value, String> {
+    require_root()?;
+    let (network, options) = (request.network, request.network_options);
+    if let Some(name) = options.options.keys().next() {
+        return Err(format!("the option {name:?} is not supported"));
+    }
+    let mut new = NewPluggedEndpoint::default();
+    new.subnet = network.settings().0.pool();
+    (new.network, new.engine_network) = (network.name.clone(), network.name);
+    new.names = [request.container_name]
+        .into_iter()
+        .chain(options.aliases)
+        .collect();
+    (new.netns, new.ips, new.mac) = (namespace.to_owned(), options.static_ips, options.static_mac);
+    new.ports = read_ports(request.port_mappings.iter().flat_map(PortMapping::texts))?;
+    await_agent(ENGINE).await?;
+    let endpoint = call(
+        &ENGINE.plug(&request.container_id, &options.interface_name, &new),
+        WORK_MAX,
+    )
+    .await?;
+    let subnets: Vec<_> = endpoint
+        .addresses
+        .iter()
+        .map(|it| json!({"ipnet": it}))
+        .collect();
+    Ok(json!({
+        "dns_search_domains": [],
+        "dns_server_ips": Vec::from_iter(endpoint.name_server),
+        "interfaces": {endpoint.interface: {"mac_address": endpoint.mac, "subnets": subnets}},
+    }))
+}
+
+async fn teardown(request: Request, namespace: &Path) -> Result<Value, String> {
+    // A rootless container has got no interface.
+    if require_root().is_ok() {
+        let note = Note {
+            engine: ENGINE,
+            container: request.container_id,
+            interface: request.network_options.interface_name,
+        };
+        unplug(note, namespace).await?;
+    }
+    Ok(Value::Null)
+}
