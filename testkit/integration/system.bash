@@ -1,13 +1,14 @@
 # Hosts with systemd, which have copies of the files of this machine. Changes outlive a reboot, until the host is removed.
 
-# Prepares a host: prepare_system HOST
+# Prepares a host. It can have other files, such as those of `.ci/debian`: prepare_system HOST [ROOT]
 prepare_system() {
     local dir=$BATS_FILE_TMPDIR/system$1
     mkdir -p "$dir"
+    echo "${2:-/}" >"$dir.root"
     # The layers of an overlay cannot contain each other, so the changes are in memory.
     unshare --mount bash -ec 'mount --make-rprivate /
         mount -t tmpfs tmpfs "$0"
-        mkdir "$0"/{changes,work,root,docker}
+        mkdir "$0"/{changes,work,root,docker,containers,containerd}
         echo $$ >"$0.pid"
         exec sleep infinity' "$dir" >"$dir.log" 2>&1 3>&- &
     eventually test -s "$dir.pid"
@@ -19,7 +20,7 @@ prepare_system() {
     system_files "$1" sh -c "rm -f etc/resolv.conf; echo nameserver $NAME_SERVER >etc/resolv.conf"
     # The units of Docker and containerd have the paths of their programs.
     # shellcheck disable=SC2016 # The inner shell expands it.
-    [ -z "${TESTKIT_DOCKER:-}" ] || system_files "$1" sh -ec 'cp --remove-destination "$0"/* usr/bin/
+    [[ -z ${TESTKIT_DOCKER:-} || -n ${2:-} ]] || system_files "$1" sh -ec 'cp --remove-destination "$0"/* usr/bin/
         mv usr/bin/dockerd usr/bin/docker-proxy usr/sbin/
         rm -f usr/local/bin/docker' "$TESTKIT_DOCKER"
 }
@@ -29,7 +30,7 @@ system_files() {
     local dir=$BATS_FILE_TMPDIR/system$1
     shift
     nsenter --mount -t "$(cat "$dir.pid")" -- unshare --mount bash -ec 'cd "$0"
-        mount -t overlay -o lowerdir=/,upperdir=changes,workdir=work overlay root
+        mount -t overlay -o "lowerdir=$(cat "$0.root"),upperdir=changes,workdir=work" overlay root
         cd root
         "$@"' "$dir" "$@"
 }
@@ -45,7 +46,7 @@ boot() {
         read -r pid _ </proc/self/stat
         echo 0 >"$2/cgroup.procs"
         cd "$0"
-        mount -t overlay -o lowerdir=/,upperdir=changes,workdir=work overlay root
+        mount -t overlay -o "lowerdir=$(cat "$0.root"),upperdir=changes,workdir=work" overlay root
         cd root
         mount -t sysfs sysfs sys
         mount -t proc proc proc
@@ -57,8 +58,13 @@ boot() {
         cp -a /dev/{null,zero,full,random,urandom,tty,ptmx} dev/
         mkdir dev/net
         mknod -m 666 dev/net/tun c 10 200
-        mkdir -p var/lib/docker
-        mount --bind "$0/docker" var/lib/docker
+        # The kernel puts no overlay on an overlay.
+        for engine in docker containers containerd; do
+            mount --mkdir --bind "$0/$engine" "var/lib/$engine"
+        done
+        # Podman cleans up after a reboot.
+        cat proc/sys/kernel/random/uuid >"$0/boot"
+        mount --bind "$0/boot" proc/sys/kernel/random/boot_id
         hostname "host$1"
         hostname >etc/hostname
         echo "$pid" >"$0.system"

@@ -1,0 +1,277 @@
+# Docker on host 1, Podman 5 on host 2 and containerd on host 3. The last two run systemd.
+
+load helpers
+load engine
+load system
+load podman
+
+HOST2=10.77.0.12
+
+setup_file() {
+    export HOSTS
+    testkit hosts up "$HOSTS" --hosts 3 >/dev/null
+    start_engine 1
+    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted}
+    at 1 networkdb network create --subnet 10.60.0.0/24 app
+    local host
+    for host in 2 3; do
+        start_podman $host
+        copy_program $host
+        in_system $host sh -c "$(at 1 networkdb token)" >"$BATS_FILE_TMPDIR/up$host"
+    done
+    start_containerd 3
+    eventually at 1 docker network inspect app
+}
+
+teardown_file() {
+    at 1 networkdb leave --force
+    stop_engines 1
+    remove_systems 2 3
+    testkit hosts down "$HOSTS"
+}
+
+teardown() {
+    [ -n "${BATS_TEST_COMPLETED:-}" ] || in_system 2 sh -c 'networkdb status; journalctl -o cat -n 30 -u networkdb' || true
+    podman pod rm --all --force >/dev/null
+    podman rm --all --force >/dev/null
+    at 1 docker ps -aq | xargs -r nsenter -t "$(cat "$BATS_FILE_TMPDIR/engine1/pid")" --all docker rm -f >/dev/null
+}
+
+podman() {
+    in_system 2 podman "$@"
+}
+
+# Succeeds if a command prints a text: prints TEXT COMMAND...
+prints() {
+    local printed
+    printed=$("${@:2}") || return
+    [ "$printed" = "$1" ] || { echo "expected '$1', got '$printed'"; return 1; }
+}
+
+# Prints the page that a container of Podman gets: fetch CONTAINER ADDRESS
+fetch() {
+    podman exec "$1" wget -qO- -T 2 "http://$2"
+}
+
+# Prints the containers that the cluster has, with their engines.
+listed() {
+    at 1 networkdb ps | awk 'NR > 1 { print $1 ":" $NF }' | sort -u | xargs
+}
+
+# Prints the containers that answer the requests of a Docker container for a name: answers NAME
+answers() {
+    at 1 docker run --rm --network app box sh -c "for i in 1 2 3 4 5 6 7 8 9; do wget -qO- -T 2 http://$1; done" | sort -u | xargs
+}
+
+@test "containers of three engines find each other by name, and serve one service" {
+    grep 'Found podman' "$BATS_FILE_TMPDIR/up2"
+    at 1 docker run -d --name d1 --network app --label networkdb.service=web box sh -c "$(server d1)"
+    podman run -d --name p1 --network app --label networkdb.service=web --label networkdb.publish=8000:80 box sh -c "$(server p1)"
+    in_system 3 networkdb engine cni app --default
+    in_system 3 ctr run -d --cni --label networkdb.service=web --rootfs /srv/box c1 /bin/sh -c "$(server c1)"
+    for name in d1 p1 c1; do
+        eventually prints $name at 1 docker exec d1 wget -qO- "http://$name"
+        prints $name fetch p1 $name
+        prints $name in_system 3 ctr task exec --exec-id "$name" c1 /bin/wget -qO- "http://$name"
+    done
+    eventually prints 'c1 d1 p1' answers web
+    eventually on 3 curl -fs -m 2 127.0.0.1:8000
+    prints 'c1:cni d1:docker p1:podman' listed
+    at 1 networkdb check p1 c1:80
+    at 1 networkdb check c1 web:80
+    in_system 2 networkdb engine status | grep -x 'podman 5.*: connected; networks: 1, endpoints: 1'
+    in_system 3 networkdb engine status | grep -x 'cni 1.1.0: connected; networks: 1, endpoints: 1'
+    eventually at 1 networkdb status --all
+
+    fails_with 'container c1 of CNI' in_system 3 networkdb engine remove
+    # ctr sends no DEL for a detached container.
+    in_system 3 ctr task rm --force c1
+    in_system 3 ctr container rm c1
+    eventually prints 'd1:docker p1:podman' listed
+}
+
+@test "aliases, fixed addresses and published ports work from the first instruction" {
+    podman run -d --name one --network app --network-alias first --ip 10.60.0.77 --mac-address 02:42:aa:bb:cc:dd \
+        -p 8080-8081:80-81 -p 127.0.0.1:8090:80 box sh -c "$(server one)"
+    eventually prints one on 1 curl -s -m 2 "$HOST2:8080"
+    prints one on 2 curl -s -m 2 127.0.0.1:8090
+    run ! on 1 curl -s -m 2 "$HOST2:8090"
+    prints 'one one one' podman run --rm --network app box sh -c 'echo $(for it in first one.app 10.60.0.77; do wget -qO- $it; done)'
+    podman run --rm --network app box ping -c 1 "$NAME_SERVER"
+    prints 02:42:aa:bb:cc:dd podman exec one cat /sys/class/net/eth0/address
+    fails_with 10.60.0.77 podman run --rm --network app --ip 10.60.0.77 box sleep 0
+    fails_with 10.9.9.9 podman run --rm --network app --ip 10.9.9.9 box sleep 0
+    fails_with 8080 podman run --rm --network app -p 8080:80 box sleep 0
+    podman network reload one
+    podman restart one
+    eventually prints one on 1 curl -s -m 2 "$HOST2:8080"
+    prints one answers first
+    podman rm -f one
+    run ! on 1 curl -s -m 2 "$HOST2:8080"
+    prints '' listed
+}
+
+@test "podman network create defines a network of the cluster, and rm removes it" {
+    podman network create -d networkdb --ipv6 --label team=red -o mtu=1300 made
+    at 1 networkdb network inspect made | grep -E 'fd.*/64'
+    eventually at 1 docker network inspect made
+    prints 1300 podman run --rm --network made box cat /sys/class/net/eth0/mtu
+    for round in 1 2 3; do
+        podman network rm made
+        podman network create -d networkdb --subnet 10.61.0.0/24 --ip-range "10.61.0.$((round * 64))/26" made
+        podman run --rm --network made box cat /etc/hosts | grep -E "^10\.61\.0\.($((round * 64))|$((round * 64 + 1)))\s"
+    done
+    fails_with overlap podman network create -d networkdb --subnet 10.60.0.0/25 clash
+    fails_with 'is not supported' podman network create -d networkdb -o vlan=5 clash
+
+    # A stopped container keeps it.
+    podman create --name stopped --network made box sleep 1000
+    fails_with attached in_system 2 networkdb network rm made
+    podman rm stopped
+    podman network rm made
+    eventually lacks_network made at 1
+    eventually at 1 networkdb status --all
+}
+
+@test "a container is in several networks, also in a bridge of Podman" {
+    in_system 2 networkdb network create --internal back
+    podman network create own
+    podman run -d --name front --network app box sh -c "$(server front)"
+    podman run -d --name db --network back box sh -c "$(server db)"
+    podman run -d --name cache --network own --network-alias memo box sh -c "$(server cache)"
+    # Podman orders the name servers at random.
+    for _ in 1 2 3 4; do
+        prints 'memo: cache db front' podman run --rm --network app,back,own box sh -c 'echo memo: $(for it in memo db front; do wget -qO- $it; done)'
+    done
+    podman run -d --name both --network app,back -p 8082:80 box sh -c "$(server both)"
+    eventually prints both on 1 curl -s -m 2 "$HOST2:8082"
+    podman run -d --name mixed --network app,own -p 8083:80 box sh -c "$(server mixed)"
+    eventually prints mixed on 1 curl -s -m 2 "$HOST2:8083"
+
+    fails_with 'bad address' fetch front db
+    podman network connect --alias late back front
+    prints db fetch front db
+    prints front fetch db late
+    podman network disconnect back front
+    fails_with 'bad address' fetch front db
+    podman network connect app cache
+    prints front fetch cache front
+    podman network disconnect app cache
+    prints cache fetch cache memo
+    fails_with unreachable podman exec db ping -c 1 "$NAME_SERVER"
+    eventually in_system 2 networkdb status
+    podman rm --all --force
+    podman network rm own back
+}
+
+@test "a pod is one container, and gets requests while it is healthy" {
+    podman pod create --name shop --network app -p 8084:80
+    podman run -d --pod shop --name server --label networkdb.service=store --health-cmd 'cat /well' --health-interval disable \
+        --health-retries 1 box sh -c "$(server shop)"
+    eventually prints shop answers shop
+    prints shop on 1 curl -s -m 2 "$HOST2:8084"
+    eventually fails_with 'is starting' at 1 networkdb check shop store:80
+    podman exec server sh -c ': >/well'
+    podman healthcheck run server
+    eventually prints shop answers store
+    podman pause server
+    eventually fails_with 'podman unpause' at 1 networkdb check shop store:80
+    podman unpause server
+    prints shop:podman listed
+}
+
+@test "a container that is being stopped gets no new requests" {
+    podman run -d --name slow --network app --label networkdb.service=late --stop-signal TERM box sh -c "trap '' TERM; $(server slow) & wait"
+    eventually prints slow answers late
+    podman stop --time 60 slow 3>&- &
+    eventually at 1 sh -c 'networkdb ps | grep "slow.*stopping"'
+    podman kill slow
+    wait $!
+}
+
+@test "without the agent a start fails, a removal succeeds, and nothing leaks" {
+    in_system 2 networkdb network create second
+    for state in stopped hung; do
+        podman run -d --name gone --network app -p 8085:80 box sleep 1000
+        podman run -d --name stays --network app,second box sleep 1000
+        case $state in
+            stopped) in_system 2 systemctl stop networkdb ;;
+            hung) in_system 2 systemctl kill --signal STOP networkdb ;;
+        esac
+        start=$EPOCHREALTIME
+        fails_with 'the networkdb agent of this host does not answer' podman run --rm --network app box sleep 0
+        echo "# $state: podman run failed after $(((${EPOCHREALTIME/./} - ${start/./}) / 1000)) ms" >&3
+        podman rm -f gone
+        podman network disconnect second stays
+        prints 2 podman exec stays sh -c 'set -- /sys/class/net/eth* /sys/class/net/gw*; echo $#'
+        podman exec stays ping -c 1 stays
+        in_system 2 sh -c 'systemctl kill --signal CONT networkdb 2>/dev/null; systemctl start networkdb'
+        eventually prints stays:podman listed
+        eventually prints_no second at 1 networkdb ps
+        eventually prints_no 8085 in_system 2 nft list ruleset
+        podman rm -f stays
+        prints '' in_system 2 sh -c 'ls /run/networkdb/unplugged; ip -o link show type veth | grep " nd" || true'
+    done
+    in_system 2 networkdb network rm second
+    run -1 podman network exists second
+}
+
+@test "running containers are taken back after a loss of state" {
+    podman run -d --name kept --network app:interface_name=lan0 --network-alias old -p 8086:80 box sh -c "$(server kept)"
+    in_system 2 sh -c 'systemctl stop networkdb && cd /var/lib/networkdb && cp -a . /root/backup && systemctl start networkdb'
+    podman run -d --name newer --network app -p 8087:80 box sh -c "$(server newer)"
+    in_system 2 sh -c 'systemctl stop networkdb && rm -r /var/lib/networkdb && mv /root/backup /var/lib/networkdb && systemctl start networkdb'
+    eventually prints 'kept:podman newer:podman' listed
+    eventually prints newer fetch kept newer
+    eventually prints kept fetch newer old
+    eventually prints newer on 1 curl -s -m 2 "$HOST2:8087"
+    podman exec newer ping -c 1 "$NAME_SERVER"
+    eventually in_system 2 networkdb status
+}
+
+@test "rootless Podman is refused" {
+    in_system 2 useradd --create-home user
+    fails_with 'rootless containers cannot use' in_system 2 runuser -u user -- /usr/local/libexec/netavark/networkdb create <<<'{"name": "x"}'
+}
+
+@test "the plugins answer by their protocols" {
+    in_system 3 networkdb network create --subnet 10.62.0.0/24 --subnet fd00:62::/64 dual
+    in_system 3 python3 - <"$BATS_TEST_DIRNAME/plugins.py"
+    in_system 3 networkdb engine cni dual --remove
+    in_system 3 networkdb network rm dual
+}
+
+@test "Quadlet units return after a reboot, also if the agent is late" {
+    in_system 2 sh -c 'mkdir -p /etc/containers/systemd; cat >/etc/containers/systemd/site.container' <<END
+[Container]
+Image=localhost/box
+ContainerName=site
+Network=app
+Label=networkdb.service=sites
+Exec=sh -c "$(server site)"
+[Install]
+WantedBy=multi-user.target
+END
+    in_system 2 sh -c 'mkdir /etc/systemd/system/networkdb.service.d
+        printf "[Service]\nExecStartPre=/bin/sleep 3\n" >/etc/systemd/system/networkdb.service.d/late.conf'
+    power_off 2
+    boot 2
+    eventually prints site answers sites
+    in_system 2 sh -c 'systemctl stop site; rm -r /etc/containers/systemd/site.container /etc/systemd/system/networkdb.service.d'
+}
+
+@test "engine remove and leave take everything back" {
+    podman run -d --name user --network app box sleep 1000
+    fails_with 'network app' in_system 2 networkdb engine remove podman
+    podman rm -f user
+    in_system 2 networkdb engine remove podman
+    run -1 podman network exists app
+    in_system 2 networkdb engine status | grep 'podman.*not connected'
+    in_system 2 networkdb up
+    podman network exists app
+    for host in 2 3; do
+        in_system $host networkdb leave
+        run -1 in_system $host podman network exists app
+        prints '' in_system $host find /etc/cni /opt /usr/lib/cni /usr/local/libexec /etc/systemd /run -xdev -name '*networkdb*' -not -type d
+    done
+}
