@@ -12,11 +12,11 @@ def shell(command):
     return subprocess.run(command, shell=True, check=True, capture_output=True, text=True).stdout
 
 
-def call(args, request, **variables):
+def call(command_line, request, **variables):
     """Returns the exit code and the JSON that a plugin prints."""
     text = request if isinstance(request, str) else json.dumps(request)
     variables = {f"CNI_{name.upper()}": value for name, value in variables.items()}
-    done = subprocess.run(args, input=text, env=variables, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command_line, input=text, env=variables, capture_output=True, text=True, timeout=60)
     return done.returncode, json.loads(done.stdout) if done.stdout else None
 
 
@@ -27,15 +27,15 @@ def cni(command, container="a", config=None, **variables):
     return call([CNI], config, command=command, **variables)
 
 
-def succeeds(*args, **variables):
-    status, answer = cni(*args, **variables)
-    assert status == 0, (args, answer)
+def succeeds(*words, **variables):
+    status, answer = cni(*words, **variables)
+    assert status == 0, (words, answer)
     return answer
 
 
-def fails(code, text, *args, **variables):
-    status, answer = cni(*args, **variables)
-    assert status == 1 and answer["code"] == code and text in answer["msg"] and answer["cniVersion"], (args, variables, answer)
+def fails(code, text, *words, **variables):
+    status, answer = cni(*words, **variables)
+    assert status == 1 and answer["code"] == code and text in answer["msg"] and answer["cniVersion"], (words, variables, answer)
 
 
 def containers():

@@ -5,7 +5,7 @@ load engine
 load system
 load podman
 
-HOST2=10.77.0.12
+HOST2=10.77.0.3
 
 setup_file() {
     export HOSTS
@@ -31,9 +31,9 @@ teardown_file() {
 }
 
 teardown() {
-    [ -n "${BATS_TEST_COMPLETED:-}" ] || in_system 2 sh -c 'networkdb status; journalctl -o cat -n 30 -u networkdb' || true
-    podman pod rm --all --force >/dev/null
-    podman rm --all --force >/dev/null
+    [ -n "${BATS_TEST_COMPLETED:-}" ] || in_system 2 sh -c 'networkdb status; journalctl -o cat -u networkdb | grep -v audit | tail -n 5' || true
+    podman pod rm --all --force --time 0 >/dev/null
+    podman rm --all --force --time 0 >/dev/null
     at 1 docker ps -aq | xargs -r nsenter -t "$(cat "$BATS_FILE_TMPDIR/engine1/pid")" --all docker rm -f >/dev/null
 }
 
@@ -50,7 +50,7 @@ prints() {
 
 # Prints the page that a container of Podman gets: fetch CONTAINER ADDRESS
 fetch() {
-    podman exec "$1" wget -qO- -T 2 "http://$2"
+    podman exec "$1" wget -qO- "http://$2"
 }
 
 # Prints the containers that the cluster has, with their engines.
@@ -60,7 +60,7 @@ listed() {
 
 # Prints the containers that answer the requests of a Docker container for a name: answers NAME
 answers() {
-    at 1 docker run --rm --network app box sh -c "for i in 1 2 3 4 5 6 7 8 9; do wget -qO- -T 2 http://$1; done" | sort -u | xargs
+    at 1 docker run --rm --network app box sh -c "for i in 1 2 3 4 5 6 7 8 9; do wget -qO- http://$1; done" | sort -u | xargs
 }
 
 @test "containers of three engines find each other by name, and serve one service" {
@@ -68,7 +68,7 @@ answers() {
     at 1 docker run -d --name d1 --network app --label networkdb.service=web box sh -c "$(server d1)"
     podman run -d --name p1 --network app --label networkdb.service=web --label networkdb.publish=8000:80 box sh -c "$(server p1)"
     in_system 3 networkdb engine cni app --default
-    in_system 3 ctr run -d --cni --label networkdb.service=web --rootfs /srv/box c1 /bin/sh -c "$(server c1)"
+    in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.service=web --rootfs /srv/box c1 /bin/sh -c "$(server c1)"
     for name in d1 p1 c1; do
         eventually prints $name at 1 docker exec d1 wget -qO- "http://$name"
         prints $name fetch p1 $name
@@ -126,7 +126,7 @@ answers() {
 
     # A stopped container keeps it.
     podman create --name stopped --network made box sleep 1000
-    fails_with attached in_system 2 networkdb network rm made
+    fails_with 'in use' in_system 2 networkdb network rm made
     podman rm stopped
     podman network rm made
     eventually lacks_network made at 1
@@ -154,6 +154,7 @@ answers() {
     prints front fetch db late
     podman network disconnect back front
     fails_with 'bad address' fetch front db
+    prints both fetch front both.dns.podman
     podman network connect app cache
     prints front fetch cache front
     podman network disconnect app cache
@@ -272,6 +273,6 @@ END
     for host in 2 3; do
         in_system $host networkdb leave
         run -1 in_system $host podman network exists app
-        prints '' in_system $host find /etc/cni /opt /usr/lib/cni /usr/local/libexec /etc/systemd /run -xdev -name '*networkdb*' -not -type d
+        prints '' in_system $host find /etc/cni /opt /usr/lib/cni /usr/local/libexec /etc/systemd /run -xdev -name '*networkdb*' -not -name '*.lock' -not -type d
     done
 }

@@ -1,7 +1,7 @@
 //! The plugin for netavark, the network backend of Podman 4.5 and later.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use agent::api::definitions::NewNetwork;
@@ -10,10 +10,12 @@ use agent::api::plugins::{AnnouncedNetwork, NewPluggedEndpoint, PluginEngine};
 use ipnet::IpNet;
 use libnetwork::engine::Settings;
 use libnetwork::{Name, Subnets};
+use overlay_sync::kernel::queries::ALIASES;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use super::{
     WORK_MAX, await_agent, block_on, call, parse, read_input, read_ports, require_root, unplug,
@@ -79,7 +81,7 @@ async fn create(network: Network) -> Result<Value, String> {
     };
     let mut copy = Network::copy(&network.name, &id, &settings);
     copy.id = network.id;
-    Ok(json!(copy))
+    Ok(json!(copy.without_ipam()))
 }
 
 /// Creates a network in the cluster. Returns its id, and puts what the cluster has chosen into the settings.
@@ -166,9 +168,21 @@ async fn setup(request: Request, namespace: &Path) -> Result<Value, String> {
         .collect();
     Ok(json!({
         "dns_search_domains": [],
-        "dns_server_ips": Vec::from_iter(endpoint.name_server),
+        "dns_server_ips": Vec::from_iter(endpoint.name_server.map(|it| server_of(&endpoint.interface, it))),
         "interfaces": {endpoint.interface: {"mac_address": endpoint.mac, "subnets": subnets}},
     }))
+}
+
+/// Returns the address of the name server for an interface. Each has its own, because Podman removes that of a network from
+/// `resolv.conf` also if another network has the same.
+fn server_of(interface: &str, first: Ipv4Addr) -> Ipv4Addr {
+    let number = interface.strip_prefix("eth").and_then(|it| it.parse().ok());
+    let [a, b, c] = ALIASES;
+    match number {
+        Some(0) => first,
+        Some(number) => [a, b, c, number].into(),
+        None => [a, b, c, Sha256::digest(interface)[0] | 0x80].into(),
+    }
 }
 
 async fn teardown(request: Request, namespace: &Path) -> Result<Value, String> {

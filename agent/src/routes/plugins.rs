@@ -111,7 +111,7 @@ async fn plug(
         .mac
         .map(|it| it.parse())
         .transpose()
-        .map_err(Problem::shape)?;
+        .map_err(|error| Problem::shape(format!("the MAC address is {error}")))?;
     match host
         .plugged()?
         .plug(&new.network, new.subnet, request)

@@ -11,6 +11,9 @@ use networkdb::NetworkId;
 use super::view::{Origin, View};
 use super::zone::Zone;
 
+/// Ending that the name of a container can have on Podman's own networks. Configurations that move to ours contain it.
+const PODMAN_DOMAIN: &str = ".dns.podman";
+
 /// The links of a network that no view has.
 static NO_LINKS: BTreeMap<String, String> = BTreeMap::new();
 
@@ -68,7 +71,8 @@ impl<'a> Networks<'a> {
     pub(super) fn find(&self, name: &str) -> Option<Found<'a>> {
         let splits = name.rmatch_indices('.');
         let splits = splits.map(|(at, _)| (&name[..at], Some(&name[at + 1..])));
-        let mut forms = [(name, None)].into_iter().chain(splits);
+        let of_podman = name.strip_suffix(PODMAN_DOMAIN).map(|name| (name, None));
+        let mut forms = [(name, None)].into_iter().chain(splits).chain(of_podman);
         forms.find_map(|(name, network)| {
             let networks = || self.0.iter().filter(move |it| it.is_called(network));
             let linked = networks().find_map(|it| it.find(it.links.get(name)?));

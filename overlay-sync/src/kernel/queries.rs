@@ -30,6 +30,9 @@ const TABLE: &str = "networkdb-names";
 /// Table with the rules for the addresses of further name servers.
 const FURTHER_TABLE: &str = "networkdb-further-names";
 
+/// First bytes of further addresses at which the name server answers.
+pub const ALIASES: [u8; 3] = [127, 0, 11];
+
 /// Source address of the queries for the other name server. Those of programs come from 127.0.0.1.
 const RELAY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 
@@ -112,10 +115,11 @@ impl Namespace {
         server: Ipv4Addr,
         [udp, tcp]: [u16; 2],
     ) -> Result<(), KernelError> {
+        let further: Vec<_> = further.iter().map(Ipv4Addr::octets).collect();
         let redirects = further.iter().flat_map(|address| {
             [(UDP, udp), (TCP, tcp)].map(|(protocol, to)| Redirect {
                 protocol,
-                from: (*address, PORT),
+                from: (address, PORT),
                 to,
                 except: RELAY,
             })
@@ -192,11 +196,14 @@ impl QuerySockets {
     /// Redirects the queries of some protocols to the sockets. Without nftables, returns sockets at port 53.
     fn redirected(self, server: Ipv4Addr, protocols: &[u8]) -> io::Result<Self> {
         let ports = [self.udp.local_addr()?, self.tcp.local_addr()?].map(|it| it.port());
-        let redirects = protocols.iter().map(|protocol| Redirect {
-            protocol: *protocol,
-            from: (server, PORT),
-            to: ports[usize::from(*protocol == TCP)],
-            except: RELAY,
+        let own = server.octets();
+        let redirects = protocols.iter().flat_map(|protocol| {
+            [&own[..], &ALIASES].map(|address| Redirect {
+                protocol: *protocol,
+                from: (address, PORT),
+                to: ports[usize::from(*protocol == TCP)],
+                except: RELAY,
+            })
         });
         match redirect(TABLE, server, &redirects.collect::<Vec<_>>()) {
             Ok(()) => Ok(self),

@@ -45,11 +45,11 @@ const CHAIN: &[u8] = b"output\0";
 
 /// Packets to redirect.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Redirect {
+pub(super) struct Redirect<'a> {
     /// Number of the protocol in the IP header.
     pub(super) protocol: u8,
-    /// Address and port to which they are sent.
-    pub(super) from: (Ipv4Addr, u16),
+    /// The first bytes of the address to which they are sent, and the port.
+    pub(super) from: (&'a [u8], u16),
     /// Port that receives them.
     pub(super) to: u16,
     /// Source address whose packets pass unchanged.
@@ -97,7 +97,7 @@ impl Message {
 pub(super) fn redirect(
     table: &str,
     address: Ipv4Addr,
-    redirects: &[Redirect],
+    redirects: &[Redirect<'_>],
 ) -> Result<(), RequestError> {
     let table = || name_of(table);
     let hook = [number(1, OUTPUT), number(2, PRIORITY.cast_unsigned())].concat();
@@ -146,7 +146,7 @@ fn name_of(table: &str) -> Vec<u8> {
 }
 
 /// Returns the expressions of a rule, same as `ip saddr != EXCEPT ip daddr . udp dport FROM dnat to ADDRESS:TO`.
-fn expressions(address: Ipv4Addr, redirect: Redirect) -> Vec<u8> {
+fn expressions(address: Ipv4Addr, redirect: Redirect<'_>) -> Vec<u8> {
     // Registers.
     const FIRST: u32 = 1;
     const SECOND: u32 = 2;
@@ -179,8 +179,8 @@ fn expressions(address: Ipv4Addr, redirect: Redirect) -> Vec<u8> {
         is(&[redirect.protocol]),
         load(1, 12, 4),
         compare(UNEQUAL, &redirect.except.octets()),
-        load(1, 16, 4),
-        is(&redirect.from.0.octets()),
+        load(1, 16, redirect.from.0.len() as u32),
+        is(redirect.from.0),
         load(2, 2, 2),
         is(&redirect.from.1.to_be_bytes()),
         set(FIRST, &address),

@@ -1,6 +1,6 @@
-"""Runs the same Docker commands on the bridge of one host and on our driver over two hosts, and compares the results.
+"""Runs the same commands of Docker or Podman on the bridge of one host and on our driver over two hosts, and compares the results.
 
-It removes all containers and networks of these hosts. oracle.bats creates them.
+It removes all containers and networks of these hosts. oracle.bats and podman-oracle.bats create them.
 """
 
 import argparse
@@ -8,6 +8,7 @@ import random
 import sys
 from pathlib import Path
 
+import podman
 from commands import Command, parse_sequences
 from compare import Comparison, Mismatch, Source
 from differences import DIFFERENCES, documented
@@ -16,27 +17,30 @@ from world import State, World
 
 # Random steps are divided into sequences, so that a failure has a short history.
 SEQUENCE_STEPS_MAX = 40
+ENGINES = {"docker": (World, DIFFERENCES), "podman": (podman.PodmanWorld, podman.DIFFERENCES)}
 
 
 def main() -> int:
     arguments = parse_arguments()
+    world, differences = ENGINES[arguments.engine]
     if arguments.mode == "manual":
-        listed, allowed = documented(arguments.file.read_text()), [difference.id for difference in DIFFERENCES]
+        listed, allowed = documented(arguments.file.read_text()), [difference.id for difference in differences]
         print(f"in the manual: {listed}\nin the oracle: {allowed}")
         return int(listed != allowed)
-    allowed = [] if arguments.strict else DIFFERENCES
-    comparison = Comparison(World([arguments.bridge]), World(arguments.ours), allowed, arguments.deadline)
+    comparison = Comparison(world([arguments.bridge]), world(arguments.ours), [] if arguments.strict else differences,
+                            arguments.deadline)
     if arguments.mode == "written":
         sequences = parse_sequences(arguments.file.read_text())
         results = [run_written(comparison, title, commands) for title, commands in sequences.items()]
     else:
         results = run_random(comparison, arguments.seed, arguments.steps)
     print(", ".join(f"{name}: {count}" for name, count in sorted(comparison.counts.items())))
-    return int(not results or not all(results))
+    return int(not comparison.counts["names found"] or not all(results))
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="oracle", description=__doc__)
+    parser.add_argument("--engine", choices=ENGINES, default="docker")
     hosts = argparse.ArgumentParser(add_help=False)
     hosts.add_argument("--bridge", type=int, required=True, metavar="PID", help="a process of the host without agent")
     hosts.add_argument("--ours", type=int, required=True, nargs=2, metavar="PID", help="processes of the cluster's hosts")
@@ -59,7 +63,7 @@ def run_written(comparison: Comparison, title: str, commands: list[Command]) -> 
     if len(comparison.commands) < len(commands):
         print(f"FAILED [{title}]: an allowed difference ends it before its last command, at {comparison.commands[-1]}")
         return False
-    if title in (difference.id for difference in DIFFERENCES) and f"allowed {title}" not in comparison.counts - earlier:
+    if title in (difference.id for difference in comparison.allowed) and f"allowed {title}" not in comparison.counts - earlier:
         print(f"FAILED [{title}]: the difference does not occur")
         return False
     return True

@@ -37,6 +37,11 @@ class Command:
         """Returns the word after each use of an option."""
         return [value for word, value in zip(self.words, self.words[1:]) if word == option]
 
+    def without(self, options: tuple[str, ...]) -> "Command":
+        """Returns it without some options and their values."""
+        pairs = zip(("", *self.words), self.words)
+        return Command(self.host, tuple(word for before, word in pairs if before not in options and word not in options))
+
     def arguments(self, step: int, driver: list[str]) -> list[str]:
         """Returns the arguments for `docker`. Networks get the options in `driver`, unless they have `-d bridge`."""
         host = ["--label", f"{HOST_LABEL}={self.host}"]

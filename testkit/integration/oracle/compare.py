@@ -43,17 +43,17 @@ class Comparison:
         self.clear()
         step, state = None, self.bridge.state()
         while command := source(state):
-            step = self.execute(command, state)
-            before, state = state, self.bridge.state()
+            step = self.execute(command.without(self.bridge.lacking), state)
+            before, state = state, step.bridge_after
             if not self.has_diverged:
                 keys = {*before.containers, *state.containers}
                 changed = {key for key in keys if before.containers.get(key) != state.containers.get(key)}
-                self.agree(step, questions.choose(before, state, changed, rng))
+                self.agree(step, questions.choose(before, state, changed, self.bridge.domains, rng))
             if self.has_diverged:
                 return
             self.check_restart(step, state)
         if step:
-            self.agree(step, questions.choose(state, state, set(state.containers), rng))
+            self.agree(step, questions.choose(state, state, set(state.containers), self.bridge.domains, rng))
             self.wait(self.findings)
 
     def clear(self) -> None:
@@ -64,7 +64,7 @@ class Comparison:
         ours_before = self.ours.state()
         with ThreadPoolExecutor() as pool:
             bridge, ours = pool.map(lambda world: world.run(command, len(self.commands)), (self.bridge, self.ours))
-        step = Step(command, bridge, ours, bridge_before, ours_before)
+        step = Step(command, bridge, ours, bridge_before, ours_before, self.bridge.state())
         if bridge.code == ours.code:
             self.counts["commands that fail" if bridge.code else "commands that succeed"] += 1
             self.is_allowed(lambda difference: difference.explains_errors(step))
@@ -82,6 +82,7 @@ class Comparison:
             for question, bridge, ours in zip(asked, *asyncio.run(self.ask(asked, seconds))):
                 if bridge == ours:
                     self.counts["silences" if bridge == questions.NO_ANSWER else "answers"] += 1
+                    self.counts["names found"] += bridge.startswith("NOERROR ['")
                 elif not self.is_allowed(lambda difference: difference.explains_answers(step, question, bridge, ours)):
                     open_questions.append(question)
                     lines.append(f"{question}\n    bridge: {bridge}\n    ours:   {ours}")

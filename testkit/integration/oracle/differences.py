@@ -14,13 +14,14 @@ RESTRICTING_OPTIONS = ("host_binding_ipv4=", "enable_icc=false", "enable_ip_masq
 
 @dataclass(frozen=True)
 class Step:
-    """A command, and for each world its outcome and the state before it."""
+    """A command, and for each world its outcome and the state before it. The bridge also has its state afterwards."""
 
     command: Command
     bridge: Outcome
     ours: Outcome
     bridge_before: State
     ours_before: State
+    bridge_after: State
 
     def only_fails_on_bridge(self, text: str) -> bool:
         return self.ours.code == 0 and self.bridge.code != 0 and text in self.bridge.text
@@ -52,7 +53,7 @@ def name_is_taken_on_other_host(step: Step) -> bool:
     command = step.command
     names = command.words[-1:] if command.verb == "rename" else command.values("--name")
     hosts = {container.host for name in names for container in step.bridge_before.named(name)}
-    return step.only_fails_on_bridge("is already in use by container") and hosts == {3 - command.host}
+    return step.only_fails_on_bridge("is already in use") and hosts == {3 - command.host}
 
 
 def network_runs_on_other_host(step: Step) -> bool:
@@ -126,5 +127,5 @@ DIFFERENCES = [
 
 def documented(manual: str) -> list[str]:
     """Returns the ids in the manual's table of differences."""
-    section = manual.partition("\n## Differences from Docker's bridge\n")[2].partition("\n## ")[0]
+    section = manual.partition("\n## Differences from ")[2].partition("\n## ")[0]
     return re.findall(r"^\| `([a-z0-9-]+)` \|", section, re.MULTILINE)

@@ -103,7 +103,7 @@ class Connection:
     async def ask(self, state: State) -> str:
         address = state.containers[self.target].endpoints[self.network].addresses[self.version]
         try:
-            return f"reaches {await wire.fetch(state.containers[self.client].pid, address, PORT)}"
+            return f"reaches {await wire.fetch(state.containers[self.client].process, address, PORT)}"
         except OSError:
             return NO_ANSWER
 
@@ -114,7 +114,7 @@ class WayOut:
 
     async def ask(self, state: State) -> str:
         try:
-            return await wire.fetch(state.containers[self.client].pid, *OUTSIDE)
+            return await wire.fetch(state.containers[self.client].process, *OUTSIDE)
         except ConnectionRefusedError:
             return "reaches the outside"
         except OSError:
@@ -139,7 +139,7 @@ async def ask_all(questions: list[Question], state: State, seconds: float) -> li
 
 async def look_up(state: State, client: str, name: str, record_type: str, transport: str) -> str:
     try:
-        reply = await wire.resolve(state.containers[client].pid, name, record_type, transport)
+        reply = await wire.resolve(state.containers[client].process, name, record_type, transport)
     except OSError:
         return "no name server"
     # A server that cannot forward a query says so, at once or after seconds.
@@ -148,11 +148,12 @@ async def look_up(state: State, client: str, name: str, record_type: str, transp
     records = []
     for record in reply.records:
         holders = [f"{container.key} in {network}" for container, network in state.holders(record)]
+        holders += [ID_PREFIX + it.key for it in state.containers.values() if record == f"{it.short_id}."]
         records.append(" and ".join(holders) or record)
     return f"{reply.code} {sorted(records)}"
 
 
-def choose(before: State, after: State, changed: set[str], rng: random.Random) -> list[Question]:
+def choose(before: State, after: State, changed: set[str], domains: tuple[str, ...], rng: random.Random) -> list[Question]:
     """Returns the questions whose answers can depend on the containers in `changed`. Both states are the bridge's."""
     networks = sorted({name for state in (before, after) for host in HOSTS for name in state.networks[host]})
     questions: list[Question] = [NetworkSettings(network, host) for network in networks for host in HOSTS]
@@ -166,6 +167,8 @@ def choose(before: State, after: State, changed: set[str], rng: random.Random) -
         for name in sorted(links | (all_names if is_changed else changed_names)):
             questions.append(Lookup(client.key, name, "A", "UDP"))
             questions.append(Lookup(client.key, name, *rng.choice(OTHER_LOOKUPS)))
+            if "." not in name and not name.startswith(ID_PREFIX):
+                questions += [Lookup(client.key, name + domain, "A", "UDP") for domain in domains]
         if is_changed:
             questions.append(WayOut(client.key))
             questions += [AddressKind(client.key, network) for network in client.endpoints]

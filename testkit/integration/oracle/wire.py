@@ -3,11 +3,11 @@
 import asyncio
 import ctypes
 import os
+import re
 import socket
 import struct
 from dataclasses import dataclass
 
-NAME_SERVER = ("127.0.0.11", 53)
 TYPES = {"A": 1, "PTR": 12, "MX": 15, "TXT": 16, "AAAA": 28, "SRV": 33, "HTTPS": 65}
 CODES = {0: "NOERROR", 1: "FORMERR", 2: "SERVFAIL", 3: "NXDOMAIN", 4: "NOTIMP", 5: "REFUSED"}
 HEADER = struct.Struct("!6H")
@@ -27,9 +27,9 @@ class Reply:
     records: list[str]
 
 
-def open_socket(pid: int, family: int, kind: int) -> socket.socket:
-    """Opens a socket in the network namespace of a process. That costs much less than a process in the container."""
-    with open("/proc/thread-self/ns/net") as own, open(f"/proc/{pid}/ns/net") as other:
+def open_socket(process: str, family: int, kind: int) -> socket.socket:
+    """Opens a socket in the network namespace of a process directory. That costs much less than a process in the container."""
+    with open("/proc/thread-self/ns/net") as own, open(f"{process}/ns/net") as other:
         enter(other.fileno())
         try:
             return socket.socket(family, kind | socket.SOCK_NONBLOCK)
@@ -42,36 +42,45 @@ def enter(namespace: int) -> None:
         raise RuntimeError(f"setns: {os.strerror(ctypes.get_errno())}")
 
 
-async def fetch(pid: int, address: str, port: int) -> str:
+async def fetch(process: str, address: str, port: int) -> str:
     """Returns the text that a TCP server sends to a container."""
     loop = asyncio.get_running_loop()
-    with open_socket(pid, socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as stream:
+    with open_socket(process, socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as stream:
         await loop.sock_connect(stream, (address, port))
         return (await loop.sock_recv(stream, 256)).decode().strip()
 
 
-async def resolve(pid: int, name: str, record_type: str, transport: str) -> Reply:
+async def resolve(process: str, name: str, record_type: str, transport: str) -> Reply:
     """Asks the name server of a container. A truncated reply is repeated over TCP, as resolvers do."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     query = HEADER.pack(1, RECURSION_DESIRED, 1, 0, 0, 0) + labels + struct.pack("!BHH", 0, TYPES[record_type], 1)
     if transport == "UDP":
-        reply = parse(await exchange_datagrams(pid, query))
+        reply = parse(await exchange_datagrams(process, query))
         if not reply.is_truncated:
             return reply
-    return parse(await exchange_in_stream(pid, query))
+    return parse(await exchange_in_stream(process, query))
 
 
-async def exchange_datagrams(pid: int, query: bytes) -> bytes:
-    with open_socket(pid, socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
-        datagrams.connect(NAME_SERVER)
+def name_server(process: str) -> tuple[str, int]:
+    """Returns the first name server of a container that has an IPv4 address."""
+    with open(f"{process}/root/etc/resolv.conf") as file:
+        found = re.search(r"^nameserver ([0-9.]+)$", file.read(), re.MULTILINE)
+    if not found:
+        raise ConnectionRefusedError
+    return found[1], 53
+
+
+async def exchange_datagrams(process: str, query: bytes) -> bytes:
+    with open_socket(process, socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
+        datagrams.connect(name_server(process))
         datagrams.send(query)
         return await asyncio.get_running_loop().sock_recv(datagrams, 4096)
 
 
-async def exchange_in_stream(pid: int, query: bytes) -> bytes:
+async def exchange_in_stream(process: str, query: bytes) -> bytes:
     loop = asyncio.get_running_loop()
-    with open_socket(pid, socket.AF_INET, socket.SOCK_STREAM) as stream:
-        await loop.sock_connect(stream, NAME_SERVER)
+    with open_socket(process, socket.AF_INET, socket.SOCK_STREAM) as stream:
+        await loop.sock_connect(stream, name_server(process))
         await loop.sock_sendall(stream, len(query).to_bytes(2, "big") + query)
         received = b""
         while len(received) < 2 + int.from_bytes(received[:2], "big"):

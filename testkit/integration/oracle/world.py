@@ -11,7 +11,7 @@ from commands import HOST_LABEL, HOSTS, KEY_LABEL, Command
 
 DRIVER = "networkdb"
 COMMAND_SECONDS_MAX = 120
-BUILT_IN_NETWORKS = ("bridge", "host", "none", "docker_gwbridge")
+BUILT_IN_NETWORKS = ("bridge", "host", "none", "docker_gwbridge", "podman")
 
 
 @dataclass(frozen=True)
@@ -52,10 +52,12 @@ class Container:
     hostname: str
     # 0 unless the container runs.
     pid: int
+    # Its directory in the /proc of its host.
+    process: str
     endpoints: dict[str, Endpoint]
 
     @classmethod
-    def from_json(cls, data: dict[str, Any]) -> "Container":
+    def from_json(cls, data: dict[str, Any], host_pid: int) -> "Container":
         labels = data["Config"]["Labels"]
         networks = data["NetworkSettings"]["Networks"] or {}
         return cls(
@@ -65,6 +67,7 @@ class Container:
             short_id=data["Id"][:12],
             hostname=data["Config"]["Hostname"],
             pid=data["State"]["Pid"],
+            process=f"/proc/{host_pid}/root/proc/{data['State']['Pid']}",
             endpoints={name: Endpoint.from_json(endpoint) for name, endpoint in sorted(networks.items())},
         )
 
@@ -114,9 +117,10 @@ class State:
 
 @dataclass(frozen=True)
 class Engine:
-    """Docker on the host that a process belongs to."""
+    """The engine on the host that a process belongs to."""
 
     pid: int
+    socket: str
 
     def run(self, *words: str) -> Outcome:
         command = ["nsenter", "--target", str(self.pid), "--all", "--", *words]
@@ -127,7 +131,7 @@ class Engine:
         """Calls Docker's API, which costs much less than its client. Returns None if Docker refuses."""
         with socket.socket(socket.AF_UNIX) as stream:
             stream.settimeout(COMMAND_SECONDS_MAX)
-            stream.connect(f"/proc/{self.pid}/root/run/docker.sock")
+            stream.connect(f"/proc/{self.pid}/root{self.socket}")
             connection = http.client.HTTPConnection("docker")
             connection.sock = stream
             connection.request(method, path)
@@ -145,19 +149,27 @@ class Engine:
 class World:
     """One engine that plays all hosts with its bridge, or an engine for each host with our driver."""
 
+    program = "docker"
+    socket = "/run/docker.sock"
+    driver_options = ["-d", DRIVER, "--ipam-driver", DRIVER]
+    # Options of Docker that the engine lacks. Each has a value.
+    lacking: tuple[str, ...] = ()
+    # Endings that the engine accepts for each name.
+    domains: tuple[str, ...] = ()
+
     def __init__(self, pids: list[int]) -> None:
-        self.engines = [Engine(pid) for pid in pids]
-        self.driver = ["-d", DRIVER, "--ipam-driver", DRIVER] if len(pids) > 1 else []
+        self.engines = [Engine(pid, self.socket) for pid in pids]
+        self.driver = self.driver_options if len(pids) > 1 else []
 
     def engine(self, host: int) -> Engine:
         return self.engines[(host - 1) % len(self.engines)]
 
     def run(self, command: Command, step: int) -> Outcome:
-        return self.engine(command.host).run("docker", *command.arguments(step, self.driver))
+        return self.engine(command.host).run(self.program, *command.arguments(step, self.driver))
 
     def state(self) -> State:
         containers = [
-            Container.from_json(engine.call("GET", f"/containers/{container}/json"))
+            Container.from_json(engine.call("GET", f"/containers/{container}/json"), engine.pid)
             for engine in self.engines
             for container in engine.container_ids()
         ]

@@ -51,10 +51,19 @@ struct Reading {
     networks: Vec<Network>,
     listed: Vec<Listed>,
     inspected: BTreeMap<String, Inspected>,
-    /// Networks that a user has removed, by id, with their names and the time.
-    removed: BTreeMap<String, (String, Instant)>,
+    /// Time at which each network was first listed, by id.
+    seen: BTreeMap<String, Instant>,
+    /// Networks that a user has removed, by id.
+    removed: BTreeMap<String, Removed>,
     /// Time of the last full reading.
     refreshed: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Removed {
+    name: String,
+    first_seen: Instant,
+    time: Instant,
 }
 
 /// Reasons for the next reading.
@@ -174,7 +183,7 @@ impl Client {
         // Podman creates the directory of its networks now.
         let networks = get("/networks/json").await?.unwrap_or_default();
         self.files.iter().for_each(|it| it.watch(&info.store));
-        let has_other_networks = reading.set_networks(networks, began);
+        let has_other_networks = reading.set_networks(networks, now());
         let has_other_containers = reading.read_containers().await?;
         reading.refreshed = refreshed.or(Some(began));
         if !has_other_networks && !has_other_containers {
@@ -225,8 +234,16 @@ impl Reading {
         let gone = earlier
             .iter()
             .filter(|it| has_files && !is_listed(&self.networks, it));
-        self.removed
-            .extend(gone.map(|it| (it.id.clone(), (it.name.clone(), now))));
+        for Network { id, name, .. } in gone {
+            let removed = Removed {
+                name: name.clone(),
+                first_seen: self.seen[id],
+                time: now,
+            };
+            self.removed.insert(id.clone(), removed);
+        }
+        let first_seen = |it: &Network| (it.id.clone(), *self.seen.get(&it.id).unwrap_or(&now));
+        self.seen = self.networks.iter().map(first_seen).collect();
         earlier.len() != self.networks.len()
             || !self.networks.iter().all(|it| is_listed(&earlier, it))
     }
@@ -295,10 +312,13 @@ impl Engine for Client {
         };
         let mut reading = self.reading.lock().await;
         self.update(&mut reading, &info).await?;
-        let is_recent = |(name, time): &(String, Instant)| {
-            now() - *time < REMOVED_MAX && !self.is_renewed(name)
-        };
-        reading.removed.retain(|_, it| is_recent(it));
+        let renewed = self.wanted.lock().renewed.clone();
+        reading.removed.retain(|_, it| {
+            now() - it.time < REMOVED_MAX
+                && renewed
+                    .get(&it.name)
+                    .is_none_or(|time| *time < it.first_seen)
+        });
         let (known, mut snapshot) = (self.definitions.known_networks(), Snapshot::default());
         snapshot.has_plugin = true;
         snapshot.networks = reading
@@ -332,13 +352,14 @@ impl Engine for Client {
     }
 
     async fn remove_network(&self, network: &str) -> Result<(), EngineError> {
-        self.change(
-            Method::DELETE,
-            &format!("/networks/{network}"),
-            Bytes::new(),
-        )
-        .await
-        .map(drop)
+        // Given an id, Podman removes a network that containers use.
+        let Some(Network { name, .. }) = get(&format!("/networks/{network}/json")).await? else {
+            return Ok(());
+        };
+        let path = format!("/networks/{name}");
+        self.change(Method::DELETE, &path, Bytes::new())
+            .await
+            .map(drop)
     }
 
     async fn start_container(&self, container: &str) -> Result<(), EngineError> {

@@ -61,7 +61,7 @@ struct LeaseRange {
 }
 
 impl Network {
-    /// Returns the copy of a network of the cluster. The agent assigns its addresses.
+    /// Returns the copy of a network of the cluster.
     pub(crate) fn copy(name: &str, id: &NetworkId, settings: &Settings) -> Self {
         let options = &settings.options;
         let subnets = settings.subnets.iter().map(|subnet| Subnet {
@@ -95,9 +95,14 @@ impl Network {
             internal: settings.internal,
             labels: settings.labels.clone(),
             options: shown,
-            ipam_options: [("driver".to_owned(), "none".to_owned())].into(),
             ..Self::default()
         }
+    }
+
+    /// Keeps Podman from assigning addresses. It accepts that with subnets only from a plugin.
+    pub(crate) fn without_ipam(mut self) -> Self {
+        self.ipam_options = [("driver".to_owned(), "none".to_owned())].into();
+        self
     }
 
     /// Returns the network of the cluster that it stands for.
