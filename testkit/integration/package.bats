@@ -54,7 +54,7 @@ shim() {
     image | in_system 1 docker import - box
     in_system 1 docker run -d --name web --network app --restart always --stop-signal KILL box sleep 1000
     eventually finds web
-    on 2 networkdb run --network app --name pings -- ping -i 0.01 web >"$BATS_TEST_TMPDIR/pings" 3>&- &
+    on 2 networkdb run --network app --name pings -- ping -w 120 -i 0.01 web >"$BATS_TEST_TMPDIR/pings" 3>&- &
     eventually grep 'bytes from' "$BATS_TEST_TMPDIR/pings"
     install_version 2
     eventually in_system 1 networkdb key rotate

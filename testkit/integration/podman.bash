@@ -12,6 +12,8 @@ pids_limit = 0
 default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
 default_capabilities = ["NET_RAW", "NET_BIND_SERVICE", "CHOWN", "DAC_OVERRIDE", "KILL", "SETUID", "SETGID"]
 END
+    # The crun of bookworm raises a limit nonetheless.
+    [ "${2:-}" != bookworm ] || printf '[engine]\nruntime = "runc"\n' | system_files "$1" sh -c 'cat >etc/containers/containers.conf.d/runc.conf'
     # The machine loads modules.
     system_files "$1" ln -s /dev/null etc/systemd/system/systemd-modules-load.service
     boot "$1" || return
@@ -34,4 +36,11 @@ start_containerd() {
 # Prints a shell command that serves a page with a text at port 80: server TEXT
 server() {
     echo "mkdir -p /www; echo $1 >/www/index.html; httpd -f -h /www"
+}
+
+# Succeeds if a command prints a text: prints TEXT COMMAND...
+prints() {
+    local printed
+    printed=$("${@:2}") || return
+    [ "$printed" = "$1" ] || { echo "expected '$1', got '$printed'"; return 1; }
 }

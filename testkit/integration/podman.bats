@@ -41,13 +41,6 @@ podman() {
     in_system 2 podman "$@"
 }
 
-# Succeeds if a command prints a text: prints TEXT COMMAND...
-prints() {
-    local printed
-    printed=$("${@:2}") || return
-    [ "$printed" = "$1" ] || { echo "expected '$1', got '$printed'"; return 1; }
-}
-
 # Prints the page that a container of Podman gets: fetch CONTAINER ADDRESS
 fetch() {
     podman exec "$1" wget -qO- "http://$2"
@@ -76,6 +69,10 @@ answers() {
     done
     eventually prints 'c1 d1 p1' answers web
     eventually on 3 curl -fs -m 2 127.0.0.1:8000
+    # ctr sends no DEL for a task that has ended.
+    in_system 3 sh -c 'ctr task rm --force c1 && ctr container rm c1'
+    in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.service=web --rootfs /srv/box c1 /bin/sh -c "$(server c1)"
+    eventually prints c1 fetch p1 c1
     prints 'c1:cni d1:docker p1:podman' listed
     at 1 networkdb check p1 c1:80
     at 1 networkdb check c1 web:80
@@ -84,7 +81,6 @@ answers() {
     eventually at 1 networkdb status --all
 
     fails_with 'container c1 of CNI' in_system 3 networkdb engine remove
-    # ctr sends no DEL for a detached container.
     in_system 3 ctr task rm --force c1
     in_system 3 ctr container rm c1
     eventually prints 'd1:docker p1:podman' listed
@@ -102,6 +98,11 @@ answers() {
     fails_with 10.60.0.77 podman run --rm --network app --ip 10.60.0.77 box sleep 0
     fails_with 10.9.9.9 podman run --rm --network app --ip 10.9.9.9 box sleep 0
     fails_with 8080 podman run --rm --network app -p 8080:80 box sleep 0
+    # A refused start keeps no port.
+    fails_with 10.60.0.77 podman run --rm --network app --ip 10.60.0.77 -p 8091:80 box sleep 0
+    podman run --rm --network app -p 8091:80 box sleep 0
+    in_system 2 nft flush ruleset
+    eventually prints one on 1 curl -s -m 2 "$HOST2:8080"
     podman network reload one
     podman restart one
     eventually prints one on 1 curl -s -m 2 "$HOST2:8080"
@@ -109,6 +110,14 @@ answers() {
     podman rm -f one
     run ! on 1 curl -s -m 2 "$HOST2:8080"
     prints '' listed
+}
+
+@test "names work on a host that runs a name server" {
+    in_system 2 systemd-run --unit dns python3 -c 'import socket, time; it = socket.socket(type=2); it.bind(("", 53)); time.sleep(600)'
+    eventually in_system 2 grep ':0035 ' /proc/net/udp
+    podman run -d --name peer --network app box sh -c "$(server peer)"
+    eventually prints peer podman run --rm --network app box wget -qO- peer
+    in_system 2 systemctl stop dns
 }
 
 @test "podman network create defines a network of the cluster, and rm removes it" {
@@ -155,6 +164,12 @@ answers() {
     podman network disconnect back front
     fails_with 'bad address' fetch front db
     prints both fetch front both.dns.podman
+    podman network disconnect app both
+    prints db fetch both db
+    podman network connect app both
+    podman network disconnect back both
+    prints front fetch both front
+    podman exec both ping -c 1 "$NAME_SERVER"
     podman network connect app cache
     prints front fetch cache front
     podman network disconnect app cache
@@ -217,6 +232,19 @@ answers() {
     run -1 podman network exists second
 }
 
+@test "a container that could not restart without the agent is started by it" {
+    podman run -d --name again --network app --restart always box sleep 1000
+    podman run -d --name once --network app box sleep 1000
+    in_system 2 systemctl stop networkdb
+    for name in again once; do
+        in_system 2 kill -9 "$(podman inspect --format '{{.State.Pid}}' $name)"
+    done
+    fails_with 'does not answer' podman start once
+    eventually in_system 2 grep -r "$(podman inspect --format '{{.Id}}' again).*true" /run/networkdb/unplugged
+    in_system 2 systemctl start networkdb
+    eventually prints again:podman listed
+}
+
 @test "running containers are taken back after a loss of state" {
     podman run -d --name kept --network app:interface_name=lan0 --network-alias old -p 8086:80 box sh -c "$(server kept)"
     in_system 2 sh -c 'systemctl stop networkdb && cd /var/lib/networkdb && cp -a . /root/backup && systemctl start networkdb'
@@ -248,6 +276,7 @@ answers() {
 Image=localhost/box
 ContainerName=site
 Network=app
+IP=10.60.0.99
 Label=networkdb.service=sites
 Exec=sh -c "$(server site)"
 [Install]

@@ -41,12 +41,15 @@ pub(crate) struct Plugged {
     reading: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// An interface that a container has lost while the agent did not answer.
+/// An interface that a container has lost, or has not got, while the agent did not answer.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Note {
     pub(crate) engine: PluginEngine,
     pub(crate) container: String,
     pub(crate) interface: String,
+    /// The container could not start. Podman keeps no error of a restart.
+    #[serde(default)]
+    pub(crate) is_refused: bool,
 }
 
 impl Note {
@@ -115,8 +118,12 @@ impl Plugged {
                 engine,
                 container,
                 interface,
+                is_refused,
             }) = note
             {
+                if is_refused {
+                    self.podman.note_refusal(&container);
+                }
                 if let Err(error) = self.unplug(engine, &container, &interface).await {
                     debug!(container, %error, "cannot remove an endpoint; trying again");
                     continue;

@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    WORK_MAX, await_agent, block_on, call, parse, read_input, read_ports, require_root, unplug,
+    Failure, WORK_MAX, await_agent, block_on, call, parse, read_input, read_ports, require_root,
+    unplug,
 };
 use crate::engines::plugged::Note;
 use crate::engines::podman::network::{Network, PortMapping, or_default};
@@ -155,17 +156,27 @@ async fn setup(request: Request, namespace: &Path) -> Result<Value, String> {
         .collect();
     (new.netns, new.ips, new.mac) = (namespace.to_owned(), options.static_ips, options.static_mac);
     new.ports = read_ports(request.port_mappings.iter().flat_map(PortMapping::texts))?;
-    await_agent(ENGINE).await?;
-    let endpoint = call(
-        &ENGINE.plug(&request.container_id, &options.interface_name, &new),
-        WORK_MAX,
-    )
-    .await?;
-    let subnets: Vec<_> = endpoint
-        .addresses
-        .iter()
-        .map(|it| json!({"ipnet": it}))
-        .collect();
+    let (container, interface) = (request.container_id, options.interface_name);
+    let plugged = match await_agent(ENGINE).await {
+        Ok(_) => call(&ENGINE.plug(&container, &interface, &new), WORK_MAX).await,
+        Err(failure) => Err(failure),
+    };
+    if let Err(Failure::NoAgent(_)) = plugged {
+        let note = Note {
+            engine: ENGINE,
+            container,
+            interface,
+            is_refused: true,
+        };
+        // The missing agent is the error to report.
+        drop(note.leave());
+    }
+    let endpoint = plugged?;
+    let with_gateway = |address: &IpNet| {
+        let mut gateways = network.subnets.iter().filter_map(|it| it.gateway);
+        json!({"ipnet": address, "gateway": gateways.find(|it| address.contains(it))})
+    };
+    let subnets: Vec<_> = endpoint.addresses.iter().map(with_gateway).collect();
     Ok(json!({
         "dns_search_domains": [],
         "dns_server_ips": Vec::from_iter(endpoint.name_server.map(|it| server_of(&endpoint.interface, it))),
@@ -192,6 +203,7 @@ async fn teardown(request: Request, namespace: &Path) -> Result<Value, String> {
             engine: ENGINE,
             container: request.container_id,
             interface: request.network_options.interface_name,
+            is_refused: false,
         };
         unplug(note, namespace).await?;
     }

@@ -60,7 +60,7 @@ fn start_container(host: &Engine, name: &str, network: &str) -> Result<Duration>
     Ok(start.elapsed())
 }
 
-fn median(times: &[Duration]) -> f64 {
+pub(super) fn median(times: &[Duration]) -> f64 {
     let mut sorted = times.to_vec();
     sorted.sort();
     sorted[(sorted.len() - 1) / 2].as_secs_f64()

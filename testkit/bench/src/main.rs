@@ -13,7 +13,7 @@
 //! | `join`, `repair`, `idle` | cost of syncs and of idle nodes |
 //! | `detect` | crashed nodes and partitions |
 //! | `fdb`, `services`, `datapath` | the data path in the kernel |
-//! | `attach`, `docker`, `names` | containers and their names |
+//! | `attach`, `docker`, `podman`, `names` | containers and their names |
 //! | `crowd` | idle agents with many networks or containers |
 //! | `scale` | large clusters, simulated |
 //! | `peers` | chitchat in the same rows (feature `peers`) |
@@ -63,6 +63,7 @@ mod names;
 mod ops;
 #[cfg(feature = "peers")]
 mod peers;
+mod podman;
 mod propagate;
 mod ps;
 mod rate;

@@ -7,7 +7,8 @@ use anyhow::Result;
 use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, idle, join,
-    many_services, memory, names, ops, propagate, ps, rate, repair, scale, services, traffic,
+    many_services, memory, names, ops, podman, propagate, ps, rate, repair, scale, services,
+    traffic,
 };
 
 /// Amount of work of a row.
@@ -97,6 +98,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("datapath", "from host to host (root)", datapath::run),
     Row::new("attach", "containers on a network (root)", attach::run),
     Row::new("docker", "docker run on three drivers (root)", docker::run),
+    Row::new("podman", "podman run on two drivers (root)", podman::run),
     Row::new("names", "names of containers (root)", names::run),
     Row::new(
         "networks",
@@ -112,7 +114,7 @@ pub(crate) const ROWS: &[Row] = &[
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 11] = [
+pub(crate) const ROOT_ROWS: [&str; 12] = [
     "ps",
     "fdb",
     "services",
@@ -121,6 +123,7 @@ pub(crate) const ROOT_ROWS: [&str; 11] = [
     "datapath",
     "attach",
     "docker",
+    "podman",
     "names",
     "networks",
     "containers",

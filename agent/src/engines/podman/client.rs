@@ -75,6 +75,8 @@ struct Wanted {
     resume: Option<Instant>,
     /// Containers to inspect again.
     stale: BTreeSet<String>,
+    /// Containers that have not run since they were refused.
+    refused: BTreeSet<String>,
     /// Networks that users have created anew. The removal of the earlier ones has had its effect.
     renewed: BTreeMap<String, Instant>,
 }
@@ -116,6 +118,10 @@ impl Client {
         wanted.due = Some(now());
         wanted.stale.extend(container.map(str::to_owned));
         self.changed.notify_one();
+    }
+
+    pub(super) fn note_refusal(&self, container: &str) {
+        self.wanted.lock().refused.insert(container.to_owned());
     }
 
     /// Notes that a user is creating a network.
@@ -326,7 +332,14 @@ impl Engine for Client {
             .iter()
             .map(|it| describe::network(it, &known))
             .collect();
-        snapshot.containers = describe::containers(&reading.listed, &reading.inspected);
+        let refused = &mut self.wanted.lock().refused;
+        refused.retain(|id| {
+            reading
+                .listed
+                .iter()
+                .any(|it| it.id == *id && !it.is_running())
+        });
+        snapshot.containers = describe::containers(&reading.listed, &reading.inspected, refused);
         snapshot.removed = reading.removed.keys().cloned().collect();
         Ok(Some(snapshot))
     }

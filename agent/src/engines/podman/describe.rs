@@ -1,6 +1,6 @@
 //! Converts the containers of Podman's API into those of the reconciler. A pod is one container, because it has one namespace.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -145,14 +145,17 @@ pub(super) fn network(found: &Network, known: &Networks) -> engine::Network {
     network
 }
 
-/// Describes all containers and pods. `inspected` has the details of those that matter, by id.
+/// Describes all containers and pods. `inspected` has the details of those that matter, by id. Those in `refused` could not
+/// start without the agent.
 pub(super) fn containers(
     all: &[Listed],
     inspected: &BTreeMap<String, Inspected>,
+    refused: &BTreeSet<String>,
 ) -> Vec<Container> {
     let none = Inspected::default();
     let described = all.iter().filter(|it| !it.is_member()).map(|listed| {
-        let mut container = container(listed, inspected.get(&listed.id).unwrap_or(&none));
+        let inspected = inspected.get(&listed.id).unwrap_or(&none);
+        let mut container = container(listed, inspected, refused.contains(&listed.id));
         if listed.is_infra {
             let members: Vec<_> = all
                 .iter()
@@ -168,7 +171,7 @@ pub(super) fn containers(
     described.collect()
 }
 
-fn container(listed: &Listed, inspected: &Inspected) -> Container {
+fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Container {
     let Inspected {
         state,
         network_settings,
@@ -194,7 +197,7 @@ fn container(listed: &Listed, inspected: &Inspected) -> Container {
     container.is_refused = has_policy
         && !container.is_running
         && !state.stopped_by_user
-        && state.error.contains(NO_AGENT);
+        && (is_refused || state.error.contains(NO_AGENT));
     for name in &listed.networks {
         let found = network_settings
             .networks
@@ -242,7 +245,9 @@ mod tests {
         let infra = json!({"Pod": "1", "PodName": "shop", "IsInfra": true, "State": "running", "Networks": ["app"], "Labels": labels});
         let members = members.iter().map(|(state, health, labels)| json!({"Pod": "1", "State": state, "Status": health, "Labels": labels}));
         let all: Vec<Listed> = serde_json::from_value(members.chain([infra]).collect()).unwrap();
-        let [pod] = containers(&all, &BTreeMap::new()).try_into().unwrap();
+        let [pod] = containers(&all, &BTreeMap::new(), &BTreeSet::new())
+            .try_into()
+            .unwrap();
         pod
     }
 

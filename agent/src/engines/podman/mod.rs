@@ -108,6 +108,11 @@ impl Podman {
         unplugged
     }
 
+    /// Notes that a container could not start without the agent. It is started if it has a restart policy.
+    pub(crate) fn note_refusal(&self, container: &str) {
+        self.client.note_refusal(container);
+    }
+
     /// Prepares for a network that a user is creating. An earlier one with its name is removed from the cluster first.
     pub(crate) async fn announce(&self, name: &str) -> Result<()> {
         self.client.renew(name);

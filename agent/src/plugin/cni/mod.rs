@@ -142,6 +142,7 @@ async fn delete(target: Target) -> Result<Value, Error> {
             engine: ENGINE,
             container,
             interface,
+            is_refused: false,
         };
         unplug(note, &namespace)
             .await

@@ -9,6 +9,7 @@ use networkdb::{Key, NetworkId};
 use super::names::{Views, names};
 use super::{Action, Facts, LATE, Plan, SHORTLY, UNFINISHED, argument};
 use crate::controller::{Endpoint, Identity, Plug, PlugRequest};
+use crate::dns::View;
 use crate::endpoint::Phase;
 use crate::engine::{Attachment, Container};
 use crate::fault::{Fault, Subject};
@@ -98,13 +99,33 @@ fn plan_endpoint(
             Some(_) | None => claim.report(facts, "another container has its address", plan),
         }
     }
-    if claims.is_empty() {
+    let subject = Subject::Container(endpoint.name.to_string());
+    let is_unlisted = |plug: &Plug| {
+        facts
+            .snapshot
+            .containers
+            .iter()
+            .all(|it| it.id != plug.container)
+    };
+    if claims.is_empty()
+        && phase == Phase::Running
+        && endpoint.plug.as_ref().is_some_and(is_unlisted)
+    {
+        // The engine does not list the containers of a build. Its plugin reports their end.
+        if !facts.memory.views.contains_key(&endpoint.id) {
+            let action = Action::SetView(
+                endpoint.clone(),
+                facts.snapshot.instance.clone(),
+                View::default(),
+            );
+            plan.add(format!("view/{}", endpoint.id), subject, action, SHORTLY);
+        }
+    } else if claims.is_empty() {
         let after = match phase {
             Phase::Ended => SHORTLY,
             _ if facts.memory.starting.contains(&endpoint.id) => UNFINISHED,
             Phase::Reserved | Phase::Running => LATE,
         };
-        let subject = Subject::Container(endpoint.name.to_string());
         plan.add(
             key(&endpoint.id),
             subject,

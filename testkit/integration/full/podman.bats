@@ -1,0 +1,76 @@
+# The Debian package with Podman 4 on host 1 and Podman 5 on host 2. Host 3 has Podman 5, and an agent without systemd.
+
+load ../helpers
+load ../engine
+load ../system
+load ../podman
+
+setup_file() {
+    export HOSTS
+    testkit hosts up "$HOSTS" --hosts 3 >/dev/null
+    local dir=$BATS_FILE_TMPDIR/programs host package
+    mkdir "$dir"
+    for program in networkdb ssd diagnosticClient; do
+        strip -o "$dir/$program" "$(command -v "$program")"
+    done
+    package=$(DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 xtask dist --binaries "$dir" --version 1 | tail -n 1)
+    start_podman 1 bookworm
+    start_podman 2
+    start_podman 3
+    in_system 1 sh -c 'printf "[network]\nnetwork_backend = \"cni\"\n" >/etc/containers/containers.conf.d/cni.conf'
+    for host in 1 2; do
+        in_system $host sh -c 'cat >/root/new.deb && dpkg --install /root/new.deb' <"$package"
+    done
+    in_system 1 networkdb up
+    in_system 2 sh -c "$(in_system 1 networkdb token)"
+    in_system 2 networkdb network create app
+    in_system 2 podman run -d --name web --network app box sh -c "$(server web)"
+}
+
+teardown_file() {
+    remove_systems 1 2 3
+    testkit hosts down "$HOSTS"
+}
+
+@test "Podman 4 uses the network through CNI" {
+    in_system 1 networkdb engine cni app
+    in_system 1 podman run -d --name old --network app --network-alias former -p 8080:80 box sh -c "$(server old)"
+    eventually prints web in_system 1 podman exec old wget -qO- web
+    prints old in_system 2 podman exec web wget -qO- old
+    prints old in_system 2 podman exec web wget -qO- former
+    prints old on 2 curl -s -m 2 10.77.0.2:8080
+    in_system 1 podman restart old
+    eventually prints old in_system 2 podman exec web wget -qO- old
+    in_system 1 podman run --rm box sleep 0
+    in_system 1 networkdb status
+    in_system 1 podman rm -f old
+    eventually prints_no old in_system 2 networkdb ps
+}
+
+@test "the steps of a build keep their network" {
+    printf 'FROM localhost/box\nRUN sleep 65; wget -qO- web\n' | in_system 2 sh -c 'mkdir /root/empty; podman build --network app -f - /root/empty'
+}
+
+@test "an agent without systemd starts the API of Podman" {
+    copy_program 3
+    in_system 3 mv /run/systemd/system /run/systemd/hidden
+    in_system 3 sh -c "$(in_system 1 networkdb token)" 3>&-
+    in_system 3 mv /run/systemd/hidden /run/systemd/system
+    run ! in_system 3 systemctl cat networkdb
+    prints web in_system 3 podman run --rm --network app box wget -qO- web
+    in_system 3 networkdb status
+}
+
+@test "rootless Podman says why it cannot use the driver" {
+    in_system 2 useradd --create-home --key SUB_UID_COUNT=0 --key SUB_GID_COUNT=0 user
+    fails_with 'rootless containers cannot use' in_system 2 runuser --login user -c 'podman --storage-driver vfs network create -d networkdb own'
+}
+
+@test "the removal of the package takes the networks back" {
+    in_system 2 podman rm -f web
+    for host in 1 2; do
+        in_system $host dpkg --remove networkdb
+        run -1 in_system $host podman network exists app
+        in_system $host podman run --rm box sleep 0
+    done
+}
