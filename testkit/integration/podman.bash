@@ -30,7 +30,7 @@ copy_program() {
 # Starts containerd on a host, with the files of the image in /srv/box: start_containerd HOST
 start_containerd() {
     in_system "$1" systemctl enable --quiet --now containerd
-    image | in_system "$1" sh -c 'mkdir -p /srv/box/etc && tar -x -C /srv/box && echo nameserver 127.0.0.11 >/srv/box/etc/resolv.conf'
+    image | in_system "$1" sh -c 'mkdir -p /srv/box && tar -x -C /srv/box'
 }
 
 # Prints a shell command that serves a page with a text at port 80: server TEXT

@@ -41,6 +41,13 @@ podman() {
     in_system 2 podman "$@"
 }
 
+# Starts a server of the service `web` with containerd, as the manual does: start_task NAME
+start_task() {
+    in_system 3 sh -c 'echo nameserver 127.0.0.11 >/etc/resolv.networkdb'
+    in_system 3 ctr run -d --cni --mount type=bind,src=/etc/resolv.networkdb,dst=/etc/resolv.conf,options=bind:ro \
+        --cpu-shares 0 --label networkdb.service=web --rootfs /srv/box "$1" /bin/sh -c "$(server "$1")"
+}
+
 # Prints the page that a container of Podman gets: fetch CONTAINER ADDRESS
 fetch() {
     podman exec "$1" wget -qO- "http://$2"
@@ -61,7 +68,7 @@ answers() {
     at 1 docker run -d --name d1 --network app --label networkdb.service=web box sh -c "$(server d1)"
     podman run -d --name p1 --network app --label networkdb.service=web --label networkdb.publish=8000:80 box sh -c "$(server p1)"
     in_system 3 networkdb engine cni app --default
-    in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.service=web --rootfs /srv/box c1 /bin/sh -c "$(server c1)"
+    start_task c1
     for name in d1 p1 c1; do
         eventually prints $name at 1 docker exec d1 wget -qO- "http://$name"
         prints $name fetch p1 $name
@@ -71,7 +78,7 @@ answers() {
     eventually on 3 curl -fs -m 2 127.0.0.1:8000
     # ctr sends no DEL for a task that has ended.
     in_system 3 sh -c 'ctr task rm --force c1 && ctr container rm c1'
-    in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.service=web --rootfs /srv/box c1 /bin/sh -c "$(server c1)"
+    start_task c1
     eventually prints c1 fetch p1 c1
     prints 'c1:cni d1:docker p1:podman' listed
     at 1 networkdb check p1 c1:80

@@ -87,6 +87,8 @@ async fn remove(client: &Client, args: &RemoveEngineArgs) -> Result<()> {
         .is_none_or(|it| it == PluginEngine::Cni.name());
     if is_for_cni && args.server.agent.is_none() && is_own_host() && config::remove(None)? > 0 {
         print_line("The CNI configurations are removed. `networkdb engine cni` writes them again.");
+    } else if engine.as_deref() == Some("cni") {
+        print_line("No CNI configuration was removed.");
     }
     match engine.as_deref() {
         Some("cni") => {}

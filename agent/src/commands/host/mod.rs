@@ -70,7 +70,7 @@ pub(super) fn check_root(command: &str) -> Result<()> {
     // The path of sudo may lack the directory of this program.
     let program = std::env::current_exe().unwrap_or_else(|_| "networkdb".into());
     anyhow::bail!(
-        "this changes the network of the host: run `sudo {} {command}`",
+        "this needs root: run `sudo {} {command}`",
         program.display()
     )
 }
