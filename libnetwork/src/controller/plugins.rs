@@ -222,7 +222,7 @@ impl Host {
     }
 }
 
-/// Returns the place in a service that labels ask for.
+/// Returns the place in a service that labels request.
 fn member_of(labels: &BTreeMap<String, String>) -> Result<Option<Member>, AttachError> {
     let (found, errors) = read_labels(labels);
     if !errors.is_empty() {

@@ -77,7 +77,7 @@ struct Wanted {
     stale: BTreeSet<String>,
     /// Containers that have not run since they were refused.
     refused: BTreeSet<String>,
-    /// Networks that users have created anew. The removal of the earlier ones has had its effect.
+    /// Networks that users have created again. The removal of the earlier ones has had its effect.
     renewed: BTreeMap<String, Instant>,
 }
 

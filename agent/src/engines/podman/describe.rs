@@ -35,7 +35,7 @@ pub(super) struct Listed {
     pub(super) status: String,
 }
 
-/// What only the inspection of a container shows.
+/// Details of a container that the list lacks.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Inspected {
