@@ -179,7 +179,7 @@ fn expressions(address: Ipv4Addr, redirect: Redirect<'_>) -> Vec<u8> {
         is(&[redirect.protocol]),
         load(1, 12, 4),
         compare(UNEQUAL, &redirect.except.octets()),
-        load(1, 16, redirect.from.0.len() as u32),
+        load(1, 16, u32::try_from(redirect.from.0.len()).unwrap_or(4)),
         is(redirect.from.0),
         load(2, 2, 2),
         is(&redirect.from.1.to_be_bytes()),
