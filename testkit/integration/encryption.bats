@@ -46,6 +46,7 @@ gets_clear_frame() {
     grows "$BATS_TEST_TMPDIR/stream" 50
     eventually inside c1 ping -c 1 -W 1 -M 'do' -s 1362 10.50.0.12
     eventually fails_with 'too long' inside c1 ping -c 1 -M 'do' -s 1363 10.50.0.12
+    prints '^50000$' in_overlay 2 'unshare --mount sh -c "mount -t sysfs sysfs /sys && cat /sys/class/net/vxlan*/gro_flush_timeout"'
     # The packets of a container without its interface must not take its default route.
     inside c3 ip route del 10.50.0.0/24
     wire_is_clean

@@ -12,6 +12,7 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use networkdb::NetworkId;
 use rustix::io::Errno;
+use tracing::info;
 
 use super::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
 use super::netns::{self, NamespaceId, Namespaces};
@@ -344,6 +345,11 @@ impl OpenNamespace {
                 };
             }
             outcome => outcome?,
+        }
+        if isolated.is_some()
+            && let Err(error) = super::gro::set_timeout(&self.file, &vxlan_name(vni))
+        {
+            info!(%network, %error, "cannot set gro_flush_timeout; receiving is slower");
         }
         let created = self.vxlans(network)?.remove(&vni);
         Ok(created.ok_or_else(removed_meanwhile)?)

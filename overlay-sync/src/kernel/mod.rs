@@ -13,6 +13,7 @@ mod devices;
 pub mod diagnosis;
 pub mod firewall;
 mod genl;
+mod gro;
 pub mod host_addresses;
 pub mod host_bridge;
 pub mod host_watch;
