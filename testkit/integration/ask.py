@@ -12,5 +12,5 @@ from oracle.wire import resolve  # noqa: E402
 pid, transports, record_type, *names = sys.argv[1:]
 for name in names:
     for transport in transports.split(","):
-        reply = asyncio.run(asyncio.wait_for(resolve(int(pid), name, record_type, transport), 5))
+        reply = asyncio.run(asyncio.wait_for(resolve(f"/proc/{pid}", "127.0.0.11", name, record_type, transport), 5))
         print(reply.code, *sorted(reply.records))

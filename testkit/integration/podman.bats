@@ -53,6 +53,11 @@ fetch() {
     podman exec "$1" wget -qO- "http://$2"
 }
 
+# Prints the pages that a new container gets: pages NETWORKS ADDRESS...
+pages() {
+    podman run --rm --network "$1" box wget -qO- "${@:2}" | xargs
+}
+
 # Prints the containers that the cluster has, with their engines.
 listed() {
     at 1 networkdb ps | awk 'NR > 1 { print $1 ":" $NF }' | sort -u | xargs
@@ -99,7 +104,7 @@ answers() {
     eventually prints one on 1 curl -s -m 2 "$HOST2:8080"
     prints one on 2 curl -s -m 2 127.0.0.1:8090
     run ! on 1 curl -s -m 2 "$HOST2:8090"
-    prints 'one one one' podman run --rm --network app box sh -c 'echo $(for it in first one.app 10.60.0.77; do wget -qO- $it; done)'
+    prints 'one one one' pages app first one.app 10.60.0.77
     podman run --rm --network app box ping -c 1 "$NAME_SERVER"
     prints 02:42:aa:bb:cc:dd podman exec one cat /sys/class/net/eth0/address
     fails_with 10.60.0.77 podman run --rm --network app --ip 10.60.0.77 box sleep 0
@@ -157,7 +162,7 @@ answers() {
     podman run -d --name cache --network own --network-alias memo box sh -c "$(server cache)"
     # Podman orders the name servers at random.
     for _ in 1 2 3 4; do
-        prints 'memo: cache db front' podman run --rm --network app,back,own box sh -c 'echo memo: $(for it in memo db front; do wget -qO- $it; done)'
+        prints 'cache db front' pages app,back,own memo db front
     done
     podman run -d --name both --network app,back -p 8082:80 box sh -c "$(server both)"
     eventually prints both on 1 curl -s -m 2 "$HOST2:8082"

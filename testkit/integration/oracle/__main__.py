@@ -1,4 +1,4 @@
-"""Runs the same commands of Docker or Podman on the bridge of one host and on our driver over two hosts, and compares the results.
+"""Runs the same commands of Docker or Podman on the bridge of one host and on our driver over two, and compares the results.
 
 It removes all containers and networks of these hosts. oracle.bats and podman-oracle.bats create them.
 """

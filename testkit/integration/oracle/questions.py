@@ -139,7 +139,8 @@ async def ask_all(questions: list[Question], state: State, seconds: float) -> li
 
 async def look_up(state: State, client: str, name: str, record_type: str, transport: str) -> str:
     try:
-        reply = await wire.resolve(state.containers[client].process, name, record_type, transport)
+        process = state.containers[client].process
+        reply = await wire.resolve(process, wire.name_server(process), name, record_type, transport)
     except OSError:
         return "no name server"
     # A server that cannot forward a query says so, at once or after seconds.

@@ -50,37 +50,37 @@ async def fetch(process: str, address: str, port: int) -> str:
         return (await loop.sock_recv(stream, 256)).decode().strip()
 
 
-async def resolve(process: str, name: str, record_type: str, transport: str) -> Reply:
-    """Asks the name server of a container. A truncated reply is repeated over TCP, as resolvers do."""
+async def resolve(process: str, server: str, name: str, record_type: str, transport: str) -> Reply:
+    """Asks a name server from a container. A truncated reply is repeated over TCP, as resolvers do."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     query = HEADER.pack(1, RECURSION_DESIRED, 1, 0, 0, 0) + labels + struct.pack("!BHH", 0, TYPES[record_type], 1)
     if transport == "UDP":
-        reply = parse(await exchange_datagrams(process, query))
+        reply = parse(await exchange_datagrams(process, server, query))
         if not reply.is_truncated:
             return reply
-    return parse(await exchange_in_stream(process, query))
+    return parse(await exchange_in_stream(process, server, query))
 
 
-def name_server(process: str) -> tuple[str, int]:
+def name_server(process: str) -> str:
     """Returns the first name server of a container that has an IPv4 address."""
     with open(f"{process}/root/etc/resolv.conf") as file:
         found = re.search(r"^nameserver ([0-9.]+)$", file.read(), re.MULTILINE)
     if not found:
         raise ConnectionRefusedError
-    return found[1], 53
+    return found[1]
 
 
-async def exchange_datagrams(process: str, query: bytes) -> bytes:
+async def exchange_datagrams(process: str, server: str, query: bytes) -> bytes:
     with open_socket(process, socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
-        datagrams.connect(name_server(process))
+        datagrams.connect((server, 53))
         datagrams.send(query)
         return await asyncio.get_running_loop().sock_recv(datagrams, 4096)
 
 
-async def exchange_in_stream(process: str, query: bytes) -> bytes:
+async def exchange_in_stream(process: str, server: str, query: bytes) -> bytes:
     loop = asyncio.get_running_loop()
     with open_socket(process, socket.AF_INET, socket.SOCK_STREAM) as stream:
-        await loop.sock_connect(stream, name_server(process))
+        await loop.sock_connect(stream, (server, 53))
         await loop.sock_sendall(stream, len(query).to_bytes(2, "big") + query)
         received = b""
         while len(received) < 2 + int.from_bytes(received[:2], "big"):
