@@ -24,6 +24,9 @@ use crate::pool::Grant;
 /// While nothing changes, a host skips one round for every so many networks beyond the first ones.
 const NETWORKS_PER_SKIP: usize = 4;
 
+/// It skips another one for every so many endpoints.
+const ENDPOINTS_PER_SKIP: usize = 50;
+
 /// Task that looks after the leases of this host.
 #[derive(Debug)]
 pub(super) struct Upkeep {
@@ -33,8 +36,8 @@ pub(super) struct Upkeep {
     proposed: BTreeMap<NetworkId, Changes>,
     /// Digests of all networks and the live members before the last complete round.
     checked: Option<(Vec<Digest>, Vec<Peer>)>,
-    /// Number of rounds that were skipped since then.
-    skipped: usize,
+    /// Number of rounds that can still be skipped.
+    skips: usize,
 }
 
 impl Upkeep {
@@ -44,7 +47,7 @@ impl Upkeep {
             changed,
             proposed: BTreeMap::new(),
             checked: None,
-            skipped: 0,
+            skips: 0,
         }
     }
 
@@ -87,13 +90,12 @@ impl Upkeep {
         let digests = networks.iter().filter_map(|network| db.digest(network));
         let state = Some((digests.collect(), db.peers(&cluster())));
         let is_calm = state == self.checked && self.proposed.is_empty() && self.host.is_current();
-        if is_calm
-            && self.skipped < networks.len().saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP
-        {
-            self.skipped += 1;
+        if is_calm && self.skips > 0 {
+            self.skips -= 1;
             return Ok(());
         }
-        (self.checked, self.skipped) = (None, 0);
+        self.checked = None;
+        self.skips = networks.len().saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP;
         self.host.resume().await?;
         // Those of this host before it lost its disk.
         let ended = end_leases(&self.host.db, self.host.db.id().name()).await?;
@@ -104,6 +106,7 @@ impl Upkeep {
             let network = &network;
             self.resolve_overlaps(Place { network, subnets }).await?;
             self.look_after(network).await?;
+            self.skips += self.host.disk.endpoints(network).len() / ENDPOINTS_PER_SKIP;
         }
         self.checked = state;
         Ok(())
