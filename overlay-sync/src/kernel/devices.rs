@@ -21,6 +21,9 @@ use super::{Device, addresses};
 use crate::mac::Mac;
 use crate::vni::Vni;
 
+/// A link with a smaller MTU has no IPv6, and some kernels refuse its address with `EINVAL`.
+const IPV6_MTU_MIN: u32 = 1_280;
+
 /// Errors for IPv6 settings and link-local addresses if the kernel has no IPv6 or has set them already.
 const NO_IPV6: &[Errno] = &[
     Errno::AFNOSUPPORT,
@@ -270,7 +273,7 @@ impl OpenNamespace {
             .map(|old| addresses::remove_address(index, old))
             .into_iter()
             .collect();
-        if let Some(missing) = own.filter(|own| !has(own)) {
+        if let Some(missing) = own.filter(|own| !has(own) && device.mtu >= IPV6_MTU_MIN) {
             let mut add = addresses::add_address(index, missing);
             add.ignored_errors = NO_IPV6;
             requests.push(add);

@@ -4,6 +4,7 @@ import http.client
 import json
 import socket
 import subprocess
+import time
 from dataclasses import dataclass
 from typing import Any
 
@@ -140,7 +141,12 @@ class Engine:
         return json.loads(body) if response.status == 200 else None
 
     def container_ids(self) -> list[str]:
-        return [container["Id"] for container in self.call("GET", "/containers/json?all=1")]
+        # Podman has refused this directly after a removal.
+        for _ in range(50):
+            if (listed := self.call("GET", "/containers/json?all=1")) is not None:
+                return [container["Id"] for container in listed]
+            time.sleep(0.1)
+        raise RuntimeError(f"{self.socket} does not list its containers")
 
     def networks(self) -> list[dict[str, Any]]:
         return [network for network in self.call("GET", "/networks") if network["Name"] not in BUILT_IN_NETWORKS]
