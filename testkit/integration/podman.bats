@@ -192,6 +192,17 @@ answers() {
     podman network rm own back
 }
 
+@test "a container that Podman cannot inspect keeps its network, and holds up no other" {
+    in_system 2 networkdb network create --subnet 10.63.0.0/24 spare
+    podman run -d --name odd --network app box sh -c "$(server odd)"
+    fails_with reserved podman network connect --ip 10.63.0.1 spare odd
+    podman run -d --name next --network app --label networkdb.service=after box sh -c "$(server next)"
+    eventually prints next answers after
+    prints odd fetch next odd
+    podman rm --all --force
+    podman network rm spare
+}
+
 @test "a pod is one container, and gets requests while it is healthy" {
     podman pod create --name shop --network app -p 8084:80
     podman run -d --pod shop --name server --label networkdb.service=store --health-cmd 'cat /well' --health-interval disable \

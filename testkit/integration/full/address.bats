@@ -142,7 +142,7 @@ load ../cluster
     name=$(on 3 sed -n 's/.*"node_id": *"\([^"]*\)".*/\1/p' /var/lib/networkdb/node.json)
     for host in 1 2 3; do
         eventually reports flapping on "$host"
-        [[ $(on "$host" networkdb status | grep flapping | grep -vc "\"$name\"") == 0 ]]
+        [[ $(on "$host" networkdb status | grep flapping | grep -vc "$name") == 0 ]]
     done
 }
 

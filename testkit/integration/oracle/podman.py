@@ -30,6 +30,9 @@ class PodmanWorld(World):
 
     def run(self, command: Command, step: int) -> Outcome:
         outcome = super().run(command, step)
+        if command.verb == "network connect" and "netavark" in outcome.text:
+            # Podman keeps a connection that has failed, and then cannot inspect the container.
+            self.engine(command.host).run("podman", "network", "disconnect", *command.words[-2:])
 
         def first(option: str) -> str | None:
             return next(iter(command.values(option)), None)

@@ -279,15 +279,21 @@ impl Reading {
             .filter(|it| self.is_ours(it))
             .flat_map(|it| &it.networks)
             .collect();
-        for container in &self.listed {
-            let matters = container.networks.iter().any(|it| shared.contains(it));
-            if matters
-                && !self.inspected.contains_key(&container.id)
-                && let Some(found) = get(&format!("/containers/{}/json", container.id)).await?
-            {
-                self.inspected.insert(container.id.clone(), found);
+        let mut unknown = BTreeSet::new();
+        for Listed { id, networks, .. } in &self.listed {
+            if networks.iter().any(|it| shared.contains(it)) && !self.inspected.contains_key(id) {
+                match get(&format!("/containers/{id}/json")).await {
+                    Ok(found) => self.inspected.extend(found.map(|it| (id.clone(), it))),
+                    // As after a refused `network connect`. A container that is not listed keeps its endpoints.
+                    Err(EngineError::Refused(error)) => {
+                        warn!(container = id, error, "Podman cannot inspect a container");
+                        unknown.insert(id.clone());
+                    }
+                    Err(error) => return Err(error),
+                }
             }
         }
+        self.listed.retain(|it| !unknown.contains(&it.id));
         // Their order varies.
         self.listed.iter_mut().for_each(|it| it.networks.sort());
         Ok(earlier != self.listed)
