@@ -199,6 +199,10 @@ answers() {
     podman run -d --name next --network app --label networkdb.service=after box sh -c "$(server next)"
     eventually prints next answers after
     prints odd fetch next odd
+    eventually fails_with 'podman cannot inspect container' in_system 2 networkdb status
+    podman network disconnect spare odd || true
+    podman restart odd
+    eventually in_system 2 networkdb status
     podman rm --all --force
     podman network rm spare
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use bytes::Bytes;
 use diagnostic::Method;
-use libnetwork::NetworkDefinition;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Engine, EngineError, Settings, Snapshot, SwarmChange};
+use libnetwork::{Fault, NetworkDefinition, Subject};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
@@ -43,6 +43,8 @@ pub(super) struct Client {
     /// True while the events of Podman matter.
     is_busy: watch::Sender<bool>,
     files: Option<Files>,
+    /// Those of the last reading.
+    pub(super) faults: Mutex<Vec<Fault>>,
 }
 
 /// The last answers of Podman.
@@ -91,6 +93,7 @@ impl Client {
             reading: tokio::sync::Mutex::default(),
             wanted: Mutex::default(),
             changed: Notify::new(),
+            faults: Mutex::default(),
             is_busy: watch::Sender::new(false),
             files: files.unwrap_or_default(),
         }
@@ -190,7 +193,8 @@ impl Client {
         let networks = get("/networks/json").await?.unwrap_or_default();
         self.files.iter().for_each(|it| it.watch(&info.store));
         let has_other_networks = reading.set_networks(networks, now());
-        let has_other_containers = reading.read_containers().await?;
+        let (has_other_containers, faults) = reading.read_containers().await?;
+        *self.faults.lock() = faults;
         reading.refreshed = refreshed.or(Some(began));
         if !has_other_networks && !has_other_containers {
             let resume = now() + ((now() - began) * PAUSE_FACTOR).min(PAUSE_MAX);
@@ -254,8 +258,9 @@ impl Reading {
             || !self.networks.iter().all(|it| is_listed(&earlier, it))
     }
 
-    /// Lists the containers, and inspects those that are in our networks or next to one that is. Returns true if one has changed.
-    async fn read_containers(&mut self) -> Result<bool, EngineError> {
+    /// Lists the containers, and inspects those that are in our networks or next to one that is. Returns true if one has changed,
+    /// and a fault for each that cannot be inspected.
+    async fn read_containers(&mut self) -> Result<(bool, Vec<Fault>), EngineError> {
         let listed: Vec<Listed> = get("/containers/json?all=true").await?.unwrap_or_default();
         let earlier = std::mem::replace(&mut self.listed, listed);
         let key = |it: &Listed| {
@@ -279,24 +284,23 @@ impl Reading {
             .filter(|it| self.is_ours(it))
             .flat_map(|it| &it.networks)
             .collect();
-        let mut unknown = BTreeSet::new();
+        let mut unknown = BTreeMap::new();
         for Listed { id, networks, .. } in &self.listed {
             if networks.iter().any(|it| shared.contains(it)) && !self.inspected.contains_key(id) {
                 match get(&format!("/containers/{id}/json")).await {
                     Ok(found) => self.inspected.extend(found.map(|it| (id.clone(), it))),
                     // As after a refused `network connect`. A container that is not listed keeps its endpoints.
                     Err(EngineError::Refused(error)) => {
-                        warn!(container = id, error, "Podman cannot inspect a container");
-                        unknown.insert(id.clone());
+                        unknown.insert(id.clone(), not_inspected(id, &error));
                     }
                     Err(error) => return Err(error),
                 }
             }
         }
-        self.listed.retain(|it| !unknown.contains(&it.id));
+        self.listed.retain(|it| !unknown.contains_key(&it.id));
         // Their order varies.
         self.listed.iter_mut().for_each(|it| it.networks.sort());
-        Ok(earlier != self.listed)
+        Ok((earlier != self.listed, unknown.into_values().collect()))
     }
 
     fn is_ours(&self, container: &Listed) -> bool {
@@ -304,6 +308,16 @@ impl Reading {
             .iter()
             .any(|it| it.driver == DRIVER && container.networks.contains(&it.name))
     }
+}
+
+fn not_inspected(id: &str, error: &str) -> Fault {
+    let text = format!(
+        "podman cannot inspect container {id:.12}, so its names and health are not followed: {error:.200}"
+    );
+    let remedy = format!(
+        "run `podman restart {id:.12}`; after a refused `podman network connect`, disconnect that network first"
+    );
+    Fault::new(Subject::Container(format!("{id:.12}")), text, remedy)
 }
 
 #[async_trait]

@@ -200,7 +200,7 @@ impl Podman {
     /// Returns what does not work.
     pub(crate) fn faults(&self) -> Vec<Fault> {
         match *self.is_connected.borrow() {
-            true => self.reconciler.faults(),
+            true => [self.reconciler.faults(), self.client.faults.lock().clone()].concat(),
             false => Vec::new(),
         }
     }
