@@ -139,7 +139,9 @@ gets_no_reply() {
 # Waits until a file has more lines, by default ten: grows FILE [COUNT]
 grows() {
     local count
-    count=$(wc -l <"$1") || return
+    # A command in the background may not have created the file yet.
+    eventually test -e "$1" || return
+    count=$(wc -l <"$1")
     eventually awk -v wanted="$((count + ${2:-10}))" 'END { exit NR < wanted }' "$1"
 }
 
