@@ -179,6 +179,8 @@ pub struct Attachment {
     pub ipv6_address: Option<IpAddr>,
     /// Its MAC address.
     pub mac: Option<Mac>,
+    /// The engine may use the network for the default route and the published ports of the container.
+    pub has_gateway: bool,
     /// Names of the container in this network, besides its own.
     pub names: Vec<String>,
     /// Names that only this container resolves, with the names that they stand for.

@@ -43,6 +43,18 @@ carries() {
     at 2 docker network inspect kept
 }
 
+@test "an internal bridge takes the default route of a container" {
+    net 1 front
+    at 1 docker network create --internal back
+    launch 1 web front --publish 8080:80
+    at 1 docker network connect back web
+    if (($(at 1 docker version -f '{{.Server.Version}}' | cut -d . -f 1) < 25)); then
+        follow 'container web does not reach the outside' at 1
+    fi
+    eventually receives web 10.77.0.2/8080 at 2
+    carries front
+}
+
 @test "a network has no IPv4 subnet" {
     at 1 networkdb network create six --subnet fd00:6::/64
     follow 'it has no IPv4 subnet' at 2

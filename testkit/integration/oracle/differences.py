@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Callable
 
 from commands import Command
-from questions import ABSENT, Lookup, NetworkSettings, Question
+from questions import ABSENT, NO_ANSWER, Lookup, NetworkSettings, Question, ReverseLookup, WayOut
 from world import Outcome, State
 
 RESTRICTING_OPTIONS = ("host_binding_ipv4=", "enable_icc=false", "enable_ip_masquerade=false")
@@ -98,6 +98,26 @@ def offset_is_ipv6_gateway(step: Step) -> bool:
     return any(step.only_fails_on_ours(address) for address in step.requested(4) if address in firsts)
 
 
+def gateway_is_outside_range(step: Step) -> bool:
+    """Only one world has the requested address as its gateway."""
+    pools = [network.pool for network in step.bridge_before.networks[step.command.host].values() if network.pool.get("IPRange")]
+    ours = {str(ipaddress.ip_network(pool["Subnet"])[1]) for pool in pools}
+    of_bridge = {str(ipaddress.ip_network(pool["IPRange"])[0]) for pool in pools}
+    return any(
+        address in ours and step.only_fails_on_ours(f"{address} is reserved")
+        or address in of_bridge and step.only_fails_on_bridge("already in use")
+        for address in step.requested(4)
+    )
+
+
+def internal_bridge_is_gateway(step: Step, question: Question, bridge: str, ours: str) -> bool:
+    if not isinstance(question, (Lookup, ReverseLookup, WayOut)) or ours != NO_ANSWER or bridge.startswith("NOERROR ['"):
+        return False
+    client = step.bridge_after.containers[question.client]
+    networks = [step.bridge_after.networks[client.host][name] for name in client.endpoints]
+    return {network.is_internal for network in networks if network.host} == {True} and not all(it.is_internal for it in networks)
+
+
 def option_restricts(step: Step) -> bool:
     options = [name for name in RESTRICTING_OPTIONS for option in step.command.values("-o") if name in option]
     return any(step.only_fails_on_ours(name.partition("=")[0]) for name in options)
@@ -120,6 +140,8 @@ DIFFERENCES = [
     Difference("ip-any-subnet", ends_sequence=True, explains_codes=address_needs_subnet, explains_errors=address_needs_subnet),
     Difference("ip6-offset", ends_sequence=True, explains_codes=ipv6_offset_differs),
     Difference("ip6-gateway", ends_sequence=True, explains_codes=offset_is_ipv6_gateway),
+    Difference("range-gateway", ends_sequence=True, explains_codes=gateway_is_outside_range),
+    Difference("internal-bridge", ends_sequence=True, explains_answers=internal_bridge_is_gateway),
     Difference("link-case", ends_sequence=False, explains_answers=link_has_other_case),
     Difference("restricting-option", ends_sequence=True, explains_codes=option_restricts),
 ]

@@ -279,6 +279,7 @@ fn attachments(networks: impl Iterator<Item = (String, EndpointSettings)>) -> Ve
         attachment.network_name = name;
         attachment.address = found.ip_address.as_deref().and_then(address);
         attachment.mac = found.mac_address.and_then(|mac| mac.parse().ok());
+        attachment.has_gateway = found.gateway.as_deref().and_then(address).is_some();
         // Since version 25, the aliases lack the names that Docker adds.
         attachment.names = found
             .dns_names

@@ -11,7 +11,7 @@ use super::{Action, Facts, LATE, Plan, SHORTLY, UNFINISHED, argument};
 use crate::controller::{Endpoint, Identity, Plug, PlugRequest};
 use crate::dns::View;
 use crate::endpoint::Phase;
-use crate::engine::{Attachment, Container};
+use crate::engine::{Attachment, Container, Network};
 use crate::fault::{Fault, Subject};
 
 /// Reason why a container does not work.
@@ -36,6 +36,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             continue;
         }
         super::labels::report(facts, container, plan);
+        report_way_out(facts, container, plan);
         for attachment in &container.attachments {
             let network = facts.snapshot.network_of(attachment);
             if let (Some(network), Some(address)) =
@@ -133,6 +134,33 @@ fn plan_endpoint(
             after,
         );
     }
+}
+
+/// Reports a container whose default route leads into an internal network. Before version 25, Docker prefers the gateway of
+/// an internal bridge to the one that it adds for our networks.
+fn report_way_out(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
+    let find = |is_wanted: fn(&Attachment, &Network) -> bool| {
+        let mut attachments = container.attachments.iter();
+        attachments.find_map(|it| facts.snapshot.network_of(it).filter(|of| is_wanted(it, of)))
+    };
+    let (Some(internal), Some(_), None) = (
+        find(|it, network| it.has_gateway && network.settings.internal),
+        find(|_, network| network.is_ours && !network.settings.internal),
+        find(|it, network| it.has_gateway && !network.settings.internal),
+    ) else {
+        return;
+    };
+    let (Container { id, name, .. }, engine) = (container, facts.engine);
+    let text = format!(
+        "container {name} does not reach the outside and publishes no ports: {engine} uses the gateway of the internal network {}",
+        internal.name
+    );
+    let remedy = format!(
+        "run `{engine} network connect bridge {}`, or upgrade to Docker 25",
+        argument(name, id)
+    );
+    let fault = Fault::new(Subject::Container(name.clone()), text, remedy);
+    plan.report(format!("way-out/{id}"), fault, SHORTLY);
 }
 
 /// Connects a stopped container to a network that has returned, or starts one that was refused.

@@ -224,6 +224,26 @@ fn networks_are_searched_in_the_order_of_docker() {
 }
 
 #[test]
+fn gateway_of_an_internal_bridge_is_reported_unless_another_one_wins() {
+    for (networks, with_gateway, is_reported) in [
+        (&["app", "back"][..], &["back"][..], true),
+        (&["app", "back"], &[], false),
+        (&["app", "back", "front"], &["back", "front"], false),
+        (&["back"], &["back"], false),
+    ] {
+        let mut host = Host::new();
+        host.snapshot.networks.extend(["back", "front"].map(bridge));
+        host.snapshot.networks[1].settings.internal = true;
+        host.run("web", networks);
+        for it in &mut host.snapshot.containers[0].attachments {
+            it.has_gateway = with_gateway.contains(&it.network_name.as_str());
+        }
+        let step = host.step("way-out/web");
+        assert_eq!(step.is_some(), is_reported, "{networks:?} {with_gateway:?}");
+    }
+}
+
+#[test]
 fn endpoints_of_another_engine_are_left_alone() {
     let mut host = Host::new();
     host.run("web", &["app"]);
