@@ -74,6 +74,8 @@ identity() {
         done
         on 1 networkdb up 3>&-
         eventually are_good 1 2
+        # Without its state the host starts alone, and gets the definitions a moment after it has met the other.
+        eventually on 1 networkdb network inspect app
         container 1 app web
         eventually finds_web 2
         on 1 networkdb detach --network app web
