@@ -297,6 +297,11 @@ impl MemoryEngine {
         });
     }
 
+    /// Returns true while a command runs, or the agent has not got an address back that one has released.
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy.try_lock().is_err() || !self.state.lock().releases.is_empty()
+    }
+
     /// Passes released addresses to the agent, as the shim does.
     pub(super) async fn pass_releases(&self) {
         let _releasing = self.releasing.lock().await;

@@ -303,5 +303,13 @@ impl World {
         }
         self.history.push("faults end".to_owned());
         sleep(QUIET).await;
+        // The agent keeps trying to start a refused container, which has endpoints during each attempt.
+        let between_attempts = async {
+            while self.hosts.iter().any(|it| it.engine.is_busy()) {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        // An engine that stays busy is checked as it is.
+        drop(timeout(COMMAND_MAX, between_attempts).await);
     }
 }
