@@ -151,6 +151,8 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
         info,
         keys: host.keys.clone(),
     };
+    // The servers have built and dropped their OpenAPI documents.
+    diagnostic::release_memory();
     loaded.report(host.ready());
     agent.serve(flags, &mut signals, address).await
 }

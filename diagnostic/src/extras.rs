@@ -22,7 +22,8 @@ type MetricsSource = Arc<dyn Fn() -> FamiliesFuture + Send + Sync>;
 /// Endpoints and metrics of other layers. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Extras {
-    endpoints: OpenApiRouter,
+    /// Their document takes megabytes.
+    endpoints: Arc<OpenApiRouter>,
     routes: Vec<Route>,
     metrics: Vec<MetricsSource>,
     names: Option<Arc<NetworkNames>>,
@@ -33,7 +34,7 @@ impl Extras {
     /// Adds endpoints. Their paths must start with `/v1/` and be unique.
     #[must_use]
     pub fn with_endpoints(mut self, endpoints: OpenApiRouter) -> Self {
-        self.endpoints = self.endpoints.merge(endpoints);
+        self.endpoints = Arc::new(Arc::unwrap_or_clone(self.endpoints).merge(endpoints));
         self
     }
 
@@ -73,9 +74,10 @@ impl Extras {
     }
 
     pub(crate) fn endpoints(&self) -> OpenApiRouter {
+        let endpoints = OpenApiRouter::clone(&self.endpoints);
         match self.body_limit {
-            Some(limit) => self.endpoints.clone().layer(Extension(limit)),
-            None => self.endpoints.clone(),
+            Some(limit) => endpoints.layer(Extension(limit)),
+            None => endpoints,
         }
     }
 

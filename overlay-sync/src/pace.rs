@@ -14,6 +14,13 @@ pub(crate) fn pause_factor(networks: usize) -> u32 {
     u32::try_from(factor).unwrap_or(u32::MAX)
 }
 
+/// Returns the factor by which the pause between two passes over all networks grows while nothing changes: one for each 16
+/// networks, up to five.
+#[must_use]
+pub fn calm_factor(networks: usize) -> u32 {
+    u32::try_from(networks.div_ceil(16).clamp(1, 5)).unwrap_or(1)
+}
+
 /// Returns the time until the wall clock, which shows `unix`, reaches a multiple of `period` that is not very near.
 ///
 /// Waking costs an idle process more than its checks do. Tasks that wait for this time wake together.

@@ -32,6 +32,7 @@ use agent::api::{Kind, Status};
 use clap::ValueEnum as _;
 use diagnostic::Families;
 use networkdb::internal::node::Closed;
+use overlay_sync::pace::calm_factor;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval};
@@ -50,10 +51,6 @@ use crate::process::until_beat;
 
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
-
-/// While all is well, the interval grows by one period for this number of networks, up to a limit.
-const NETWORKS_PER_PERIOD: usize = 16;
-const PERIODS_MAX: usize = 5;
 
 /// End of a remedy that restarts an agent, with or without systemd.
 const RESTART: &str = "run: networkdb down && networkdb up";
@@ -149,8 +146,7 @@ impl Watcher {
         }
         let is_calm = causes.is_empty() && self.reader.is_calm() && !facts.others().any(is_silent);
         let networks = facts.data_path.as_ref().filter(|_| is_calm);
-        let periods = networks.map_or(0, |it| it.networks.len().div_ceil(NETWORKS_PER_PERIOD));
-        self.pause = PERIOD * u32::try_from(periods.clamp(1, PERIODS_MAX)).unwrap_or(1);
+        self.pause = PERIOD * calm_factor(networks.map_or(0, |it| it.networks.len()));
         for change in self.tracker.update(causes, now()) {
             match change {
                 Change::Found(finding) => {

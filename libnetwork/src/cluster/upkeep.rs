@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkError, NetworkId, Raw, Table, WriteError};
-use overlay_sync::pace::until_beat;
+use overlay_sync::pace::{calm_factor, until_beat};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
 
@@ -23,7 +23,8 @@ use crate::services::{ServiceDefinition, with_shared_vip};
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Number of checks between two searches for stale records of hosts, and for copies of definitions that have changed.
+/// Number of checks between two searches for stale records of hosts, and for copies of definitions that have changed. The
+/// latter grows with the number of networks.
 const STALE_CHECKS: u64 = 10;
 
 /// Time after its start in which a host leaves the networks that only its stored state says it uses.
@@ -82,7 +83,8 @@ impl Definitions {
                 self.node.networks(),
                 resumed.len(),
             );
-            if kept.as_ref() != Some(&state) || check.is_multiple_of(STALE_CHECKS) {
+            let copy_checks = STALE_CHECKS * u64::from(calm_factor(state.1.len()));
+            if kept.as_ref() != Some(&state) || check.is_multiple_of(copy_checks) {
                 let done = self.keep_used_networks(&resumed).await;
                 let done = done.inspect_err(
                     |error| debug!(%error, "could not keep a definition; trying again"),

@@ -17,6 +17,7 @@ use super::{CONFIG_TABLE, clock, is_internal, peer_table};
 use crate::desired::{Claim, Origin};
 use crate::kernel::Kernel;
 use crate::network::NetworkConfig;
+use crate::pace::{calm_factor, until_beat};
 use crate::reconcile::{Clock, Reconciler, Record, RecordKey};
 use crate::record::{ENDPOINT_TABLE, EndpointRecord, PeerRecord};
 use crate::service::table::ServiceClaim;
@@ -24,7 +25,7 @@ use crate::service::table::ServiceClaim;
 /// Interval between checks for attached networks.
 const TICK_PERIOD: Duration = Duration::from_millis(250);
 
-/// The same while no record changes and no network is starting.
+/// The same while no record changes and no network is starting. It grows with the number of networks.
 const CALM_PERIOD: Duration = Duration::from_secs(1);
 
 /// Interval at which hidden records are read.
@@ -175,8 +176,11 @@ impl TableWatcher {
         if let Some(watches) = &mut self.watches
             && std::mem::replace(&mut self.is_calm, is_calm) != is_calm
         {
-            let pause = if is_calm { CALM_PERIOD } else { TICK_PERIOD };
-            watches.tick.reset_after(pause);
+            let calm = CALM_PERIOD * calm_factor(self.attached.len());
+            watches.tick.reset_after(match is_calm {
+                true => until_beat(self.db.unix_time(), calm),
+                false => TICK_PERIOD,
+            });
         }
     }
 

@@ -7,17 +7,18 @@
 //! The kernel does not report other changes, see [`Unreported`]. The thread looks for them once a second, in the host and in some
 //! networks in turn.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
 use std::thread::{self, JoinHandle};
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use networkdb::NetworkId;
-use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::buffer::spare_capacity;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 use rustix::time::{
@@ -72,6 +73,7 @@ const RETRY_INTERVAL: Timespec = Timespec {
 pub(super) struct Monitor {
     commands: Option<std_mpsc::Sender<Command>>,
     wake: Arc<OwnedFd>,
+    epoll: Arc<OwnedFd>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -131,6 +133,8 @@ impl Monitor {
     /// Starts the thread. It also watches the links of the host, in the namespace of the calling thread.
     pub(super) fn start(notifications: Sender<Notification>) -> io::Result<Self> {
         let sockets = Sockets::join(&HOST_GROUPS)?;
+        let epoll = Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC)?);
+        sockets.register(&epoll)?;
         // Links that cannot be read count as new when they change.
         let links = links::list_all(&mut Socket::open()?).unwrap_or_default();
         let host = Watch::new(None, sockets, links, None);
@@ -139,6 +143,7 @@ impl Monitor {
         let mut watcher = Watcher {
             commands,
             wake: Arc::clone(&wake),
+            epoll: Arc::clone(&epoll),
             watches: vec![host],
             checked: 0,
             notifications,
@@ -152,6 +157,7 @@ impl Monitor {
         Ok(Self {
             commands: Some(sender),
             wake,
+            epoll,
             thread: Some(thread),
         })
     }
@@ -168,9 +174,11 @@ impl Monitor {
         sockets: Sockets,
         links: Vec<Link>,
         unreported: Unreported,
-    ) {
+    ) -> io::Result<()> {
+        sockets.register(&self.epoll)?;
         let watch = Watch::new(Some(network), sockets, links, Some(unreported));
         self.command(Command::Add(Box::new(watch)));
+        Ok(())
     }
 
     /// Stops watching the namespace of a network.
@@ -221,6 +229,20 @@ impl Sockets {
     fn all(&self) -> impl Iterator<Item = &netlink_sys::Socket> {
         [&self.links].into_iter().chain(&self.rules)
     }
+
+    /// Adds the sockets to those that the thread waits for. The kernel removes a closed one.
+    fn register(&self, to: &OwnedFd) -> io::Result<()> {
+        let token = epoll::EventData::new_u64(self.token());
+        for socket in self.all() {
+            epoll::add(to, socket, token, epoll::EventFlags::IN)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number that stands for the sockets in events.
+    fn token(&self) -> u64 {
+        self.links.as_raw_fd().unsigned_abs().into()
+    }
 }
 
 /// Starts a timer that expires at each check for unreported changes.
@@ -240,6 +262,8 @@ fn start_timer() -> io::Result<OwnedFd> {
 struct Watcher {
     commands: std_mpsc::Receiver<Command>,
     wake: Arc<OwnedFd>,
+    /// Reports the sockets of watches that have messages.
+    epoll: Arc<OwnedFd>,
     /// The first one is that of the host.
     watches: Vec<Watch>,
     /// Number of networks that have had their turn to be checked, in this round.
@@ -253,18 +277,13 @@ struct Watcher {
 impl Watcher {
     fn run(&mut self) -> Result<(), Closed> {
         loop {
-            let mut ready = self.wait();
+            let ready = self.wait();
             let mut counter = [0; 8];
             // An error means that there is nothing to read.
             rustix::io::read(&*self.wake, &mut counter).ok();
             rustix::io::read(&self.timer, &mut counter).ok();
             loop {
-                let command = self.commands.try_recv();
-                if command.is_ok() {
-                    // The positions change.
-                    ready.watches.clear();
-                }
-                match command {
+                match self.commands.try_recv() {
                     Ok(Command::Add(watch)) => self.watches.push(*watch),
                     Ok(Command::Remove(network)) => {
                         let is_other = |watch: &Watch| watch.network.as_ref() != Some(&network);
@@ -282,7 +301,7 @@ impl Watcher {
     fn read_changes(&mut self, ready: &Ready) -> Result<(), Closed> {
         let turn = self.checked + 1..=self.checked + NETWORKS_PER_PERIOD;
         for (index, watch) in self.watches.iter_mut().enumerate() {
-            if ready.watches.get(index) != Some(&false) || watch.needs_resync {
+            if ready.sockets.contains(&watch.sockets.token()) || watch.needs_resync {
                 watch.drain(&mut self.buffer, &self.notifications)?;
             }
             let is_due = ready.timer && (index == 0 || turn.contains(&index));
@@ -299,26 +318,27 @@ impl Watcher {
 
     /// Waits for readable sockets or, after a loss, for the next attempt to notify.
     fn wait(&self) -> Ready {
-        let sockets = self.watches.iter().flat_map(|watch| watch.sockets.all());
-        let mut fds = vec![
+        let mut fds = [
             PollFd::new(&self.timer, PollFlags::IN),
             PollFd::new(&self.mounts, PollFlags::PRI),
             PollFd::new(&*self.wake, PollFlags::IN),
+            PollFd::new(&*self.epoll, PollFlags::IN),
         ];
-        fds.extend(sockets.map(|socket| PollFd::new(socket, PollFlags::IN)));
         let needs_resync = self.watches.iter().any(|watch| watch.needs_resync);
-        // After an error, all sockets are read.
+        // After an error, everything is checked.
         let has_failed = poll(&mut fds, needs_resync.then_some(&RETRY_INTERVAL)).is_err();
-        let mut ready = fds.iter().map(|fd| has_failed || !fd.revents().is_empty());
-        let [timer, mounts, _] = [(); 3].map(|()| ready.next() == Some(true));
-        let watches = self.watches.iter().map(|watch| {
-            let own = ready.by_ref().take(watch.sockets.all().count());
-            own.filter(|is_ready| *is_ready).count() > 0
-        });
+        let [timer, mounts, _, sockets] = fds.map(|fd| has_failed || !fd.revents().is_empty());
+        let mut events = Vec::new();
+        if sockets {
+            events.reserve(2 * self.watches.len());
+            // After an error, the sockets are still ready at the next wait.
+            let at_once = Some(&Timespec::default());
+            epoll::wait(&*self.epoll, spare_capacity(&mut events), at_once).ok();
+        }
         Ready {
             timer,
             mounts,
-            watches: watches.collect(),
+            sockets: events.iter().map(|event| event.data.u64()).collect(),
         }
     }
 }
@@ -328,8 +348,8 @@ impl Watcher {
 struct Ready {
     timer: bool,
     mounts: bool,
-    /// For each watch, true if it has messages. Empty if that is not known.
-    watches: Vec<bool>,
+    /// The tokens of the sockets that have messages.
+    sockets: BTreeSet<u64>,
 }
 
 impl Watch {

@@ -154,7 +154,7 @@ impl NetlinkKernel {
                 id: namespace.id,
                 settings: Settings::open(namespace.file())?,
             };
-            monitor.add(network.clone(), sockets, links, unreported);
+            monitor.add(network.clone(), sockets, links, unreported)?;
         }
         Ok(())
     }
