@@ -1,4 +1,5 @@
-# The Debian package with Podman 4 on host 1 and Podman 5 on host 2. Host 3 has Podman 5, and an agent without systemd.
+# The Debian package with Podman 4 on host 1 and Podman 5 on host 2. Host 3 has Podman 5, and an agent without systemd. Host 4
+# has the released `networkdb` of the directory RELEASED.
 
 load ../helpers
 load ../engine
@@ -7,7 +8,7 @@ load ../podman
 
 setup_file() {
     export HOSTS
-    testkit hosts up "$HOSTS" --hosts 3 >/dev/null
+    testkit hosts up "$HOSTS" --hosts 4 >/dev/null
     local dir=$BATS_FILE_TMPDIR/programs host package
     mkdir "$dir"
     for program in networkdb ssd diagnosticClient; do
@@ -45,6 +46,19 @@ teardown_file() {
     in_system 1 networkdb status
     in_system 1 podman rm -f old
     eventually prints_no old in_system 2 networkdb ps
+}
+
+@test "containers of Podman and of a released agent reach each other by name" {
+    local old=${RELEASED:?}/networkdb token
+    token=$(in_system 1 networkdb token)
+    on 4 "$old" up --join "${token##* }" 3>&-
+    ip netns add "$HOSTS-former"
+    eventually on 4 "$old" attach --network app --name former --netns "/run/netns/$HOSTS-former"
+    eventually in_system 2 podman run --rm --network app box ping -c 1 -W 1 former
+    eventually prints web on 4 "$old" run --network app --name client -- curl -s -m 2 web
+    in_system 2 networkdb status
+    on 4 "$old" leave --force
+    ip netns del "$HOSTS-former"
 }
 
 @test "the steps of a build keep their network" {
