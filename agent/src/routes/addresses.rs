@@ -85,6 +85,9 @@ async fn assign(
             "{conflict}, because both were created during a partition; use that network, or create another one"
         )));
     }
+    // The network stays defined from now on, also if another side of a partition has removed it.
+    let kept = host.definitions.join(&network).await;
+    kept.map_err(change_problem)?;
     let assigned = addresses.assign(&id, network.subnets, &endpoint, request.ip);
     Ok(Json(Assigned {
         addresses: assigned.await.map_err(assign_problem)?,

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use agent::api::addresses::{AddressRequest, Addresses, Assigned, release};
 use agent::api::definitions::NetworkDefinition;
 use anyhow::{Context as _, Result, ensure};
+use diagnostic::{Call, Method};
 use ipnet::IpNet;
 use lab::e2e::agent::Agent;
 use lab::e2e::process::{SOON, Signal, until};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::definitions::{call, network, refused, state};
 
@@ -42,6 +43,10 @@ fn no_two_endpoints_have_the_same_address() -> Result<()> {
             let assigned = assign(agent, &format!("e{number}"), None)?;
             ensure!(assigned.network == app.id && assigned.addresses.len() == 2);
             used.extend(assigned.addresses);
+            // From this copy, the agent restores a definition that was removed.
+            let tables = Call::<Value>::new(Method::GET, &["networks", app.id.as_str(), "tables"]);
+            let tables = call(agent, &tables)?.to_string();
+            ensure!(tables.contains("definition"), "{tables}");
         }
     }
     ensure!(used.len() == 40, "{used:?}");
