@@ -158,6 +158,11 @@ fn fresh_key() -> Result<GossipKey> {
 
 /// Prints a line on stderr.
 fn print_error(line: &str) {
+    // The advice in a refusal of the agent is for users of curl.
+    let line = match line.split_once("\n  sudo curl") {
+        Some((reason, _)) => &format!("{reason}; run the command with sudo"),
+        None => line,
+    };
     // If stderr is closed, the exit code still reports the result.
     drop(writeln!(std::io::stderr(), "networkdb: {line}"));
 }

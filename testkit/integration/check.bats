@@ -117,6 +117,10 @@ listening() {
     run -0 on 3 setpriv --reuid 65534 --regid 65534 --clear-groups curl -s -o /dev/null -w '%{http_code}' localhost:2000/v1/check \
         -H 'content-type: application/json' -d '{"from": "client", "to": "web"}'
     [ "$output" = 403 ]
+    install -m 755 "$(command -v networkdb)" "/tmp/$HOSTS-networkdb"
+    run ! on 3 setpriv --reuid 65534 --regid 65534 --clear-groups "/tmp/$HOSTS-networkdb" check client web
+    rm "/tmp/$HOSTS-networkdb"
+    [[ $output == *'run the command with sudo' ]]
 }
 
 @test "interfaces and routes of containers" {

@@ -20,6 +20,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::containers::HostEndpoints;
+use crate::directory::named;
 use crate::findings::underlay::{hidden_routes, mtu_problem};
 
 /// Interval between two attempts to remove a network that hosts are attached to, and their number.
@@ -214,7 +215,7 @@ async fn create_on_host(
     let own = own.cloned().collect();
     let hidden = hidden_routes(network.name.as_str(), network.subnets, &own, true);
     let mut details = NetworkDetails::from(network);
-    details.warnings.extend(hidden);
+    details.warnings.extend(hidden.as_deref().map(named));
     Ok((status, Json(details)))
 }
 
@@ -228,10 +229,10 @@ async fn with_warnings(
     let mut details = NetworkDetails::from(network.clone());
     if !network.labels.contains_key(HIDES_ROUTES) {
         let hidden = hidden_routes(name, network.subnets, &hosts, true);
-        details.warnings.extend(hidden);
+        details.warnings.extend(hidden.as_deref().map(named));
     }
     let mtu = mtu_problem(network, &cluster.known_networks(), &hosts);
-    let mtu = mtu.map(|(text, remedy)| format!("{text}; {remedy}"));
+    let mtu = mtu.map(|(text, remedy)| format!("{}; {remedy}", named(&text)));
     let unstored = unstored.map(|reason| {
         format!("network {name} exists in the cluster, but is not on the disk of this host yet: {reason}")
     });
