@@ -108,3 +108,28 @@ pair() {
     join 2
     containers 1 2
 }
+
+# Prints the id of a network: network_id NAME
+network_id() {
+    api 1 GET "definitions/networks/$1" | python3 -c 'import json, sys; print(json.load(sys.stdin)["id"])'
+}
+
+# Runs a command on a host with the mounts of its agent, among them the namespaces of networks: beside HOST COMMAND...
+beside() {
+    nsenter --target "$(agent_on "$1")" --mount --net -- "${@:2}"
+}
+
+# Writes a record of strings, whose fields have the numbers 1, 2 and so on: record HOST NETWORK TABLE KEY FIELD...
+record() {
+    python3 -c 'import sys
+for number, field in enumerate(sys.argv[1:], 1):
+    sys.stdout.buffer.write(bytes([number << 3 | 2, len(field)]) + field.encode())' "${@:5}" |
+        api "$1" PUT "networks/$2/tables/$3/entries/$4?raw" --data-binary @-
+}
+
+# Separates hosts 1 and 2, and waits until both have noticed.
+split() {
+    testkit hosts fault add "$HOSTS" 'partition=1|2'
+    eventually sees 1 down 1
+    eventually sees 1 down 2
+}

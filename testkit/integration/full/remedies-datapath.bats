@@ -5,16 +5,6 @@ load ../profiles
 load ../cluster
 load ../remedies
 
-# Prints the id of a network: id_of NAME
-id_of() {
-    api 1 GET "definitions/networks/$1" | python3 -c 'import json, sys; print(json.load(sys.stdin)["id"])'
-}
-
-# Runs a command on a host with the mounts of its agent, among them the namespaces of networks: beside HOST COMMAND...
-beside() {
-    nsenter --target "$(agent_on "$1")" --mount --net -- "${@:2}"
-}
-
 # Runs a script in the namespace of a network: in_overlay HOST ID SCRIPT
 in_overlay() {
     # shellcheck disable=SC2016 # The inner shell expands it.
@@ -51,21 +41,6 @@ pair_with_layout() {
     done
 }
 
-# Writes a record of strings, whose fields have the numbers 1, 2 and so on: record HOST NETWORK TABLE KEY FIELD...
-record() {
-    python3 -c 'import sys
-for number, field in enumerate(sys.argv[1:], 1):
-    sys.stdout.buffer.write(bytes([number << 3 | 2, len(field)]) + field.encode())' "${@:5}" |
-        api "$1" PUT "networks/$2/tables/$3/entries/$4?raw" --data-binary @-
-}
-
-# Separates hosts 1 and 2, and waits until both have noticed.
-split() {
-    testkit hosts fault add "$HOSTS" 'partition=1|2'
-    eventually sees 1 down 1
-    eventually sees 1 down 2
-}
-
 @test "a layout is refused" {
     pair_with_layout '"mtu": 9000'
     for host in 1 2; do
@@ -79,7 +54,7 @@ split() {
 
 @test "the config file contradicts a defined network" {
     pair
-    configure 2 "{\"overlay-networks\": {\"$(id_of app)\": {\"segments\": [{\"vni\": 5000, \"subnets\": [\"10.60.0.0/24\"]}]}}}"
+    configure 2 "{\"overlay-networks\": {\"$(network_id app)\": {\"segments\": [{\"vni\": 5000, \"subnets\": [\"10.60.0.0/24\"]}]}}}"
     kill -HUP "$(agent_on 2)"
     await_remedy 'has another layout than the cluster' on 2
     configure 2 '{"overlay-networks": null}'
@@ -135,6 +110,8 @@ split() {
     done
     await_remedy 'the kernel refuses a change' on 2
     run -1 on 2 sh -ec "$REMEDY"
+    await_remedy 'the rows in the kernel are' on 2
+    run -1 on 2 sh -ec "$REMEDY"
     on 2 ip link delete rival
     on 2 sh -ec "$REMEDY"
     in_overlay 2 ov 'ip link show vxlan5000'
@@ -146,7 +123,7 @@ split() {
 @test "another program keeps changing the kernel" {
     pair
     stand_in NetworkManager <<<'while sleep 0.3; do ip neighbour flush nud permanent; done'
-    in_overlay 2 "$(id_of app)" "echo \$\$ >$BATS_TEST_TMPDIR/pid; exec $BATS_TEST_TMPDIR/bin/NetworkManager" >/dev/null 2>&1 3>&- &
+    in_overlay 2 "$(network_id app)" "echo \$\$ >$BATS_TEST_TMPDIR/pid; exec $BATS_TEST_TMPDIR/bin/NetworkManager" >/dev/null 2>&1 3>&- &
     await_remedy 'keeps changing the kernel state' on 2
     shows " $(cat "$BATS_TEST_TMPDIR/pid") .*bin/NetworkManager" on 2
     kill "$(cat "$BATS_TEST_TMPDIR/pid")"
@@ -185,7 +162,7 @@ split() {
 
 @test "a record is outside the subnets, or has the address of a container" {
     pair
-    network=$(id_of app)
+    network=$(network_id app)
     record 2 "$network" overlay_peer_table stray 10.9.9.9/24 02:42:0a:09:09:09 10.77.0.3
     follow 'is in no subnet' on 1
     works 1 2
@@ -196,7 +173,7 @@ split() {
 
 @test "records of names overlap" {
     pair
-    network=$(id_of app)
+    network=$(network_id app)
     # The key sorts before that of the container, whose record must stay.
     record 2 "$network" endpoint_table 0 twin '' '' '' 10.50.0.11
     follow 'have one endpoint_ip' on 1
@@ -216,6 +193,20 @@ split() {
     ip netns add "$HOSTS-shop"
     on 1 networkdb attach --network shop --name shop --netns "/run/netns/$HOSTS-shop"
     eventually on 2 networkdb run --network shop --name client -- ping -c 1 -W 1 shop
+}
+
+@test "a partition gives two networks one VNI" {
+    pair
+    split
+    for host in 1 2; do
+        on "$host" networkdb network create "shop$host" --subnet "10.6$host.0.0/24" --vni 7000
+    done
+    testkit hosts fault clear "$HOSTS"
+    follow 'has the VNI 7000 of network' on 1
+    works 1 2
+    [[ $FINDING =~ of\ network\ (shop[12]) ]]
+    container 1 "${BASH_REMATCH[1]}" shop
+    eventually on 2 networkdb run --network "${BASH_REMATCH[1]}" --name client -- ping -c 1 -W 1 shop
 }
 
 @test "a partition gives two containers one address" {

@@ -1,0 +1,86 @@
+# The remedies of findings about services and their load balancing.
+
+load ../helpers
+load ../profiles
+load ../cluster
+load ../services
+load ../remedies
+
+# Waits until the hosts are good, and both serve a port with the container `a`: publishes PORT
+publishes() {
+    works 1 2
+    eventually outside_gets "a $OUTSIDE" tcp 10.77.0.2 "$1"
+    eventually outside_gets "a $OUTSIDE" tcp 10.77.0.3 "$1"
+}
+
+# Defines the service `web` with the port 8080 and the container `a`.
+start_web() {
+    on 1 networkdb service create --network app --publish 8080:80 web
+    replica 1 app web a
+}
+
+@test "a partition gives two services one port" {
+    pair
+    split
+    for host in 1 2; do
+        on "$host" networkdb service create --network app --publish 8080:80 "web$host"
+    done
+    testkit hosts fault clear "$HOSTS"
+    patiently find_host 'lacks a port: port 8080/tcp belongs to' on
+    [[ $FINDING =~ belongs\ to\ service\ (web[12]) ]]
+    keeper=${BASH_REMATCH[1]}
+    follow 'lacks a port: port 8080/tcp belongs to' on "$FOUND"
+    replica 1 app "$keeper" a
+    publishes 8080
+}
+
+@test "a partition leaves a service in a removed network" {
+    pair
+    on 1 networkdb network create shop
+    eventually on 2 networkdb network inspect shop
+    split
+    on 1 networkdb network rm shop
+    on 2 networkdb service create --network shop --publish 8080:80 orphan
+    testkit hosts fault clear "$HOSTS"
+    follow 'which was removed' on 1
+    works 1 2
+    start_web
+    publishes 8080
+}
+
+@test "a record of a service is outside the subnets" {
+    pair
+    start_web
+    network=$(network_id app)
+    record 2 "$network" endpoint_table stray stray other other 10.50.0.200 10.9.9.9
+    follow 'is in no service' on 1
+    publishes 8080
+}
+
+@test "the VIP of a record is outside the subnets" {
+    pair
+    start_web
+    network=$(network_id app)
+    record 2 "$network" endpoint_table stray stray other other 10.9.9.9 10.50.0.200
+    await_remedy 'is not complete' on 1
+    run -1 on 1 sh -ec "$REMEDY"
+    [[ $output == *'service other: 10.9.9.9 is in no subnet'* ]]
+    record 2 "$network" endpoint_table stray stray other other 10.50.0.201 10.50.0.200
+    publishes 8080
+    run -0 on 1 sh -ec "$REMEDY"
+    [[ $output == *'service other... OK'* ]]
+}
+
+@test "a host has no load balancer" {
+    nft=$(command -v nft)
+    stand_in apt-get <<<"echo \"\$*\" | grep -Ex 'install (-y )?nftables'; umount $nft"
+    own_mounts "mount --bind /dev/null $nft"
+    on 1 networkdb up
+    mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
+    on 1 networkdb network create first
+    on 1 networkdb service create --network first --publish 8081:80 early
+    follow 'services are not balanced on this host' mounted 2
+    containers 1 2
+    start_web
+    publishes 8080
+}
