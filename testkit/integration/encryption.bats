@@ -4,6 +4,7 @@ load helpers
 load profiles
 load cluster
 load encryption
+load remedies
 
 # Succeeds if the container of host 2 gets a datagram that host 1 sends in plain VXLAN: gets_clear_frame
 gets_clear_frame() {
@@ -115,9 +116,9 @@ gets_clear_frame() {
     gets_no_reply c3 10.50.0.12
 
     run join 3
-    eventually fails_with 'removed from the cluster for good' on 3 networkdb status
+    await_remedy 'removed from the cluster for good' on 3
     gets_no_reply c3 10.50.0.11
-    on 3 networkdb leave --force
+    on 3 sh -ec "$REMEDY"
     prints_no wireguard on 3 ls /run/networkdb/netns
     join 3
     eventually restore 3

@@ -48,3 +48,15 @@ hang() {
     eventually in_system 1 networkdb status
     eventually finds_web
 }
+
+@test "wireguard-go does not start" {
+    ! unshare --net ip link add type wireguard 2>/dev/null || skip 'this kernel has WireGuard'
+    start
+    in_system 1 sh -ec 'chmod 600 /dev/net/tun; networkdb network create --encrypted secret'
+    await_remedy 'its WireGuard device cannot be set up' in_system 1
+    shows '^crw------- .* /dev/net/tun' in_system 1
+    shows 'TUN device: permission denied' in_system 1
+    in_system 1 chmod 666 /dev/net/tun
+    patiently in_system 1 networkdb status
+    in_system 1 networkdb run --network secret --name client -- true
+}
