@@ -4,6 +4,7 @@ load helpers
 load engine
 load system
 load podman
+load remedies
 
 HOST2=10.77.0.3
 
@@ -199,10 +200,11 @@ answers() {
     podman run -d --name next --network app --label networkdb.service=after box sh -c "$(server next)"
     eventually prints next answers after
     prints odd fetch next odd
-    eventually fails_with 'podman cannot inspect container' in_system 2 networkdb status
+    await_remedy 'podman cannot inspect container' in_system 2
     podman network disconnect spare odd || true
-    podman restart odd
+    in_system 2 sh -ec "$REMEDY"
     eventually in_system 2 networkdb status
+    eventually prints odd fetch next odd
     podman rm --all --force
     podman network rm spare
 }

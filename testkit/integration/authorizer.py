@@ -1,0 +1,29 @@
+"""An authorization plugin for Docker. It refuses the requests whose method and path match a pattern in FILE.
+
+Usage: authorizer.py SOCKET FILE
+"""
+
+import json
+import re
+import socketserver
+import sys
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}") or {}
+        request = body.get("RequestMethod", "") + " " + body.get("RequestUri", "")
+        is_refused = any(re.match(line, request) for line in Path(sys.argv[2]).read_text().splitlines())
+        answer = json.dumps({"Implements": ["authz"], "Allow": not is_refused, "Msg": "against the policy"}).encode()
+        self.send_response(200)
+        self.send_header("Content-Length", len(answer))
+        self.end_headers()
+        self.wfile.write(answer)
+
+    def log_message(self, *_):
+        pass
+
+
+socketserver.ThreadingUnixStreamServer(sys.argv[1], Handler).serve_forever()

@@ -1,0 +1,93 @@
+# The remedies of findings about encryption, labels and swarm in Docker, and about requests that Docker refuses.
+
+load ../helpers
+load ../engine
+load ../stack
+load ../remedies
+
+setup_file() {
+    export REFUSED=$BATS_FILE_TMPDIR/refused
+    : >"$REFUSED"
+    start_cluster
+    at 2 python3 "$BATS_TEST_DIRNAME/../authorizer.py" /run/docker/plugins/policy.sock "$REFUSED" >/dev/null 2>&1 3>&- &
+    eventually at 2 test -S /run/docker/plugins/policy.sock
+    stop_docker 2 TERM
+    start_docker 2 --authorization-plugin policy
+}
+
+teardown_file() {
+    stop_cluster
+}
+
+teardown() {
+    : >"$REFUSED"
+    testkit hosts fault clear "$HOSTS"
+    clear_cluster
+}
+
+# Waits until both hosts are good, and new containers on them reach each other by name: carries NETWORK
+carries() {
+    everywhere "$1"
+    all_is_good
+    launch 1 "web-$1" "$1"
+    launch 2 "db-$1" "$1"
+    eventually answers 1 "web-$1" "db-$1"
+    eventually answers 2 "db-$1" "web-$1"
+    all_is_good
+}
+
+@test "a network is encrypted only in Docker" {
+    net 1 --subnet 10.71.0.0/24 app
+    everywhere app
+    launch 1 web app
+    eventually at 2 sh -c 'docker network rm app
+        docker network create -d networkdb --ipam-driver networkdb --subnet 10.71.0.0/24 -o encrypted app'
+    follow 'is encrypted in docker, but not in the cluster' at 2
+    at 1 networkdb network ls | grep ' app .* yes$'
+    carries app
+    eventually answers 2 db-app web
+}
+
+@test "labels ask for ports that the service lacks" {
+    net 1 app
+    everywhere app
+    launch 1 web app --label networkdb.service=web --label networkdb.publish=8080:80
+    eventually receives web 10.77.0.3/8080 at 1
+    launch 2 web app --label networkdb.service=web --label networkdb.publish=9090:80,9091:80
+    follow 'its label asks for' at 2
+    for port in 8080 9090 9091; do
+        eventually receives web "10.77.0.2/$port" at 2
+    done
+    all_is_good
+    # The service no longer ends with its containers.
+    at 1 docker rm -f web
+    at 2 docker rm -f web
+    eventually at 1 networkdb service rm web
+}
+
+@test "Docker refuses to create a network" {
+    echo "POST .*/networks/create" >"$REFUSED"
+    at 1 networkdb network create app
+    follow 'network app is missing in docker' at 2
+    all_is_good
+    : >"$REFUSED"
+    net 2 other
+    carries other
+}
+
+@test "Docker has another network with the name of one for swarm" {
+    at 2 docker network create app
+    at 1 networkdb network create --swarm app
+    follow 'network app for swarm is missing on this host' at 2
+    carries app
+}
+
+@test "Docker does not say whether it is in a swarm" {
+    echo "GET .*/info" >"$REFUSED"
+    at 1 networkdb network create --swarm app
+    await_remedy 'does not say whether it is in a swarm' at 2
+    fails_with 'against the policy' at 2 sh -ec "$REMEDY"
+    : >"$REFUSED"
+    shows 'Swarm: inactive' at 2
+    carries app
+}
