@@ -250,7 +250,7 @@ impl Engine {
     /// Ends the creation of an entry with an error, and deletes the entry.
     pub(super) fn withdraw(&mut self, request: Request, error: ConsentError, now: Instant) {
         if let ConsentError::Timeout { missing } = &error {
-            self.requests.add_silent(missing, now);
+            self.requests.add_silent(missing, &self.cluster, now);
         }
         if let Purpose::Consent(_, Some(version)) = request.purpose {
             let (network, table, key) = request.name;

@@ -20,13 +20,14 @@ use bytes::Bytes;
 use rand::RngExt as _;
 
 use super::Engine;
+use super::cluster::ClusterState;
 use super::consent::{Answers, ConsentError, ConsentRule};
 use super::deadlines::Deadline;
 use super::io::{Output, RequestToken};
 use super::tables::RecordName;
 use super::tables::table::RecordRef;
 use crate::config::CheckedConfig;
-use crate::id::{NetworkId, NodeId, TableName, Version};
+use crate::id::{Epoch, NetworkId, NodeId, TableName, Version};
 use crate::record::{Body, TableRecord};
 use crate::wire::{Decision, Message, StoreRequest, StoreResponse};
 
@@ -90,8 +91,9 @@ pub(super) struct Requests {
     read: usize,
     /// Time at which this number was last 0.
     read_since: Option<Instant>,
-    /// Live nodes that have held up an entry, because they have not replied, and the end of the last such request.
-    silent: BTreeMap<NodeId, Instant>,
+    /// Live nodes that have held up an entry, because they have not replied, with the end of the last such request and
+    /// their epoch then.
+    silent: BTreeMap<NodeId, (Instant, Epoch)>,
 }
 
 /// A request that is repeated until each live attached node has replied.
@@ -161,18 +163,23 @@ impl Requests {
     }
 
     /// Takes note of nodes that have held up an entry.
-    pub(super) fn add_silent(&mut self, nodes: &[NodeId], now: Instant) {
+    pub(super) fn add_silent(&mut self, nodes: &[NodeId], cluster: &ClusterState, now: Instant) {
         let is_recent = |at: &Instant| now.saturating_duration_since(*at) < SILENT_TIME;
-        self.silent.retain(|_, at| is_recent(at));
-        self.silent
-            .extend(nodes.iter().map(|node| (node.clone(), now)));
+        self.silent.retain(|_, (at, _)| is_recent(at));
+        let with_epoch = |node: &NodeId| Some((node.clone(), (now, cluster.epoch_of(node)?)));
+        self.silent.extend(nodes.iter().filter_map(with_epoch));
     }
 
-    /// Returns the nodes that have held up an entry within the last ten minutes and have not replied since.
-    pub(super) fn silent(&self, now: Instant) -> impl Iterator<Item = &NodeId> {
-        let is_recent = move |at: &Instant| now.saturating_duration_since(*at) < SILENT_TIME;
-        let silent = self.silent.iter().filter(move |(_, at)| is_recent(at));
-        silent.map(|(node, _)| node)
+    /// Returns the nodes that have held up an entry within the last ten minutes, and have neither replied nor restarted since.
+    pub(super) fn silent(
+        &self,
+        cluster: &ClusterState,
+        now: Instant,
+    ) -> impl Iterator<Item = &NodeId> {
+        self.silent.iter().filter_map(move |(node, (at, epoch))| {
+            let is_recent = now.saturating_duration_since(*at) < SILENT_TIME;
+            (is_recent && cluster.epoch_of(node) == Some(*epoch)).then_some(node)
+        })
     }
 
     /// Returns true if this node may read records to decide about an entry of another one: not too many within a second.

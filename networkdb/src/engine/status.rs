@@ -78,10 +78,10 @@ impl Engine {
         self.cluster.attached_nodes(network)
     }
 
-    /// Lists live nodes that have held up an entry which needed their consent, and have not replied to any request since.
+    /// Lists live nodes that have held up an entry which needed their consent, and have neither replied to a request nor restarted since.
     #[must_use]
     pub fn silent_nodes(&self, now: Instant) -> Vec<NodeId> {
-        let silent = self.requests.silent(now);
+        let silent = self.requests.silent(&self.cluster, now);
         let live = silent.filter(|node| self.io.roster.addr(node).is_some());
         live.cloned().collect()
     }

@@ -186,3 +186,16 @@ END
     on 2 sh -ec "${output##*run: }" 3>&-
     works 1 2
 }
+
+@test "a member is up but does not answer requests" {
+    pair
+    # Probes are shorter than the request for a new network.
+    in_network 2 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }
+        add rule inet own in udp dport 7947 udp length > 300 drop'"
+    run ! on 1 networkdb network create shop --label "padding=$(printf %0300d 0)"
+    await_remedy 'is up but does not answer requests' on 1
+    in_network 2 'nft delete table inet own'
+    on 2 sh -ec "$REMEDY" 3>&-
+    works 1 2
+    on 1 networkdb network create shop
+}

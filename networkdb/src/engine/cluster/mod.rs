@@ -169,6 +169,11 @@ impl ClusterState {
         self.own.epoch
     }
 
+    /// Returns the epoch of another node's last statement.
+    pub(crate) fn epoch_of(&self, node: &NodeId) -> Option<Epoch> {
+        Some(self.nodes.with_tag(node.tag())?.signed.epoch)
+    }
+
     /// Returns the number of nodes and of attachments that are known, dead ones included.
     pub(crate) fn len(&self) -> (usize, usize) {
         (self.nodes.len(), self.attachments.len())
