@@ -35,6 +35,20 @@ admin_host() {
     fails_with 'the agent has ended: key file' in_system 1 networkdb up
 }
 
+# shellcheck disable=SC2086 # The runner has two words.
+@test "a flag that the agent refuses leaves it running with its settings" {
+    routed_hosts 2
+    admin_host 1 /bin/sh
+    install_program 1 plain
+    for host in 'in_system 1' 'on 2'; do
+        $host networkdb up 3>&-
+        before=$($host cat /var/lib/networkdb/agent.json)
+        fails_with 'VXLAN has that port' $host networkdb up --wireguard-port 4789 3>&-
+        [ "$($host cat /var/lib/networkdb/agent.json)" = "$before" ]
+        eventually $host networkdb status
+    done
+}
+
 @test "an agent that systemd runs follows a new lease" {
     routed_hosts 2
     admin_host 2 /bin/sh

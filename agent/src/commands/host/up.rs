@@ -120,6 +120,7 @@ pub(super) async fn start(
     let is_changed = before.as_ref() != Some(&config);
     let last = Stored::read(home.dir()).address;
     let address = address.filter(|it| last.as_ref() != Some(it));
+    let earlier = before.filter(|_| is_running && is_changed);
     if is_running && (is_changed || is_left_out || address.is_some()) {
         service::stop(home)?;
         is_running = false;
@@ -136,10 +137,29 @@ pub(super) async fn start(
         let encrypted = args.encrypted.map(|it| format!("--encrypted={it}"));
         return Err(service::agent(home).args(encrypted).exec()).context("cannot start the agent");
     }
-    if !is_running {
-        wait_until_ready(home, &mut service::start(home)?).await?;
+    if is_running {
+        return Ok(());
     }
-    Ok(())
+    let started = start_agent(home).await;
+    let Some(earlier) = earlier.filter(|_| started.is_err()) else {
+        return started;
+    };
+    service::stop(home)?;
+    let stored = Stored::read(home.dir());
+    Stored {
+        address: last,
+        ..stored
+    }
+    .write(home.dir())?;
+    home.write_config(&earlier)?;
+    match start_agent(home).await {
+        Ok(()) => started.context("the settings are unchanged, and the agent runs again"),
+        Err(_) => started.context("the settings are unchanged, but the agent no longer starts"),
+    }
+}
+
+async fn start_agent(home: &Home) -> Result<()> {
+    wait_until_ready(home, &mut service::start(home)?).await
 }
 
 /// Applies the settings of the cluster, and then the flags.
