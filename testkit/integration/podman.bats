@@ -201,8 +201,8 @@ answers() {
     eventually prints next answers after
     prints odd fetch next odd
     await_remedy 'podman cannot inspect container' in_system 2
-    podman network disconnect spare odd || true
-    in_system 2 sh -ec "$REMEDY"
+    # Podman reports an error, because the container has no interface there.
+    in_system 2 sh -ec "${REMEDY/NETWORK/spare}" || true
     eventually in_system 2 networkdb status
     eventually prints odd fetch next odd
     podman rm --all --force

@@ -52,7 +52,10 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         .filter(|_| facts.tables.has_services)
     {
         let text = format!("services are not balanced on this host: {}", line(reason));
-        let remedy = "run: apt-get install nftables && networkdb down && networkdb up";
+        let remedy = format!(
+            "run: {} && networkdb down && networkdb up",
+            firewall::install_nftables(facts)
+        );
         causes.push(Cause::new(Kind::Balancer, "", text, remedy));
     }
     // The error of the kernel is the cause then.

@@ -64,7 +64,8 @@ pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
     let remedy = match &error {
         WireGuardError::Missing => "install wireguard-go, or use a kernel with WireGuard (5.6 or later); on Debian, run: apt-get install -y wireguard-go".to_owned(),
         WireGuardError::PortInUse(port) => {
-            format!("select a free one; for example, run: networkdb up --wireguard-port {}", port.wrapping_sub(1).max(1))
+            let other = (1..*port).rev().find(|it| *it != path.port).unwrap_or(u16::MAX);
+            format!("select a free one; for example, run: networkdb up --wireguard-port {other}")
         }
         WireGuardError::NoGossipKey => format!("give all agents a --key-file, then {RESTART}"),
         WireGuardError::Failed(_) | _ => "remove the cause; the agent tries again. For wireguard-go, run: ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wireguard".to_owned(),

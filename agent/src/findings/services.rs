@@ -36,7 +36,12 @@ pub(super) fn causes(report: &ServicesReport, facts: &Facts, causes: &mut Vec<Ca
             "network {name}: the kernel refuses a service: {}",
             line(error)
         );
-        let cause = Cause::new(Kind::Service, id, text, "run: ssd --repair");
+        let cause = Cause::new(
+            Kind::Service,
+            id,
+            text,
+            "remove the cause, then run: ssd --repair",
+        );
         causes.push(cause.after(3));
     }
     for service in &report.services {

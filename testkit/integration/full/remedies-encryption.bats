@@ -48,12 +48,12 @@ interrupt_rotation() {
 
 @test "another program has the port of WireGuard" {
     on 1 networkdb up --encrypted
-    on 2 python3 "$BATS_TEST_DIRNAME/../packets.py" answer other 4700 >"$BATS_TEST_TMPDIR/other" 2>&1 3>&- &
+    on 2 python3 "$BATS_TEST_DIRNAME/../packets.py" answer other 4790 >"$BATS_TEST_TMPDIR/other" 2>&1 3>&- &
     eventually grep listening "$BATS_TEST_TMPDIR/other"
     join 2
-    configure 2 '{"wireguard-port": 4700}'
+    configure 2 '{"wireguard-port": 4790}'
     restart 2
     on 1 networkdb network create first
-    follow 'another program has its UDP port 4700' on 2
+    follow 'another program has its UDP port 4790' on 2
     containers 1 2
 }

@@ -73,7 +73,10 @@ start_web() {
 
 @test "a host has no load balancer" {
     nft=$(command -v nft)
-    stand_in apt-get <<<"echo \"\$*\" | grep -Ex 'install (-y )?nftables'; umount $nft"
+    for installer in apt-get dnf zypper; do
+        command -v "$installer" || continue
+        stand_in "$installer" <<<"[ \"\$*\" = 'install -y nftables' ]; umount $nft"
+    done
     own_mounts "mount --bind /dev/null $nft"
     on 1 networkdb up
     mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
@@ -82,5 +85,44 @@ start_web() {
     follow 'services are not balanced on this host' mounted 2
     containers 1 2
     start_web
+    publishes 8080
+}
+
+# Runs a script in the namespace of the network `app` on host 2: in_app SCRIPT
+in_app() {
+    beside 2 sh -ec "exec nsenter --net=\$(echo /run/networkdb/netns/$(network_id app | cut -c -8)*-????????????) sh -ec \"\$0\"" "$1"
+}
+
+@test "another program owns the table of the load balancer" {
+    pair
+    # Such a table lasts as long as its program, and no other one can change it.
+    in_app "echo \$\$ >$BATS_TEST_TMPDIR/pid; exec nft -i" >/dev/null 2>&1 3>&- < <(
+        for table in services ipvs; do
+            echo "add table inet networkdb-$table; delete table inet networkdb-$table; add table inet networkdb-$table { flags owner; }"
+        done
+        exec 3>&-
+        until [ -e "$BATS_TEST_TMPDIR/stop" ] || [ ! -d "$BATS_TEST_TMPDIR" ]; do sleep 0.1; done
+    ) &
+    owner=$!
+    eventually in_app 'nft list table inet networkdb-ipvs | grep owner'
+    start_web
+    await_remedy 'the kernel refuses a service' on 2
+    run ! on 2 sh -ec "$REMEDY"
+    touch "$BATS_TEST_TMPDIR/stop"
+    wait "$owner"
+    on 2 sh -ec "$REMEDY"
+    publishes 8080
+}
+
+@test "another program keeps removing the rules of the load balancer" {
+    pair
+    start_web
+    publishes 8080
+    in_app "while [ ! -e $BATS_TEST_TMPDIR/stop ]; do nft flush ruleset; done" >/dev/null 2>&1 3>&- &
+    meddler=$!
+    await_remedy 'the services in the kernel are' on 2
+    touch "$BATS_TEST_TMPDIR/stop"
+    wait "$meddler"
+    on 2 sh -ec "$REMEDY"
     publishes 8080
 }

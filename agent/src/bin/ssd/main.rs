@@ -36,6 +36,9 @@ const ATTEMPTS: usize = 3;
 /// Delay between checks: longer than a change takes to reach the kernel or the other nodes.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
+/// Number of further requests for the findings after a repair. One ends 3 s after its cause.
+const ENDING_ATTEMPTS: usize = 20;
+
 /// Longest wait for an agent that may not be needed.
 const AGENT_MAX: Duration = Duration::from_secs(3);
 
@@ -168,7 +171,14 @@ async fn check_services(agent: &Client, args: &Args) -> Result<Verdict> {
         }
     }
     // The agent judges, so that all commands agree.
-    let findings = agent.call(&Status::get()).await?.findings;
+    let mut findings = agent.call(&Status::get()).await?.findings;
+    for _ in 0..ENDING_ATTEMPTS {
+        if findings.is_empty() || !args.repair {
+            break;
+        }
+        sleep(RETRY_DELAY).await;
+        findings = agent.call(&Status::get()).await?.findings;
+    }
     for finding in &findings {
         print_text(&format!("bad: {finding}"));
         verdict = verdict.max(Verdict::Different);

@@ -315,7 +315,7 @@ fn not_inspected(id: &str, error: &str) -> Fault {
         "podman cannot inspect container {id:.12}, so its names and health are not followed: {error:.200}"
     );
     let remedy = format!(
-        "run `podman restart {id:.12}`; after a refused `podman network connect`, disconnect that network first"
+        "if Podman has refused to connect it to a network, run `podman network disconnect NETWORK {id:.12}`; else restart it"
     );
     Fault::new(Subject::Container(format!("{id:.12}")), text, remedy)
 }

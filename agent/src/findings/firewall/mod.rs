@@ -60,7 +60,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     for (number, error) in firewall.errors.iter().enumerate() {
         let text = format!("this host cannot {}", line(error));
         let remedy = match error.contains("is not installed") {
-            true => format!("run: {} install -y nftables", firewall.files.installer),
+            true => format!("run: {}", install_nftables(facts)),
             false => "remove the cause; the agent tries again".to_owned(),
         };
         let cause = Cause::new(Kind::Kernel, format!("firewall/{number}"), text, remedy);
@@ -127,4 +127,9 @@ fn list_traffic(obstacles: &[&Obstacle]) -> String {
         _ => None,
     });
     line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", "))
+}
+
+/// Returns the command that installs `nft` on this host.
+pub(super) fn install_nftables(facts: &Facts) -> String {
+    format!("{} install -y nftables", facts.firewall.files.installer)
 }
