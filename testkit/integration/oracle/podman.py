@@ -27,6 +27,8 @@ class PodmanWorld(World):
         # By the key of the container and the network.
         self.requested: dict[tuple[str, str], dict[int, str]] = {}
         self.ranges: dict[str, str | None] = {}
+        # The names that containers had at their start, by id and process.
+        self.first_names: dict[tuple[str, int], str] = {}
 
     def run(self, command: Command, step: int) -> Outcome:
         outcome = super().run(command, step)
@@ -50,7 +52,8 @@ class PodmanWorld(World):
         def with_requests(container: Container) -> Container:
             endpoints = container.endpoints.items()
             found = {name: replace(it, requested=self.requested.get((container.key, name), {})) for name, it in endpoints}
-            return replace(container, endpoints=found)
+            first_name = self.first_names.setdefault((container.short_id, container.pid), container.name)
+            return replace(container, endpoints=found, is_renamed=bool(container.pid) and first_name != container.name)
 
         def with_range(network: Network) -> Network:
             return replace(network, pool={**network.pool, "IPRange": self.ranges.get(network.name)})
@@ -102,7 +105,7 @@ def address_has_one_name(step: Step, question: Question, bridge: str, ours: str)
 
 
 def running_container_is_renamed(step: Step, question: Question, bridge: str, ours: str) -> bool:
-    return step.command.verb == "rename" and isinstance(question, (Lookup, ReverseLookup))
+    return isinstance(question, (Lookup, ReverseLookup)) and any(it.is_renamed for it in step.bridge_after.running())
 
 
 SHARED = ("container-name", "address-order", "ip6-offset", "ip6-gateway")

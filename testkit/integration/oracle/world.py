@@ -56,6 +56,8 @@ class Container:
     # Its directory in the /proc of its host.
     process: str
     endpoints: dict[str, Endpoint]
+    # It has got another name since its start. Only the world of Podman sets this.
+    is_renamed: bool = False
 
     @classmethod
     def from_json(cls, data: dict[str, Any], host_pid: int) -> "Container":
