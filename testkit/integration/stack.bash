@@ -103,6 +103,17 @@ all_is_good() {
     eventually at 2 networkdb status
 }
 
+# Waits until both hosts are good, and new containers on them reach each other by name: carries NETWORK
+carries() {
+    everywhere "$1"
+    all_is_good
+    launch 1 "web-$1" "$1"
+    launch 2 "db-$1" "$1"
+    eventually answers 1 "web-$1" "db-$1"
+    eventually answers 2 "db-$1" "web-$1"
+    all_is_good
+}
+
 # Waits until both agents have handled the earlier changes of networks.
 flush_networks() {
     at 1 networkdb network create barrier

@@ -18,17 +18,6 @@ teardown() {
     clear_cluster
 }
 
-# Waits until both hosts are good, and new containers on them reach each other by name: carries NETWORK
-carries() {
-    everywhere "$1"
-    all_is_good
-    launch 1 "web-$1" "$1"
-    launch 2 "db-$1" "$1"
-    eventually answers 1 "web-$1" "db-$1"
-    eventually answers 2 "db-$1" "web-$1"
-    all_is_good
-}
-
 @test "Docker has another network with the name" {
     at 2 docker network create taken
     at 1 networkdb network create taken

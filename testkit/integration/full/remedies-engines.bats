@@ -25,17 +25,6 @@ teardown() {
     clear_cluster
 }
 
-# Waits until both hosts are good, and new containers on them reach each other by name: carries NETWORK
-carries() {
-    everywhere "$1"
-    all_is_good
-    launch 1 "web-$1" "$1"
-    launch 2 "db-$1" "$1"
-    eventually answers 1 "web-$1" "db-$1"
-    eventually answers 2 "db-$1" "web-$1"
-    all_is_good
-}
-
 @test "a network is encrypted only in Docker" {
     net 1 --subnet 10.71.0.0/24 app
     everywhere app
