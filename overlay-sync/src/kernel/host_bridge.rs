@@ -1,6 +1,6 @@
 //! Bridges of a host, for containers that reach the outside through it.
 //!
-//! Their rules are in [`firewall`](super::firewall).
+//! Their rules are in [`firewall`].
 
 use std::collections::BTreeSet;
 use std::fs;

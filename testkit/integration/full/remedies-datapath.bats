@@ -209,8 +209,16 @@ pair_with_layout() {
     eventually on 2 networkdb run --network "${BASH_REMATCH[1]}" --name client -- ping -c 1 -W 1 shop
 }
 
+# Does the same as `pair`, but no host leases a block with 10.50.0.7. The other one could not give that out during a partition.
+pair_with_range() {
+    on 1 networkdb up
+    join 2
+    on 1 networkdb network create app --subnet 10.50.0.0/24 --ip-range 10.50.0.128/25
+    containers 1 2
+}
+
 @test "a partition gives two containers one address" {
-    pair
+    pair_with_range
     split
     for host in 1 2; do
         container "$host" app "twin$host" --ip 10.50.0.7
@@ -224,7 +232,7 @@ pair_with_layout() {
 }
 
 @test "a partition gives two programs one address" {
-    pair
+    pair_with_range
     split
     for host in 1 2; do
         api "$host" PUT "addresses/app/own$host" --json '{"ip": "10.50.0.7"}'

@@ -136,7 +136,7 @@ teardown() {
 }
 
 @test "a partition gives two containers one address" {
-    at 1 networkdb network create app --subnet 10.74.0.0/24
+    at 1 networkdb network create app --subnet 10.74.0.0/24 --ip-range 10.74.0.128/25
     everywhere app
     testkit hosts fault add "$HOSTS" 'partition=1|2'
     for host in 1 2; do
