@@ -92,6 +92,9 @@ def run_sequence(comparison: Comparison, title: str, source: Source, seed: int) 
     except Mismatch as mismatch:
         print(f"FAILED [{title}] at step {len(comparison.commands)}", *comparison.commands, mismatch, sep="\n")
         return False
+    except RuntimeError:
+        print(f"BROKEN [{title}]", *comparison.commands, sep="\n")
+        raise
     else:
         print(f"ok [{title}], {len(comparison.commands)} steps")
         return True

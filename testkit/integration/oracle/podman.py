@@ -32,7 +32,7 @@ class PodmanWorld(World):
 
     def run(self, command: Command, step: int) -> Outcome:
         outcome = super().run(command, step)
-        if command.verb == "network connect" and "netavark" in outcome.text:
+        if command.verb == "network connect" and re.search("netavark|IPAM error", outcome.text):
             # Podman keeps a connection that has failed, and then cannot inspect the container.
             self.engine(command.host).run("podman", "network", "disconnect", *command.words[-2:])
 

@@ -148,7 +148,7 @@ class Engine:
             if (listed := self.call("GET", "/containers/json?all=1")) is not None:
                 return [container["Id"] for container in listed]
             time.sleep(0.1)
-        raise RuntimeError(f"{self.socket} does not list its containers")
+        raise RuntimeError(f"{self.socket} on {self.run('hostname').text} does not list its containers")
 
     def networks(self) -> list[dict[str, Any]]:
         return [network for network in self.call("GET", "/networks") if network["Name"] not in BUILT_IN_NETWORKS]
