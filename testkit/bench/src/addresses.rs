@@ -263,7 +263,9 @@ async fn join(seed: &Host, name: &str) -> Result<Joined> {
     let complete = start.elapsed();
     let known = host.definitions.known_networks().iter().count();
     ensure!(known == expected, "{known} networks, not {expected}");
-    ensure!(node.digest(&network) == seed.node.digest(&network));
+    // The new host has just written a record of its own.
+    let is_equal = || node.digest(&network) == seed.node.digest(&network);
+    wait_until("equal tables", LIMIT, is_equal).await?;
     let received = received_bytes(&node.stats().await?);
     let times = host.use_network(name).await?;
     let joined = Joined {
