@@ -96,7 +96,13 @@ kill -KILL "$(cat /tmp/2/pid)"
 start 2
 eventually ask 2 key rotate
 kill -TERM $pings
-awk -F 'seq=' '/bytes from/ { if ($2 + 0 != count++) exit 1 } END { print count " pings"; if (!count) exit 1 }' /tmp/pings
+# The last line can be incomplete.
+awk -F 'seq=' '/bytes from.*time=/ { seen[$2 + 0]; if ($2 + 0 > last) last = $2 + 0 }
+    END {
+        for (number = 0; number <= last; number++) if (!(number in seen)) lost = lost " " number
+        print last " pings, lost:" lost
+        exit lost != "" || !last
+    }' /tmp/pings || { tail -n 20 /tmp/*/log; exit 1; }
 
 device=networkdb-wg
 in_tunnel 3 wg set "$device" peer "$(in_tunnel 3 wg show "$device" peers | head -n 1)" remove
