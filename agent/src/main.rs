@@ -158,10 +158,12 @@ fn fresh_key() -> Result<GossipKey> {
 
 /// Prints a line on stderr.
 fn print_error(line: &str) {
-    // The advice in a refusal of the agent is for users of curl.
+    // The agent advises users of curl. Where it demands its socket, sudo alone does not help.
     let line = match line.split_once("\n  sudo curl") {
-        Some((reason, _)) => &format!("{reason}; run the command with sudo"),
-        None => line,
+        Some((reason, rest)) if !rest.starts_with(" --unix-socket") => {
+            &format!("{reason}; run the command with sudo")
+        }
+        Some(_) | None => line,
     };
     // If stderr is closed, the exit code still reports the result.
     drop(writeln!(std::io::stderr(), "networkdb: {line}"));
