@@ -133,3 +133,17 @@ split() {
     eventually sees 1 down 1
     eventually sees 1 down 2
 }
+
+# Forms a cluster with the network `first`. Host 2 lacks `nft` until a stand-in for its installer has run.
+pair_without_nft() {
+    local nft installer
+    nft=$(command -v nft)
+    for installer in apt-get dnf zypper; do
+        command -v "$installer" || continue
+        stand_in "$installer" <<<"[ \"\$*\" = 'install -y nftables' ]; umount $nft"
+    done
+    own_mounts "mount --bind /dev/null $nft"
+    on 1 networkdb up
+    mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
+    on 1 networkdb network create first
+}

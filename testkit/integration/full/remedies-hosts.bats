@@ -165,15 +165,7 @@ END
 }
 
 @test "nft is not installed" {
-    nft=$(command -v nft)
-    for installer in apt-get dnf zypper; do
-        command -v "$installer" || continue
-        stand_in "$installer" <<<"[ \"\$*\" = 'install -y nftables' ]; umount $nft"
-    done
-    own_mounts "mount --bind /dev/null $nft"
-    on 1 networkdb up
-    mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
-    on 1 networkdb network create first
+    pair_without_nft
     follow 'nft is not installed' mounted 2
     containers 1 2
     on 2 nft list table inet networkdb-tunnels

@@ -72,15 +72,7 @@ start_web() {
 }
 
 @test "a host has no load balancer" {
-    nft=$(command -v nft)
-    for installer in apt-get dnf zypper; do
-        command -v "$installer" || continue
-        stand_in "$installer" <<<"[ \"\$*\" = 'install -y nftables' ]; umount $nft"
-    done
-    own_mounts "mount --bind /dev/null $nft"
-    on 1 networkdb up
-    mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
-    on 1 networkdb network create first
+    pair_without_nft
     on 1 networkdb service create --network first --publish 8081:80 early
     follow 'services are not balanced on this host' mounted 2
     containers 1 2
