@@ -154,7 +154,9 @@ pub(super) async fn start(
     home.write_config(&earlier)?;
     match start_agent(home).await {
         Ok(()) => started.context("the settings are unchanged, and the agent runs again"),
-        Err(_) => started.context("the settings are unchanged, but the agent no longer starts"),
+        Err(again) => started.context(format!(
+            "the earlier settings are back, but the agent starts neither with them ({again:#}) nor with the new ones"
+        )),
     }
 }
 
