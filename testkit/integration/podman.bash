@@ -1,9 +1,10 @@
-# Hosts with Podman and containerd of a Debian suite. They need `helpers`, `engine` and `system`.
+# Hosts with Podman and containerd of a Debian suite. They need `helpers`, `engine` and `system`. TESTKIT_SUITE replaces the
+# default suite.
 
 # Boots a host, and loads the image `box` into Podman: start_podman HOST [SUITE]
 start_podman() {
     local root
-    root=$("${BASH_SOURCE[0]%/*}/../../.ci/debian" "${2:-trixie}") || return
+    root=$("${BASH_SOURCE[0]%/*}/../../.ci/debian" "${2:-${TESTKIT_SUITE:-trixie}}") || return
     prepare_system "$1" "$root"
     # The control groups of this machine may lack the controller for processes, and root may not raise its limits.
     system_files "$1" sh -c 'mkdir -p etc/containers/containers.conf.d; cat >etc/containers/containers.conf.d/test.conf' <<'END'

@@ -200,9 +200,12 @@ answers() {
     podman run -d --name next --network app --label networkdb.service=after box sh -c "$(server next)"
     eventually prints next answers after
     prints odd fetch next odd
-    await_remedy 'podman cannot inspect container' in_system 2
-    # Podman reports an error, because the container has no interface there.
-    in_system 2 sh -ec "${REMEDY/NETWORK/spare}" || true
+    # Podman 5.8 undoes a refused connect itself.
+    if ! podman inspect odd >/dev/null; then
+        await_remedy 'podman cannot inspect container' in_system 2
+        # Podman reports an error, because the container has no interface there.
+        in_system 2 sh -ec "${REMEDY/NETWORK/spare}" || true
+    fi
     eventually in_system 2 networkdb status
     eventually prints odd fetch next odd
     podman rm --all --force
@@ -331,6 +334,6 @@ END
     for host in 2 3; do
         in_system $host networkdb leave
         run -1 in_system $host podman network exists app
-        prints '' in_system $host find /etc/cni /opt /usr/lib/cni /usr/local/libexec /etc/systemd /run -xdev -name '*networkdb*' -not -name '*.lock' -not -type d
+        prints '' in_system $host find /etc /opt /usr/lib/cni /usr/local/libexec /run -xdev -name '*networkdb*' -not -name '*.lock' -not -type d
     done
 }

@@ -61,6 +61,33 @@ teardown_file() {
     ip netns del "$HOSTS-former"
 }
 
+@test "a container with a user namespace has names and ports" {
+    # A user namespace may mount proc only if another mount shows all of it.
+    in_system 2 mount --mkdir --types proc proc /run/proc
+    in_system 2 podman run -d --name mapped --network app --uidmap 0:100000:65536 -p 8081:80 box httpd -f -h /etc
+    for _ in 1 2; do
+        prints web in_system 2 podman exec mapped wget -qO- web
+        eventually prints 'nameserver 127.0.0.11' on 1 curl -s -m 2 10.77.0.3:8081/resolv.conf
+        in_system 2 podman restart mapped
+    done
+    in_system 2 podman rm -f mapped
+}
+
+@test "an address and a port are free after a failed start, an exit, and the death of the monitor" {
+    local options=(--network app --ip "$(in_system 2 networkdb ps | awk '$1 == "web" { sub(/[0-9]+$/, 99, $4); print $4 }')" -p 8082:80)
+    fails_with 'not found' in_system 2 podman run --name failed "${options[@]}" box missing
+    in_system 2 podman run --name ended "${options[@]}" box sleep 0
+    in_system 2 podman start --attach ended
+    in_system 2 podman run -d --name killed "${options[@]}" box sh -c "$(server killed)"
+    in_system 2 sh -c "kill -9 $(in_system 2 podman inspect --format '{{.State.ConmonPid}} {{.State.Pid}}' killed)"
+    # Podman notices the death only now, and reports it as an error.
+    in_system 2 podman stop killed || true
+    in_system 2 podman start killed
+    eventually prints killed on 1 curl -s -m 2 10.77.0.3:8082
+    in_system 2 podman rm -f failed ended killed
+    eventually prints_no 8082 in_system 2 nft list ruleset
+}
+
 @test "the steps of a build keep their network" {
     printf 'FROM localhost/box\nRUN sleep 65; wget -qO- web\n' | in_system 2 sh -c 'mkdir /root/empty; podman build --network app -f - /root/empty'
 }
