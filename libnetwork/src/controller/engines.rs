@@ -95,6 +95,11 @@ impl Controller {
         of_engine.collect()
     }
 
+    /// Returns the networks that this host is attached to.
+    pub(crate) fn attached(&self) -> BTreeSet<NetworkId> {
+        self.0.db.networks().into_iter().collect()
+    }
+
     /// Keeps this host in a network, also without endpoints. No host can remove the network from the cluster then.
     pub(crate) async fn hold(&self, engine: &str, network: &NetworkId) -> Result<(), AttachError> {
         let (host, key) = (Arc::clone(&self.0), format!("{network}/@{engine}"));

@@ -185,6 +185,7 @@ impl Reconciler {
             definitions: &shared.definitions.known_networks(),
             endpoints: &endpoints,
             held: &controller.held(engine),
+            attached: &controller.attached(),
             requested: &requested.map(|it| (it.key.to_string(), it.value)).collect(),
             memory: &state.memory,
         });

@@ -50,6 +50,8 @@ pub(super) struct Facts<'a> {
     pub(super) endpoints: &'a [(Endpoint, Phase)],
     /// Networks that this host stays in for the engine.
     pub(super) held: &'a BTreeSet<NetworkId>,
+    /// Networks that this host is attached to.
+    pub(super) attached: &'a BTreeSet<NetworkId>,
     /// Networks that users have created in the engine and the cluster does not have yet, by their ids.
     pub(super) requested: &'a BTreeMap<String, Requested>,
     pub(super) memory: &'a Memory,

@@ -183,8 +183,11 @@ fn gateway_overlaps(facts: Facts<'_>, plan: &mut Plan) {
 
 /// Keeps this host in the networks that containers are connected to, so that no other host removes them.
 fn holds(facts: Facts<'_>, wanted: &BTreeSet<NetworkId>, plan: &mut Plan) {
-    for id in wanted.symmetric_difference(facts.held) {
+    for id in wanted.union(facts.held) {
+        // A hold is stored before the host attaches, and a crash can come in between.
+        let is_complete = facts.held.contains(id) && facts.attached.contains(id);
         let action = match wanted.contains(id) {
+            true if is_complete => continue,
             true => Action::Hold(id.clone()),
             false => Action::Unhold(id.clone()),
         };

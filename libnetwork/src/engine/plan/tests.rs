@@ -13,6 +13,8 @@ struct Host {
     snapshot: Snapshot,
     app: NetworkDefinition,
     endpoints: Vec<(Endpoint, Phase)>,
+    held: BTreeSet<NetworkId>,
+    attached: BTreeSet<NetworkId>,
     requested: BTreeMap<String, Requested>,
     memory: Memory,
 }
@@ -34,6 +36,8 @@ impl Host {
                 ..Snapshot::default()
             },
             endpoints: Vec::new(),
+            held: BTreeSet::new(),
+            attached: BTreeSet::new(),
             requested: BTreeMap::new(),
             memory: Memory::default(),
             app,
@@ -81,7 +85,8 @@ impl Host {
             snapshot: &self.snapshot,
             definitions: &[self.app.clone()].into_iter().collect(),
             endpoints: &self.endpoints,
-            held: &BTreeSet::new(),
+            held: &self.held,
+            attached: &self.attached,
             requested: &self.requested,
             memory: &self.memory,
         })
@@ -114,6 +119,18 @@ fn bridge(name: &str) -> Network {
         name: name.to_owned(),
         ..Network::default()
     }
+}
+
+#[test]
+fn interrupted_hold_is_completed_or_reversed() {
+    let mut host = Host::new();
+    let key = format!("hold/{}", host.app.id());
+    host.held.insert(host.app.id());
+    assert!(matches!(host.step(&key), Some(Action::Unhold(_))));
+    host.run("web", &["app"]);
+    assert!(matches!(host.step(&key), Some(Action::Hold(_))));
+    host.attached.insert(host.app.id());
+    assert!(host.step(&key).is_none());
 }
 
 #[test]
