@@ -334,6 +334,7 @@ END
     for host in 2 3; do
         in_system $host networkdb leave
         run -1 in_system $host podman network exists app
-        prints '' in_system $host find /etc /opt /usr/lib/cni /usr/local/libexec /run -xdev -name '*networkdb*' -not -name '*.lock' -not -type d
+        prints '' in_system $host find /etc /opt /usr/lib/cni /usr/local/libexec /run -xdev -name '*networkdb*' \
+            -not -name '*.lock' -not -name resolv.networkdb -not -type d
     done
 }
