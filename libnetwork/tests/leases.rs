@@ -353,6 +353,44 @@ async fn addresses_of_a_dead_host_are_free_when_it_is_removed_or_has_lost_its_di
 }
 
 #[tokio::test(start_paused = true)]
+async fn restarted_host_keeps_a_network_in_which_a_failed_host_has_addresses() {
+    let cluster = Cluster::new(11);
+    let a = start(&cluster, "a", subnets(&["10.0.0.0/24"])).await;
+    let b = start(&cluster, "b", a.subnets).await;
+    let _answers = Definitions::open(&a.db).await.unwrap();
+    let definitions = Definitions::open(&b.db).await.unwrap();
+    for name in ["unused", "used"] {
+        let new = NewNetwork {
+            name: name.to_owned().try_into().unwrap(),
+            vni: None,
+            subnets: None,
+            settings: NetworkSettings::default(),
+        };
+        definitions.create_network(&new).await.unwrap();
+    }
+    let (used, endpoint) = (
+        definitions.network("used").await.unwrap(),
+        Key::new("x").unwrap(),
+    );
+    let id = used.id();
+    definitions.join(&used).await.unwrap();
+    let assigned = b.addresses.assign(&id, used.subnets, &endpoint, None);
+    assigned.await.unwrap();
+    sleep(DETECTION).await;
+    cluster.crash("b").await;
+    cluster.crash("a").await;
+
+    let db = cluster.restart("a").await.into_node();
+    let definitions = Definitions::open(&db).await.unwrap();
+    sleep(DETECTION * 2).await;
+    let refused = definitions.remove_network("used").await.unwrap_err();
+    assert!(refused.to_string().contains("host b"), "{refused}");
+    definitions.remove_network("unused").await.unwrap();
+    end_leases(&db, b.db.id().name()).await.unwrap();
+    definitions.remove_network("used").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn host_that_was_removed_by_mistake_keeps_the_addresses_in_use() {
     let (cluster, subnets) = (Cluster::new(8), subnets(&["10.0.0.0/24"]));
     let a = start(&cluster, "a", subnets).await;

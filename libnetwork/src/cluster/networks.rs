@@ -1,13 +1,14 @@
 //! Calls that create, change and remove networks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use networkdb::{Closed, Entry, Mirror, NetworkError, NetworkId, WriteError};
+use networkdb::{Closed, Entry, Mirror, NetworkError, NetworkId, NodeId, WriteError};
 use overlay_sync::Vni;
 use overlay_sync::kernel::routes::Routes;
 use tracing::warn;
 
+use super::leases::leases_in;
 use super::{ChangeError, CreateError, Created, Definitions, Proposal, Undefined};
 use crate::addresses::Subnets;
 use crate::definitions::{
@@ -259,7 +260,7 @@ impl Definitions {
             let (record, definition) = self.network_record(id_or_name)?;
             let id = definition.id();
             self.end_unused_services(&id).await?;
-            let hosts = self.node.attached_nodes(&id).await?;
+            let hosts = self.users_of(&id).await?;
             let services = self.services_of(&id).into_iter();
             let names: Vec<Name> = services.map(|service| service.name).collect();
             check_removal(&hosts, &names)?;
@@ -269,6 +270,18 @@ impl Definitions {
                 Err(error) => return Err(error.into()),
             }
         }
+    }
+
+    /// Returns the hosts that may use a network.
+    async fn users_of(&self, network: &NetworkId) -> Result<BTreeSet<NodeId>, Closed> {
+        let mut users = BTreeSet::from_iter(self.node.attached_nodes(network).await?);
+        // Of a host that failed before this node started, it has the leases but not the attachments.
+        let known = self.node.attached_nodes(&self.cluster).await?;
+        let (hosts, leases) = (self.hosts().await?, leases_in(self.node.store(), network));
+        let unknown = hosts.iter().filter(|host| !known.contains(&host.id));
+        let holders = unknown.filter(|host| leases.iter().any(|lease| lease.host == host.id));
+        users.extend(holders.map(|host| host.id.clone()));
+        Ok(users)
     }
 
     /// Returns the record of a network, given by id or name.

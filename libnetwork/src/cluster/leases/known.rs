@@ -199,7 +199,7 @@ pub(crate) fn unasked_owner(
 }
 
 /// Returns the leases in a network, those of failed hosts included.
-pub(super) fn leases_in(store: &Store, network: &NetworkId) -> Vec<Lease> {
+pub(crate) fn leases_in(store: &Store, network: &NetworkId) -> Vec<Lease> {
     let mut leases = Vec::new();
     each_record(store, &table(), &format!("{network}/"), |record, _| {
         if let Ok(key) = Key::new(record.key()) {

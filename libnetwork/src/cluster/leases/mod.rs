@@ -40,7 +40,7 @@ pub use self::disk::{Assigned, Disconnected};
 use self::known::consent_rule;
 pub use self::known::unprotected;
 pub(super) use self::known::{
-    Known, container_addresses, failed_owners, reach, unasked_owner, vip_conflict,
+    Known, container_addresses, failed_owners, leases_in, reach, unasked_owner, vip_conflict,
 };
 pub use self::requests::AssignError;
 use self::upkeep::Upkeep;
