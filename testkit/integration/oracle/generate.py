@@ -101,6 +101,9 @@ class Generator:
         subnet = network.pool["Subnet"]
         if subnet.startswith("192.168.") and self.chance(0.35):
             number, offset = subnet.split(".")[2], self.rng.choice(OFFSETS)
+            if offset == 1 and network.name in BRIDGES.values():
+                # Podman gives the address of its gateway to a container, which breaks that bridge in both worlds.
+                return words
             words += ["--ip", f"192.168.{number}.{offset}"]
             if network.has_ipv6 and offset > 1:
                 words += self.maybe(0.5, "--ip6", f"fd00:{number}::{offset:x}")
