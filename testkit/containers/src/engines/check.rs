@@ -2,7 +2,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | C1 | A running container has an address of its own, its interface and its names, or a fault names it. Without lost state or a partition, none has a fault. |
+//! | C1 | A running container has an address of its own, its interface and its names, or a fault names it. Without lost state, a partition or agents that run in turns, none has a fault. |
 //! | C2 | Each engine has each network of the cluster, unless it refuses the name or has another network in the way. A fault then names the network. |
 //! | C3 | A network of our driver in an engine is in the cluster, or a fault names it. |
 //! | C4 | No endpoint, interface or name is left of a container that has stopped. |

@@ -45,6 +45,8 @@ struct World {
     rng: StdRng,
     /// This seed has faults after which two containers can have one address: lost state and partitions.
     is_harsh: bool,
+    /// An agent has returned while another one was down. It lacks what that one did in its absence, as in a partition.
+    have_taken_turns: bool,
     history: Vec<String>,
 }
 
@@ -67,6 +69,7 @@ pub fn run_engines(seed: u64, steps: usize) -> Result<String, Failure> {
             hosts,
             rng,
             is_harsh,
+            have_taken_turns: false,
             history,
         };
         let mut running = 0;
@@ -74,7 +77,7 @@ pub fn run_engines(seed: u64, steps: usize) -> Result<String, Failure> {
             world.step().await;
             if step % ROUND == 0 || step == steps {
                 world.end_faults().await;
-                let checked = check::check(&world.hosts, world.is_harsh);
+                let checked = check::check(&world.hosts, world.is_harsh || world.have_taken_turns);
                 let history = world.history.clone();
                 running += checked.map_err(|why| Failure { why, history })?;
             }
@@ -91,12 +94,15 @@ impl World {
         let index = self.rng.random_range(..self.hosts.len());
         let engine = self.hosts[index].engine.clone();
         let is_down = engine.state.lock().is_down;
+        let was_absent = self.hosts[index].run.is_none();
         let done = match self.rng.random_range(0..10) {
             0..2 => self.fault(index).await,
             _ if is_down => self.restart_engine(&engine).await,
             2..5 => self.change_network(index, &engine).await,
             _ => self.change_container(index, &engine).await,
         };
+        let has_returned = was_absent && self.hosts[index].run.is_some();
+        self.have_taken_turns |= has_returned && self.hosts.iter().any(|it| it.run.is_none());
         let pause = self.pick(&PAUSES);
         self.history
             .push(format!("h{index}: {done}, then {pause} ms"));
