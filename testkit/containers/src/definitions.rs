@@ -115,6 +115,19 @@ impl World {
         held.and_then(version) == version(merge(self.hosts.iter()))
     }
 
+    /// Returns true if another host is still creating a definition, and has failed in the view of this one. It deletes the
+    /// definition if it gets no consent.
+    fn can_be_withdrawn(&self, host: usize, name: &RecordName, subject: &str) -> bool {
+        let mut calls = self.changing.values();
+        let is_pending = calls.any(|call| call.is_creation && call.subject == subject);
+        let has_failed = |agent: &Agent| {
+            let live = agent.db.cluster_peers();
+            let record = records(agent).remove(name);
+            record.is_some_and(|(version, _)| live.iter().all(|it| it.id != version.owner))
+        };
+        is_pending && self.hosts[host].agent.as_ref().is_some_and(has_failed)
+    }
+
     pub(crate) fn begin_change(&mut self, mut change: Change) {
         for other in self.changing.values_mut() {
             let both_create = other.is_creation && change.is_creation;
@@ -178,6 +191,7 @@ impl World {
         let is_open = match (change.is_creation, is_new) {
             // An older definition: the host had not received its removal. Or a later one may still arrive.
             (true, false) if !is_current || !is_held || was_open => return,
+            (true, false) if self.can_be_withdrawn(host, &name, &change.subject) => return,
             (true, false) => false,
             (true, true) => (self.is_apart || is_forgotten) && !is_current,
             (false, _) => !change.is_current,
