@@ -160,6 +160,9 @@ impl World {
     ) {
         let change = self.changing.remove(&change.number);
         let change = change.expect("inserted when the call began");
+        let was_written =
+            |agent: &Agent| records(agent).contains_key(&(Kind::Service, change.subject.clone()));
+        let was_written = self.hosts[host].agent.as_ref().is_some_and(was_written);
         let result = match result {
             Ok(written) => {
                 let what = if written.is_new { "done" } else { "unchanged" };
@@ -171,7 +174,9 @@ impl World {
                 None
             }
         };
-        if change.is_disputed {
+        // The other side of a partition can move a service before it learns that the creation was undone.
+        let has_failed = change.is_creation && result.is_none();
+        if change.is_disputed || has_failed && was_written && (self.is_apart || self.is_split()) {
             return self.note_open(&change.subject);
         }
         let Some(Written {

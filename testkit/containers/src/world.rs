@@ -22,7 +22,7 @@ use crate::definitions::{Change, Definition, RecordName, Written};
 /// Time for which the others keep the leases of a failed host. Agents have 24 h.
 pub(crate) const REAP: Duration = Duration::from_secs(200);
 
-/// Time after which a host that was paused certainly knows that. It runs on until it has something to send.
+/// Time after which a paused host with peers certainly knows that. It runs on until it has something to send.
 const PAUSE_MIN: Duration = Duration::from_secs(4);
 /// Time for which a host that has restarted or was paused searches for the others.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
@@ -305,7 +305,11 @@ impl World {
         self.note(format_args!("h{host} {what}"));
         self.cluster.set_paused(&self.hosts[host].name, is_paused);
         let host = &mut self.hosts[host];
-        if !is_paused && now() - host.since > PAUSE_MIN {
+        let has_peers = |agent: &Agent| agent.db.cluster_peers().len() > 1;
+        if !is_paused
+            && now() - host.since > PAUSE_MIN
+            && host.agent.as_ref().is_some_and(has_peers)
+        {
             host.decides_from = now() + SEARCH_MAX;
         }
         (host.state, host.since) = (state, now());
@@ -331,7 +335,7 @@ impl World {
     }
 
     /// Returns true if a running host can reach no other one, not even through a third one, or only some of them.
-    fn is_split(&self) -> bool {
+    pub(crate) fn is_split(&self) -> bool {
         let is_up = |host: &usize| matches!(self.hosts[*host].state, State::Up | State::Starting);
         let mut rest: Vec<usize> = (0..self.hosts.len()).filter(is_up).collect();
         let mut reached: Vec<usize> = rest.pop().into_iter().collect();

@@ -139,12 +139,12 @@ fn works(
     let address = attachment.address.ok_or("no address")?;
     let link = {
         let links = run.driver.kernel.links.lock();
-        let mut links = links.values();
-        links
-            .find(|it| {
-                Some(it.mac) == attachment.mac
-                    && Some(&it.namespace) == container.namespace.as_ref()
-            })
+        let found = links.values().filter(|it| {
+            Some(it.mac) == attachment.mac && Some(&it.namespace) == container.namespace.as_ref()
+        });
+        // After a loss of state it can have another one in a forgotten network, which the data path reports.
+        found
+            .max_by_key(|it| run.driver.agent.db.is_attached(&it.network))
             .cloned()
     };
     let missing = || {
