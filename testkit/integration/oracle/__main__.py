@@ -57,14 +57,12 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def run_written(comparison: Comparison, title: str, commands: list[Command]) -> bool:
-    rest, earlier = iter(commands), comparison.counts.copy()
-    if not run_sequence(comparison, title, lambda state: next(rest, None), 0):
+    rest = iter(commands)
+    expected = title if title in (difference.id for difference in comparison.allowed) else None
+    if not run_sequence(comparison, title, lambda state: next(rest, None), 0, expected):
         return False
     if len(comparison.commands) < len(commands):
         print(f"FAILED [{title}]: an allowed difference ends it before its last command, at {comparison.commands[-1]}")
-        return False
-    if title in (difference.id for difference in comparison.allowed) and f"allowed {title}" not in comparison.counts - earlier:
-        print(f"FAILED [{title}]: the difference does not occur")
         return False
     return True
 
@@ -85,10 +83,10 @@ def run_random(comparison: Comparison, seed: int, steps: int) -> list[bool]:
     return results
 
 
-def run_sequence(comparison: Comparison, title: str, source: Source, seed: int) -> bool:
+def run_sequence(comparison: Comparison, title: str, source: Source, seed: int, expected: str | None = None) -> bool:
     """Runs a sequence. After a failure it prints the commands in the form that the mode `written` reads."""
     try:
-        comparison.run(source, random.Random(seed))
+        comparison.run(source, random.Random(seed), expected)
     except Mismatch as mismatch:
         print(f"FAILED [{title}] at step {len(comparison.commands)}", *comparison.commands, mismatch, sep="\n")
         return False

@@ -37,9 +37,15 @@ class Comparison:
         self.counts: Counter[str] = Counter()
         self.has_diverged = False
 
-    def run(self, source: Source, rng: random.Random) -> None:
-        """Runs a sequence from an empty state, until its end or a difference that ends it."""
+    def run(self, source: Source, rng: random.Random, expected: str | None = None) -> None:
+        """Runs a sequence from an empty state, until its end or a difference that ends it. It must show the `expected` one."""
         self.commands, self.has_diverged = [], False
+        earlier = self.counts.copy()
+
+        def lacking() -> list[str]:
+            has_occurred = expected is None or f"allowed {expected}" in self.counts - earlier
+            return [] if has_occurred else ["the difference does not occur"]
+
         self.clear()
         step, state = None, self.bridge.state()
         while command := source(state):
@@ -50,10 +56,15 @@ class Comparison:
                 changed = {key for key in keys if before.containers.get(key) != state.containers.get(key)}
                 self.agree(step, questions.choose(before, state, changed, self.bridge.domains, rng))
             if self.has_diverged:
-                return
+                return self.wait(lacking)
             self.check_restart(step, state)
         if step:
-            self.agree(step, questions.choose(state, state, set(state.containers), self.bridge.domains, rng))
+            def ask_all() -> list[str]:
+                # The worlds agree until ours has followed the last command.
+                self.agree(step, questions.choose(state, state, set(state.containers), self.bridge.domains, rng))
+                return lacking()
+
+            self.wait(ask_all)
             self.wait(self.findings)
 
     def clear(self) -> None:
