@@ -31,7 +31,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser};
-use lab::e2e::process::now;
+use lab::e2e::process::{binary, now, testkit_binary};
 use lab::hosts::check_root;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -217,6 +217,11 @@ async fn run_all(args: &Args) -> Result<bool> {
 
 /// Runs one row in a process of its own and passes on its figures as they come.
 async fn run_row(args: &Args, row: &Row, is_peer: bool, mut add: impl FnMut(Figure)) -> Result<()> {
+    if ROOT_ROWS.contains(&row.name) && check_root().is_ok() {
+        // The first build of these programs takes longer than a row may.
+        binary()?;
+        testkit_binary()?;
+    }
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--inside", row.name]);
     for (flag, is_set) in [
