@@ -201,6 +201,20 @@ impl Agent {
         leases
     }
 
+    /// Returns the addresses in the leases of this host.
+    pub(crate) fn leased_addresses(&self) -> Vec<(NetworkId, IpAddr)> {
+        let (networks, mut leased) = (self.definitions.known_networks(), Vec::new());
+        for (id, lease) in self.leases() {
+            let network = networks.find(id.as_str());
+            if let Some(network) = network.filter(|_| lease.host == *self.db.id()) {
+                let offsets = lease.block.offsets();
+                let addresses = offsets.flat_map(|offset| network.subnets.addresses(offset));
+                leased.extend(addresses.map(|address| (id.clone(), address.addr())));
+            }
+        }
+        leased
+    }
+
     /// Returns the records of definitions: their keys, versions, and values if they are not deleted.
     pub(crate) fn definitions_in(&self, name: &str) -> Vec<(String, Version, Option<Vec<u8>>)> {
         let name = table(name, TableOptions::default().stored().cluster_owned());

@@ -365,13 +365,15 @@ impl World {
         let (Some(by), Some(removed)) = (agent(by), agent(host)) else {
             return;
         };
-        let name = removed.db.id().name();
+        let (name, leased) = (removed.db.id().name(), removed.leased_addresses());
         let removed = by.db.remove_failed(name, false).await;
         self.note(format_args!("h{host} is removed: {removed:?}"));
         if removed.is_ok() {
             let ended = end_leases(&by.db, name).await;
             self.note(format_args!("# leases that ended: {ended:?}"));
             self.hosts[host].is_removed = true;
+            // If it returns, it gives out addresses of its blocks until it learns of the removal.
+            self.forgotten.extend(leased);
             // No host searches for the removed one.
             for host in &mut self.hosts {
                 host.decides_from = host.decides_from.min(now());
