@@ -10,6 +10,8 @@ use crate::sim::Conditions;
 
 /// Time limit for the nodes to agree after the faults.
 const AGREE_WITHIN: Duration = Duration::from_secs(180);
+/// Time in which the entries of a host that has stopped are hidden.
+const HIDDEN_WITHIN: Duration = Duration::from_secs(6);
 /// Interval between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -39,7 +41,11 @@ impl World {
         self.run_until("member lists are wrong", Self::check_members)?;
         self.run_until("attachments are wrong", Self::check_attachments)?;
         self.run_until("nodes do not agree", Self::check_agreement)?;
-        self.check_model(faults_ended)?;
+        if self.check_model(faults_ended).is_err() {
+            // The entries of a host that has just stopped stay visible until it has missed its probes.
+            self.run_for((faults_ended + HIDDEN_WITHIN).saturating_sub(self.sim.elapsed()))?;
+            self.check_model(faults_ended)?;
+        }
         let config = self.sim.config();
         let (reap, keep) = (config.reap_interval, config.node_reap_interval);
         let keep = keep + reap;
