@@ -41,11 +41,11 @@ impl World {
         self.run_until("member lists are wrong", Self::check_members)?;
         self.run_until("attachments are wrong", Self::check_attachments)?;
         self.run_until("nodes do not agree", Self::check_agreement)?;
-        if self.check_model(faults_ended).is_err() {
+        if self.sim.has_data_path() && self.check_model(faults_ended).is_err() {
             // The entries of a host that has just stopped stay visible until it has missed its probes.
             self.run_for((faults_ended + HIDDEN_WITHIN).saturating_sub(self.sim.elapsed()))?;
-            self.check_model(faults_ended)?;
         }
+        self.check_model(faults_ended)?;
         let config = self.sim.config();
         let (reap, keep) = (config.reap_interval, config.node_reap_interval);
         let keep = keep + reap;

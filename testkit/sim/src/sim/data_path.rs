@@ -18,6 +18,12 @@ const PERIOD: Duration = Duration::from_millis(100);
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl Sim {
+    /// Returns true if nodes probe the hosts of others.
+    #[must_use]
+    pub fn has_data_path(&self) -> bool {
+        self.setup.has_data_path
+    }
+
     /// Stops the kernel of a host whose node is down. The next start of the node starts it again.
     pub fn stop_host(&mut self, number: usize) {
         let node = &mut self.nodes[number];
