@@ -11,7 +11,7 @@ use libnetwork::cluster::{
 };
 use libnetwork::definitions::NetworkOptions;
 use networkdb::test::{Cluster, eventually};
-use networkdb::{Db, Raw, TableName, TableOptions};
+use networkdb::{Db, Raw, Table, TableName, TableOptions};
 use tokio::time::sleep;
 
 /// Time after which hosts know that they cannot reach each other.
@@ -36,6 +36,13 @@ impl Host {
         tokio::spawn(definitions.clone().maintain());
         definitions.networks().await?;
         Ok(Self { db, definitions })
+    }
+
+    fn records(&self, table: &str) -> Result<Table<Raw>> {
+        let options = TableOptions::default().stored().cluster_owned();
+        let table = TableName::with_options(table, options)?;
+        let node = self.db.clone().into_node();
+        Ok(node.typed_table(&CLUSTER.parse()?, &table))
     }
 
     /// Returns the names of all networks.
@@ -210,6 +217,50 @@ async fn network_that_was_removed_during_a_partition_is_defined_again() -> Resul
     Ok(())
 }
 
+/// A failed creation deletes a network in the same way.
+#[tokio::test(start_paused = true)]
+async fn deleted_network_that_a_host_uses_gets_no_rival() -> Result<()> {
+    let cluster = Cluster::new(10);
+    let one = Host::start(&cluster, "one").await?;
+    let two = Host::start(&cluster, "two").await?;
+    let used = one.definitions.create_network(&network("app")).await?;
+    two.definitions.join(&used.definition).await?;
+    let id = used.definition.id();
+    one.records("networks")?.delete(id.as_str()).await?;
+    let rival = NewNetwork {
+        subnets: Some(vec!["192.168.0.0/24".to_owned()].try_into()?),
+        ..network("app")
+    };
+    let refused = one.definitions.create_network(&rival).await;
+    let refused = refused.err().context("the name is in use")?.to_string();
+    ensure!(refused.contains(id.as_str()), "{refused}");
+    eventually(|| one.names() == ["app"] && two.names() == ["app"]).await;
+    Ok(())
+}
+
+/// A moved service would outlast the failure of its creation. The second host writes a record as a creation does.
+#[tokio::test(start_paused = true)]
+async fn service_is_not_moved_while_its_creation_can_fail() -> Result<()> {
+    let cluster = Cluster::new(11);
+    let one = Host::start(&cluster, "one").await?;
+    let two = Host::start(&cluster, "two").await?;
+    one.definitions.create_network(&network("app")).await?;
+    let db = service("app", "db", VipRequest::Any);
+    let mut web = one.definitions.create_service(&db).await?.definition;
+    web.name = name("web");
+    let records = two.records("services")?;
+    records.put(&web.key(), &web.encode()).await?;
+    let vip = || async { anyhow::Ok(one.definitions.service("app", "web").await?.vip) };
+    sleep(Duration::from_millis(10)).await;
+    cluster.cut("one", "two");
+    sleep(Duration::from_secs(9)).await;
+    ensure!(one.db.clone().into_node().cluster_peers().len() == 1);
+    ensure!(vip().await? == web.vip, "moved too early");
+    sleep(APART).await;
+    ensure!(vip().await? != web.vip, "not moved");
+    Ok(())
+}
+
 #[tokio::test(start_paused = true)]
 async fn services_that_got_one_vip_during_a_partition_are_separated() -> Result<()> {
     let cluster = Cluster::new(5);
@@ -297,10 +348,7 @@ async fn reserved_name_is_refused_unless_the_network_exists() -> Result<()> {
     let created = host.definitions.create_network(&network("app")).await?;
     let mut old = created.definition;
     old.name = name("host");
-    let options = TableOptions::default().stored().cluster_owned();
-    let table = TableName::with_options("networks", options)?;
-    let node = host.db.clone().into_node();
-    let networks = node.typed_table::<Raw>(&CLUSTER.parse()?, &table);
+    let networks = host.records("networks")?;
     networks.put(old.id().as_str(), &old.encode()).await?;
     let found = host.definitions.create_network(&network("host")).await?;
     ensure!(!found.is_new && found.definition == old);

@@ -15,6 +15,7 @@ mod service_records;
 mod services;
 mod underlay;
 mod upkeep;
+mod vips;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -202,7 +203,8 @@ impl Definitions {
             let others = known.networks(others.iter().cloned());
             let new = NetworkDefinition::decode(&new.key, &new.value);
             decide(new.map(|new| {
-                let conflict = others.conflict(&new).map(|it| it.to_string());
+                let used = || upkeep::deleted_networks(&store, &others).conflict(&new);
+                let conflict = others.conflict(&new).or_else(used).map(|it| it.to_string());
                 conflict.or_else(|| encryption::objection(&store, &new))
             }))
         };

@@ -3,22 +3,20 @@
 //! * It is attached to [`CLUSTER`](super::CLUSTER), and publishes its own record there.
 //! * It writes the definition of a network again while it is attached to it. Another host may have removed the definition
 //!   because it did not know of this one. Each network therefore has a copy of its definition in a table of its own.
-//! * If services got the same VIP during a partition, the live host with the lowest id moves all but one. If a service got
-//!   the address of a container, the host of the container moves the service.
+//! * It moves services whose VIP was given out twice (`vips`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use networkdb::internal::engine::Digest;
-use networkdb::{Closed, NetworkError, NetworkId, Raw, Table, WriteError};
+use networkdb::internal::engine::{Lookup, Store};
+use networkdb::{Closed, Key, NetworkError, NetworkId, Raw, Table, WriteError};
 use overlay_sync::pace::{calm_factor, until_beat};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
 
-use super::leases::{Known, container_addresses, reach};
-use super::{COPY_TABLE, ChangeError, Definitions, service_in, table_name};
-use crate::definitions::NetworkDefinition;
-use crate::services::{ServiceDefinition, with_shared_vip};
+use super::vips::CheckedVips;
+use super::{COPY_TABLE, ChangeError, Definitions, table_name};
+use crate::definitions::{NetworkDefinition, Networks};
 
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -29,15 +27,6 @@ const STALE_CHECKS: u64 = 10;
 
 /// Time after its start in which a host leaves the networks that only its stored state says it uses.
 const RESUME_TIME: Duration = Duration::from_secs(20);
-
-/// Result of the last search for VIPs that were given out twice.
-#[derive(Debug, Default)]
-struct CheckedVips {
-    /// Digest of all definitions and leases.
-    digest: Option<Digest>,
-    /// Services with the address of a container of this host.
-    disputed: Vec<ServiceDefinition>,
-}
 
 impl Definitions {
     /// Publishes the record of this host, and keeps the definitions that are in use. Ends when the node stops.
@@ -58,7 +47,8 @@ impl Definitions {
                 Ok(status) => status,
                 Err(Closed) => return,
             };
-            resumed.retain(|network| status.uptime < RESUME_TIME && self.node.is_attached(network));
+            let uptime = status.uptime;
+            resumed.retain(|network| uptime < RESUME_TIME && self.node.is_attached(network));
             match self.attach().await {
                 Ok(()) => {}
                 Err(NetworkError::Closed) => return,
@@ -91,7 +81,7 @@ impl Definitions {
                 );
                 kept = done.ok().map(|()| state);
             }
-            if let Err(error) = self.separate_vips(&mut checked).await {
+            if let Err(error) = self.separate_vips(&mut checked, uptime).await {
                 debug!(%error, "could not move a VIP; trying again");
             }
         }
@@ -150,62 +140,19 @@ impl Definitions {
         }
         Ok(())
     }
+}
 
-    /// Moves services whose VIP another service has, or a container of this host. `checked` is the state of the last call.
-    async fn separate_vips(&self, checked: &mut CheckedVips) -> Result<(), WriteError> {
-        let digest = self.node.digest(&self.cluster);
-        if digest == checked.digest && checked.disputed.is_empty() {
-            return Ok(());
+/// Returns the networks that a host is attached to and that are not `defined`. It is about to define them again.
+pub(super) fn deleted_networks(store: &Store, defined: &Networks) -> Networks {
+    let copies = table_name(COPY_TABLE);
+    let copy = |network: NetworkId| {
+        let key = Key::new(network.as_str()).ok()?;
+        match store.lookup(&network, &copies, &key) {
+            Lookup::Visible { value, .. } => NetworkDefinition::decode(&key, &value).ok(),
+            Lookup::Hidden | Lookup::Absent | Lookup::Deleted => None,
         }
-        let peers = self.node.peers(&self.cluster);
-        let is_first = peers.first().is_some_and(|peer| peer.id == *self.node.id());
-        let mut services: BTreeMap<_, Vec<ServiceDefinition>> = BTreeMap::new();
-        for service in self.known_services() {
-            let of_network = services.entry(service.network.clone()).or_default();
-            of_network.push(service);
-        }
-        let mut disputed = Vec::new();
-        for (network, services) in &services {
-            for service in with_shared_vip(services).into_iter().filter(|_| is_first) {
-                self.move_vip(service).await?;
-            }
-            let used = container_addresses(&self.node, network);
-            let is_used = |it: &&ServiceDefinition| it.vip.is_some_and(|vip| used.contains(&vip));
-            disputed.extend(services.iter().filter(is_used).cloned());
-        }
-        // A container that has just got the address gives way, and a service that is being created is rejected.
-        for service in disputed.iter().filter(|it| checked.disputed.contains(it)) {
-            self.await_creation(&self.services, &service.key()).await;
-            self.move_vip(service).await?;
-        }
-        *checked = CheckedVips { digest, disputed };
-        Ok(())
-    }
-
-    /// Gives another VIP to a service, unless it has changed or no address is free.
-    async fn move_vip(&self, service: &ServiceDefinition) -> Result<(), WriteError> {
-        let mut reach = reach(&self.node).await.map_err(|_| WriteError::Closed)?;
-        // No host is asked, so the blocks of all others are closed.
-        reach.live.retain(|host| host == self.node.id());
-        let record = self.services.get(&service.key()).ok().flatten();
-        let record = record.filter(|record| service_in(record).as_ref() == Some(service));
-        let (Some(record), Ok((_, network))) =
-            (record, self.network_record(service.network.as_str()))
-        else {
-            return Ok(());
-        };
-        let known = Known::of(&self.node, &network);
-        let offset = known.allocation().next_vip(&service.name, 1, &reach);
-        let Some(vip) = offset.and_then(|offset| network.subnets.addresses(offset).next()) else {
-            return Ok(());
-        };
-        let (network, name, vip) = (&network.name, &service.name, vip.addr());
-        info!(%network, service = %name, %vip, "service moved to another VIP, because its address was given out twice");
-        let moved = ServiceDefinition {
-            vip: Some(vip),
-            ..service.clone()
-        };
-        self.services.update_if(&record, &moved.encode()).await?;
-        Ok(())
-    }
+    };
+    let mut attached = store.networks();
+    attached.retain(|network| defined.find(network.as_str()).is_none());
+    attached.into_iter().filter_map(copy).collect()
 }

@@ -1,0 +1,126 @@
+//! Moves services whose VIP was given out twice during a partition.
+//!
+//! Of several services with one VIP, the live host with the lowest id moves all but one. If a service has the address of a
+//! container, the host of the container moves the service.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use networkdb::internal::engine::Digest;
+use networkdb::{NetworkId, WriteError};
+use tracing::info;
+
+use super::leases::{Known, container_addresses, reach};
+use super::{Definitions, service_in};
+use crate::overlaps::REQUEST_TIME_MAX;
+use crate::services::{ServiceDefinition, with_shared_vip};
+
+/// Result of the last search for VIPs that were given out twice.
+#[derive(Debug, Default)]
+pub(super) struct CheckedVips {
+    /// Digest of all definitions and leases.
+    digest: Option<Digest>,
+    /// Services that this host has to move, with the time at which it first found them.
+    disputed: Vec<(ServiceDefinition, Duration)>,
+}
+
+impl Definitions {
+    /// Moves the services that the last call has found as well. A container that has just got the address gives way until then.
+    pub(super) async fn separate_vips(
+        &self,
+        checked: &mut CheckedVips,
+        now: Duration,
+    ) -> Result<(), WriteError> {
+        let digest = self.node.digest(&self.cluster);
+        if digest == checked.digest && checked.disputed.is_empty() {
+            return Ok(());
+        }
+        let mut services: BTreeMap<_, Vec<ServiceDefinition>> = BTreeMap::new();
+        for service in self.known_services() {
+            let of_network = services.entry(service.network.clone()).or_default();
+            of_network.push(service);
+        }
+        let mut disputed = Vec::new();
+        for (network, services) in &services {
+            for service in self.disputed(network, services) {
+                let earlier = checked.disputed.iter().find(|(it, _)| *it == service);
+                let since = earlier.map(|(_, since)| *since);
+                if let Some(since) = since
+                    && self.await_rivals(&service, now - since).await
+                    && self.is_disputed(&service)
+                {
+                    self.move_vip(&service).await?;
+                }
+                disputed.push((service, since.unwrap_or(now)));
+            }
+        }
+        *checked = CheckedVips { digest, disputed };
+        Ok(())
+    }
+
+    /// Returns the services of a network that this host has to move.
+    fn disputed(
+        &self,
+        network: &NetworkId,
+        services: &[ServiceDefinition],
+    ) -> Vec<ServiceDefinition> {
+        let mut shared = with_shared_vip(services);
+        shared.retain(|_| {
+            let peers = self.node.peers(&self.cluster);
+            peers.first().is_some_and(|peer| peer.id == *self.node.id())
+        });
+        let used = container_addresses(&self.node, network);
+        let is_disputed = |it: &&ServiceDefinition| {
+            shared.contains(it) || it.vip.is_some_and(|vip| used.contains(&vip))
+        };
+        services.iter().filter(is_disputed).cloned().collect()
+    }
+
+    fn is_disputed(&self, service: &ServiceDefinition) -> bool {
+        let network = &service.network;
+        let disputed = self.disputed(network, &self.services_of(network));
+        disputed.contains(service)
+    }
+
+    /// Waits for the creations of all services with the VIP of this one, and returns true if they have certainly ended. A failed
+    /// creation deletes only its own version, so a moved service would stay.
+    async fn await_rivals(&self, service: &ServiceDefinition, age: Duration) -> bool {
+        let mut rivals = self.services_of(&service.network);
+        rivals.retain(|rival| rival.vip == service.vip);
+        for rival in &rivals {
+            self.await_creation(&self.services, &rival.key()).await;
+        }
+        // A host that has failed in the view of this one is not asked, and may still run.
+        let live = self.node.peers(&self.cluster);
+        let record = |rival: &ServiceDefinition| self.services.get(&rival.key()).ok()?;
+        let mut records = rivals.iter().filter_map(record);
+        age >= REQUEST_TIME_MAX || records.all(|it| live.iter().any(|peer| peer.id == it.owner))
+    }
+
+    /// Gives another VIP to a service, unless it has changed or no address is free.
+    async fn move_vip(&self, service: &ServiceDefinition) -> Result<(), WriteError> {
+        let mut reach = reach(&self.node).await.map_err(|_| WriteError::Closed)?;
+        // No host is asked, so the blocks of all others are closed.
+        reach.live.retain(|host| host == self.node.id());
+        let record = self.services.get(&service.key()).ok().flatten();
+        let record = record.filter(|record| service_in(record).as_ref() == Some(service));
+        let (Some(record), Ok((_, network))) =
+            (record, self.network_record(service.network.as_str()))
+        else {
+            return Ok(());
+        };
+        let known = Known::of(&self.node, &network);
+        let offset = known.allocation().next_vip(&service.name, 1, &reach);
+        let Some(vip) = offset.and_then(|offset| network.subnets.addresses(offset).next()) else {
+            return Ok(());
+        };
+        let (network, name, vip) = (&network.name, &service.name, vip.addr());
+        info!(%network, service = %name, %vip, "service moved to another VIP, because its address was given out twice");
+        let moved = ServiceDefinition {
+            vip: Some(vip),
+            ..service.clone()
+        };
+        self.services.update_if(&record, &moved.encode()).await?;
+        Ok(())
+    }
+}
