@@ -81,6 +81,13 @@ impl Controller {
         self.0.namespaces.interface_with(namespace, mac).is_some()
     }
 
+    /// Returns true if an engine has moved the interface of a reserved endpoint into a container that it has not reported.
+    pub(crate) async fn is_handed_over(&self, endpoint: &Endpoint) -> bool {
+        self.phase(endpoint) == Phase::Reserved
+            && !self.has_interface(HOST.as_ref(), endpoint.mac())
+            && (self.driver_info(endpoint).await).is_ok_and(|info| info.port.is_some())
+    }
+
     /// Returns an error if a file is no namespace that this process can enter.
     pub(crate) fn check_path(&self, namespace: &Path) -> Result<(), AttachError> {
         self.0.namespaces.open(namespace).map(drop)

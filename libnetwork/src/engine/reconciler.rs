@@ -61,12 +61,20 @@ pub(super) struct State {
     pub(super) networks: Vec<Network>,
     /// The health of its containers, by name.
     health: BTreeMap<String, super::Health>,
-    pub(super) pools: BTreeMap<IpNet, Pool>,
+    /// `None` until the engine has answered.
+    pub(super) pools: Option<BTreeMap<IpNet, Pool>>,
     schedule: Schedule,
     /// Number of full readings that callers have asked for.
     asked: u64,
     /// Start of the first reading that has not succeeded, and the last error.
     silence: Option<(Duration, String)>,
+}
+
+impl State {
+    /// Returns the answer to requests for addresses in a subnet of the engine.
+    pub(super) fn pool(&self, pool: IpNet) -> Option<&Pool> {
+        self.pools.as_ref()?.get(&pool)
+    }
 }
 
 /// Result of the last round.
@@ -205,7 +213,7 @@ impl Reconciler {
                 *pool = Pool::Refused(format!("the network is missing in the cluster: {error}"));
             }
         }
-        state.pools = plan.pools;
+        state.pools = Some(plan.pools);
         state.networks = snapshot.networks;
         let containers = snapshot.containers.into_iter();
         let health = containers.filter_map(|it| Some((it.name, it.health?)));
@@ -279,7 +287,7 @@ impl Reconciler {
         let mut state = self.state();
         (state.schedule, state.silence) = (Schedule::default(), None);
         state.networks.clear();
-        state.pools.clear();
+        state.pools = None;
         Ok(())
     }
 

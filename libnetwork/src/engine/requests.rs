@@ -171,12 +171,16 @@ impl Reconciler {
         let wait = START_MAX.saturating_sub(self.now());
         // If the address of a running container is given out after all, that container is reported.
         drop(timeout(wait, progress.wait_for(|it| it.has_settled)).await);
-        let network = self.network_with(pool).await?;
+        let network = self.network_with(pool, None).await?;
         for earlier in self.endpoints().iter().filter(|it| it.network == network) {
             // The engine may have released it while this process did not run.
             let is_wanted = ip.is_some_and(|ip| earlier.has_address(ip));
             let is_starting = self.state().memory.starting.contains(&earlier.id);
-            if is_wanted && !is_starting && !self.is_in_use(earlier) {
+            if is_wanted
+                && !is_starting
+                && !self.is_in_use(earlier)
+                && !controller.is_handed_over(earlier).await
+            {
                 controller.delete_endpoint(earlier).await?;
             }
         }
@@ -187,45 +191,72 @@ impl Reconciler {
         Ok(endpoint)
     }
 
-    /// Returns the network of the cluster for a subnet in the engine. Waits while it is being created.
-    async fn network_with(&self, pool: IpNet) -> Result<NetworkId, RequestError> {
+    /// Returns the network of the cluster for a subnet in the engine, whose `name` a plugin knows. Waits while it is being created.
+    async fn network_with(
+        &self,
+        pool: IpNet,
+        name: Option<&str>,
+    ) -> Result<NetworkId, RequestError> {
         let mut progress = self.0.progress.subscribe();
         let found = timeout(DEFINITION_MAX, async {
             loop {
-                let found = {
+                let (is_new, answer) = {
                     let state = self.state();
                     let mut creations = state.memory.creations.values();
                     let is_new = creations.any(|it| it.is_accepted && it.subnets.contains(&pool));
-                    (is_new, state.pools.get(&pool).cloned())
+                    (is_new, state.pool(pool).cloned())
                 };
-                match found {
-                    (true, _) | (_, Some(Pool::Pending(_))) => drop(progress.changed().await),
+                match (is_new, answer.or_else(|| self.unlisted(pool, name))) {
+                    (true, _) | (_, Some(Pool::Pending(_)) | None) => {
+                        drop(progress.changed().await);
+                    }
                     (false, Some(Pool::Of(network))) => return Ok(network),
                     (false, Some(Pool::Refused(reason))) => return Err(reason),
-                    // The engine starts containers before it answers.
-                    (false, None) => {
-                        let known = self.0.definitions.known_networks();
-                        let found = known
-                            .iter()
-                            .find(|it| it.subnets.iter().any(|it| it == pool));
-                        let found = found.map(NetworkDefinition::id);
-                        return found
-                            .ok_or(format!("the cluster has no network with the subnet {pool}"));
-                    }
                 }
             }
         });
-        let late = |_| Err("the network is not created in the cluster yet".to_owned());
+        let late = |_| match self.state().pools {
+            Some(_) => Err("the network is not created in the cluster yet".to_owned()),
+            None => Err(format!(
+                "{} has not listed its networks since the agent started",
+                self.0.engine.name()
+            )),
+        };
         found
             .await
             .unwrap_or_else(late)
             .map_err(RequestError::Network)
     }
 
+    /// Returns the answer for a subnet that the engine has not listed, `None` if only its list can tell.
+    ///
+    /// An engine starts its containers before it answers. Their network may have been removed, and another one may have got its
+    /// subnet. So only the networks that the engine has used count until then.
+    fn unlisted(&self, pool: IpNet, name: Option<&str>) -> Option<Pool> {
+        let known = self.0.definitions.known_networks();
+        let mut found = known
+            .iter()
+            .filter(|it| it.subnets.iter().any(|it| it == pool));
+        let Some(first) = found.next() else {
+            let reason = format!("the cluster has no network with the subnet {pool}");
+            return Some(Pool::Refused(reason));
+        };
+        let mut used = self.0.controller.held(self.0.engine.name());
+        used.extend(self.endpoints().into_iter().map(|it| it.network));
+        let is_meant = |it: &&NetworkDefinition| match name {
+            Some(name) => it.local_name() == name,
+            None => used.contains(&it.id()),
+        };
+        let meant = [first].into_iter().chain(found).find(is_meant);
+        let is_listed = self.state().pools.is_some();
+        let network = meant.or(is_listed.then_some(first))?;
+        Some(Pool::Of(network.id()))
+    }
+
     /// Returns the endpoint with an address in a subnet of the engine.
     #[must_use]
     pub fn endpoint_with(&self, pool: IpNet, address: IpAddr) -> Option<Endpoint> {
-        let network = match self.state().pools.get(&pool) {
+        let network = match self.state().pool(pool) {
             Some(Pool::Of(network)) => Some(network.clone()),
             Some(Pool::Pending(_) | Pool::Refused(_)) | None => None,
         };
@@ -277,7 +308,7 @@ impl Reconciler {
         let wait = START_MAX.saturating_sub(self.now());
         // As in `reserve`.
         drop(timeout(wait, progress.wait_for(|it| it.has_settled)).await);
-        let network = self.network_with(pool).await?;
+        let network = self.network_with(pool, Some(&request.plug.network)).await?;
         let endpoint = controller.plug(network.as_str(), request).await?;
         let view = {
             let mut state = self.state();

@@ -7,6 +7,8 @@ mod check;
 mod engine;
 mod host;
 mod kernel;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 

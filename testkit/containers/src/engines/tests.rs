@@ -1,0 +1,80 @@
+//! Orders of events that few seeds have.
+
+use super::*;
+
+/// Time in which the engines and the cluster agree.
+const SETTLED: Duration = Duration::from_secs(30);
+
+async fn create(host: &Host, name: &str) {
+    let subnet = "172.28.0.0/24".parse().unwrap();
+    let created = host.engine.create(name, Some((subnet, true))).await;
+    created.unwrap();
+    sleep(SETTLED).await;
+}
+
+fn container(host: &Host, name: &str, network: &str) -> String {
+    let networks = [network.to_owned()];
+    host.engine.create_container(name, &networks, false)
+}
+
+/// Restarts the agent, which then gets no answer from its engine.
+async fn restart_unanswered(host: &mut Host, cluster: &Cluster) {
+    host.engine.state.lock().failures = u32::MAX;
+    host.restart(cluster, State::Current).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_of_a_removed_network_does_not_enter_the_next_one_with_its_subnet() {
+    let cluster = Cluster::new(1);
+    let one = Host::start(&cluster, "one".to_owned()).await;
+    let mut two = Host::start(&cluster, "two".to_owned()).await;
+    create(&one, "app").await;
+    two.crash(&cluster).await;
+    let definitions = one.definitions().unwrap();
+    definitions.remove_network("app").await.unwrap();
+    sleep(SETTLED).await;
+    create(&one, "db").await;
+
+    restart_unanswered(&mut two, &cluster).await;
+    let id = container(&two, "web", "app");
+    let refused = two.engine.start(&id, None).await.unwrap_err();
+    let expected = "engine has not listed its networks since the agent started";
+    assert_eq!(refused, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_starts_before_its_engine_answers() {
+    let cluster = Cluster::new(2);
+    let mut host = Host::start(&cluster, "one".to_owned()).await;
+    create(&host, "app").await;
+    let id = container(&host, "web", "app");
+    sleep(SETTLED).await;
+
+    restart_unanswered(&mut host, &cluster).await;
+    host.engine.start(&id, None).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_that_started_during_a_crash_keeps_its_address() {
+    let cluster = Cluster::new(3);
+    let mut host = Host::start(&cluster, "one".to_owned()).await;
+    create(&host, "app").await;
+    let [first, second] = ["first", "second"].map(|name| container(&host, name, "app"));
+    sleep(SETTLED).await;
+
+    let engine = host.engine.clone();
+    let (started, ()) = tokio::join!(engine.start(&first, Some(9)), async {
+        while engine.kernel.links.lock().is_empty() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(Duration::from_millis(10)).await;
+        restart_unanswered(&mut host, &cluster).await;
+    });
+    started.unwrap();
+    let refused = engine.start(&second, Some(9)).await.unwrap_err();
+    assert!(refused.contains("172.28.0.10"), "{refused}");
+
+    engine.state.lock().failures = 0;
+    sleep(SETTLED).await;
+    assert_eq!(check::check(&[host], false), Ok(1));
+}
