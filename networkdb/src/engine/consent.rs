@@ -177,10 +177,11 @@ impl Engine {
             return Err(WriteError::NotAttached { network: name.0 }.into());
         }
         if now >= request.until {
-            let missing = missing.keys().cloned().collect();
+            let missing: Vec<NodeId> = missing.keys().cloned().collect();
+            // If no reply is missing, this node was paused.
             return Err(match written {
-                Some(_) => ConsentError::Timeout { missing },
-                None => ConsentError::NotReady,
+                Some(_) if !missing.is_empty() => ConsentError::Timeout { missing },
+                Some(_) | None => ConsentError::NotReady,
             });
         }
         let Some(version) = written else {

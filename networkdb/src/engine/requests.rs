@@ -73,6 +73,9 @@ pub enum SeenError {
 
 /// Lists nodes in the text of an error.
 pub(super) fn names(nodes: &[NodeId]) -> String {
+    if nodes.is_empty() {
+        return "further nodes".to_owned();
+    }
     let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
     names.join(", ")
 }

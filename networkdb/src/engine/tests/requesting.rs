@@ -214,10 +214,25 @@ fn node_that_does_not_reply_is_named_and_no_longer_counts_when_it_has_failed() {
     await_seen(&mut net, Some(2), 300);
     net.run(301);
     let missing = Vec::new();
-    assert_eq!(
-        seen(&net),
-        Some(&Err(SeenError::Timeout { seen: 1, missing }))
-    );
+    let late = SeenError::Timeout { seen: 1, missing };
+    assert!(late.to_string().ends_with("no reply from further nodes"));
+    assert_eq!(seen(&net), Some(&Err(late)));
+}
+
+#[test]
+fn creation_of_a_paused_node_fails_although_all_have_accepted() {
+    let mut net = with_rule(2);
+    propose(&mut net, 0, "a/0");
+    net.now += Duration::from_millis(ENDED_MILLIS);
+    let number = *net.engines[0].requests.open.keys().next().unwrap();
+    let response = StoreResponse {
+        node: net.engines[1].id().clone(),
+        number,
+        decision: Decision::Accept(Vec::new()),
+    };
+    net.receive(0, &Message::StoreResponse(response));
+    net.run(1);
+    assert_eq!(result(&mut net, 0), Some(Err(ConsentError::NotReady)));
 }
 
 #[test]
