@@ -308,7 +308,8 @@ impl Network {
         now: Instant,
     ) {
         if self.removals_deferred_until.is_some_and(|by| now >= by) {
-            warn!(network = %self.id, "records of other hosts are incomplete after the hold time; removals allowed");
+            // That is normal for a host that is alone in a network.
+            info!(network = %self.id, "no complete records of other hosts within the hold time; removals allowed");
             self.allow_removals(now);
         }
         if now >= self.full_due {
