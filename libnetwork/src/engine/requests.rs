@@ -228,7 +228,7 @@ impl Reconciler {
             .map_err(RequestError::Network)
     }
 
-    /// Returns the answer for a subnet that the engine has not listed, `None` if only its list can tell.
+    /// Returns the answer for a subnet that the engine has not listed, `None` if it needs that list.
     ///
     /// An engine starts its containers before it answers. Their network may have been removed, and another one may have got its
     /// subnet. So only the networks that the engine has used count until then.
