@@ -31,6 +31,9 @@ class PodmanWorld(World):
         self.first_names: dict[tuple[str, int], str] = {}
 
     def run(self, command: Command, step: int) -> Outcome:
+        # Podman ignores a second connection of a stopped container, and reports success.
+        found = self.state().named(command.words[-1]) if command.verb == "network connect" else []
+        joining = [it for it in found if command.words[-2] not in it.endpoints]
         outcome = super().run(command, step)
         if command.verb == "network connect" and re.search("netavark|IPAM error", outcome.text):
             # Podman keeps a connection that has failed, and then cannot inspect the container.
@@ -43,7 +46,7 @@ class PodmanWorld(World):
         if command.verb in ("run", "create"):
             self.requested |= {(f"{first('--name')}@{step}", network): addresses for network in command.values("--network")}
         elif command.verb == "network connect" and not outcome.code:
-            self.requested |= {(it.key, command.words[-2]): addresses for it in self.state().named(command.words[-1])}
+            self.requested |= {(it.key, command.words[-2]): addresses for it in joining}
         elif command.verb == "network create" and not outcome.code:
             self.ranges[command.words[-1]] = first("--ip-range")
         return outcome
