@@ -53,6 +53,8 @@ mac_of() {
 }
 
 @test "a healthy rolling update is no difference" {
+    # Without a container the worker would leave the overlay between two tasks.
+    at 2 docker run -d --name anchor --network ov2 box sleep 10000
     service update --force web 3>&- &
     update=$!
     while kill -0 $update 2>/dev/null; do
@@ -62,6 +64,7 @@ mac_of() {
         at 1 ssd ov2 gossip-consistency
     done
     wait $update
+    at 2 docker rm -f anchor
     at 1 ssd --json | python3 -c 'import json, sys; it = json.load(sys.stdin); assert it["ok"] and it["networks"][0]["services"] == ["web"]'
     fails_with 'only a manager' at 2 ssd ov2 gossip-consistency
     fails_with 'has no overlay "ov3"' at 2 ssd ov3
