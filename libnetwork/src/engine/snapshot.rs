@@ -91,6 +91,8 @@ pub struct Network {
     pub config_from: Option<String>,
     /// Containers on networks of the cluster reach the outside through it, so it must not overlap those.
     pub is_gateway: bool,
+    /// The engine refuses to remove it.
+    pub is_permanent: bool,
     /// A tool creates it from a file, and does not compare an existing network with that file.
     pub is_declared: bool,
     /// Its settings.

@@ -5,6 +5,7 @@ load ../helpers
 load ../engine
 load ../system
 load ../podman
+load ../remedies
 
 setup_file() {
     export HOSTS
@@ -100,6 +101,14 @@ teardown_file() {
     run ! in_system 3 systemctl cat networkdb
     prints web in_system 3 podman run --rm --network app box wget -qO- web
     in_system 3 networkdb status
+}
+
+@test "the remedies work for names that Podman keeps for itself" {
+    for name in podman private; do
+        in_system 2 networkdb network create $name
+        follow "network $name is missing in podman" in_system 2
+    done
+    eventually in_system 2 networkdb status
 }
 
 @test "rootless Podman says why it cannot use the driver" {

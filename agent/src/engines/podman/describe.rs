@@ -12,6 +12,9 @@ use serde::Deserialize;
 use super::network::{DRIVER, Network, PortMapping, or_default};
 use crate::plugin::NO_AGENT;
 
+/// Id of Podman's default network, whatever its name is.
+const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9";
+
 /// A container in Podman's list.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
 #[serde(default, rename_all = "PascalCase")]
@@ -123,6 +126,7 @@ pub(super) fn network(found: &Network, known: &Networks) -> engine::Network {
     let mut network = engine::Network::default();
     (network.id, network.name) = (found.id.clone(), found.name.clone());
     (network.is_ours, network.copy_of) = (found.driver == DRIVER, found.copy_of());
+    network.is_permanent = found.id == DEFAULT_NETWORK;
     (network.settings, network.unsupported) = found.settings();
     let is_it = |it: &&NetworkDefinition| {
         it.subnets

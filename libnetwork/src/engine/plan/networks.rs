@@ -127,11 +127,11 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
             true => format!("{engine} has another network with that name"),
             false => format!("its network {:?} has the subnet {pool}", other.name),
         };
-        let other = argument(&other.name, &other.id);
-        let remedy = format!(
-            "run `{engine} network rm {other}` on this host, or `networkdb network rm {}`",
-            definition.name
-        );
+        let ours = format!("`networkdb network rm {}`", definition.name);
+        let remedy = match (other.is_permanent, argument(&other.name, &other.id)) {
+            (true, _) => format!("run {ours}, and create it with another name"),
+            (false, other) => format!("run `{engine} network rm {other}` on this host, or {ours}"),
+        };
         return missing(reason, remedy);
     }
     let memory = facts.memory;
