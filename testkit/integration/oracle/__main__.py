@@ -27,8 +27,9 @@ def main() -> int:
         listed, allowed = documented(arguments.file.read_text()), [difference.id for difference in differences]
         print(f"in the manual: {listed}\nin the oracle: {allowed}")
         return int(listed != allowed)
-    comparison = Comparison(world([arguments.bridge]), world(arguments.ours), [] if arguments.strict else differences,
-                            arguments.deadline)
+    bridge = world([arguments.bridge])
+    differences = [it for it in differences if it.until_version is None or bridge.major_version() < it.until_version]
+    comparison = Comparison(bridge, world(arguments.ours), [] if arguments.strict else differences, arguments.deadline)
     if arguments.mode == "written":
         sequences = parse_sequences(arguments.file.read_text())
         results = [run_written(comparison, title, commands) for title, commands in sequences.items()]

@@ -47,6 +47,8 @@ class Difference:
     explains_errors: Callable[[Step], bool] = lambda step: False
     # Gets the question, the answer of the bridge, and ours.
     explains_answers: Callable[[Step, Question, str, str], bool] = lambda step, question, bridge, ours: False
+    # The major version of the engine from which it is not allowed.
+    until_version: int | None = None
 
 
 def name_is_taken_on_other_host(step: Step) -> bool:
@@ -118,6 +120,16 @@ def internal_bridge_is_gateway(step: Step, question: Question, bridge: str, ours
     return {network.is_internal for network in networks if network.host} == {True} and not all(it.is_internal for it in networks)
 
 
+def internal_ipv6_network_answers(step: Step, question: Question, bridge: str, ours: str) -> bool:
+    if not isinstance(question, Lookup) or not ours.startswith("NOERROR"):
+        return False
+    client = step.bridge_after.containers[question.client]
+    networks = [step.bridge_after.networks[client.host][name] for name in client.endpoints]
+    endings = [f" in {network.name}'" for network in networks if network.is_internal and network.has_ipv6]
+    has_other = any(not network.has_ipv6 for network in networks)
+    return has_other and any(ending in bridge and ending not in ours for ending in endings)
+
+
 def option_restricts(step: Step) -> bool:
     options = [name for name in RESTRICTING_OPTIONS for option in step.command.values("-o") if name in option]
     return any(step.only_fails_on_ours(name.partition("=")[0]) for name in options)
@@ -142,6 +154,7 @@ DIFFERENCES = [
     Difference("ip6-gateway", ends_sequence=True, explains_codes=offset_is_ipv6_gateway),
     Difference("range-gateway", ends_sequence=True, explains_codes=gateway_is_outside_range),
     Difference("internal-bridge", ends_sequence=True, explains_answers=internal_bridge_is_gateway),
+    Difference("internal-ipv6", ends_sequence=False, explains_answers=internal_ipv6_network_answers, until_version=28),
     Difference("link-case", ends_sequence=False, explains_answers=link_has_other_case),
     Difference("restricting-option", ends_sequence=True, explains_codes=option_restricts),
 ]

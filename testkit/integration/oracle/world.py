@@ -172,6 +172,9 @@ class World:
     def engine(self, host: int) -> Engine:
         return self.engines[(host - 1) % len(self.engines)]
 
+    def major_version(self) -> int:
+        return int(self.engine(1).call("GET", "/version")["Version"].partition(".")[0])
+
     def run(self, command: Command, step: int) -> Outcome:
         return self.engine(command.host).run(self.program, *command.arguments(step, self.driver))
 
