@@ -153,7 +153,7 @@ DIFFERENCES = [
     Difference("ip6-offset", ends_sequence=True, explains_codes=ipv6_offset_differs),
     Difference("ip6-gateway", ends_sequence=True, explains_codes=offset_is_ipv6_gateway),
     Difference("range-gateway", ends_sequence=True, explains_codes=gateway_is_outside_range),
-    Difference("internal-bridge", ends_sequence=True, explains_answers=internal_bridge_is_gateway),
+    Difference("internal-bridge", ends_sequence=True, explains_answers=internal_bridge_is_gateway, until_version=25),
     Difference("internal-ipv6", ends_sequence=False, explains_answers=internal_ipv6_network_answers, until_version=28),
     Difference("link-case", ends_sequence=False, explains_answers=link_has_other_case),
     Difference("restricting-option", ends_sequence=True, explains_codes=option_restricts),
