@@ -17,6 +17,7 @@ use super::host::{Host, Stream};
 use super::tcp::{self, ConnectionError, Context, Seals};
 use super::{Closed, NetworkDb, Peer};
 use crate::engine::StreamId;
+use crate::keyring::KeyId;
 use crate::wire::frame::FRAME_BYTES_MAX;
 
 /// A gossip message of type 140 without data. Earlier versions skip it, and never respond.
@@ -41,6 +42,8 @@ pub struct Channel {
 pub struct ChannelRequest {
     /// Its content.
     pub body: Bytes,
+    /// The gossip key that has carried it, `None` without keys. That key can end before the request is served.
+    pub key: Option<KeyId>,
     response: oneshot::Sender<Bytes>,
 }
 
@@ -60,7 +63,7 @@ impl NetworkDb {
         let tag = peer.id.tag();
         let (mut socket, mut seals): (Box<dyn Socket>, Seals) = match &context.host {
             Host::System => {
-                let connecting = tcp::connect_tcp(peer.addr, context.bound);
+                let connecting = context.source.connect(peer.addr);
                 let opened = tcp::open(connecting, tag, &context).await;
                 opened.map(|(socket, seals)| (Box::new(socket) as _, seals))
             }
@@ -162,7 +165,13 @@ async fn serve_one(
     let requests = context.requests.read().clone();
     if let Some(requests) = requests {
         // An error drops the request, which the next step sees.
-        drop(requests.send(ChannelRequest { body, response }).await);
+        let key = incoming.key();
+        let request = ChannelRequest {
+            body,
+            key,
+            response,
+        };
+        drop(requests.send(request).await);
         if let Ok(body) = responded.await {
             socket.write_all(&outgoing.seal(&body)).await?;
             return Ok(true);

@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 #[cfg(feature = "test-util")]
 use super::memory::{Connections, MemoryHost};
+use super::source::Source;
 use super::state_dir::LastRun;
 use super::{BindError, udp};
 use crate::engine::TableRecord;
@@ -126,17 +127,33 @@ pub(crate) enum DatagramSocket {
 }
 
 impl DatagramSocket {
-    pub(crate) fn try_send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<usize> {
+    pub(crate) fn try_send_to(
+        &self,
+        datagram: &[u8],
+        from: Source,
+        to: SocketAddr,
+    ) -> io::Result<usize> {
         match self {
-            Self::Udp(socket) => socket.try_send_to(datagram, to),
+            Self::Udp(socket) => from.try_send(socket, datagram, to),
             #[cfg(feature = "test-util")]
             Self::Memory(host) => host.try_send(datagram, to),
         }
     }
 
-    pub(crate) async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<usize> {
+    pub(crate) async fn send_to(
+        &self,
+        datagram: &[u8],
+        from: Source,
+        to: SocketAddr,
+    ) -> io::Result<usize> {
         match self {
-            Self::Udp(socket) => socket.send_to(datagram, to).await,
+            Self::Udp(socket) => loop {
+                socket.writable().await?;
+                match from.try_send(socket, datagram, to) {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    sent => return sent,
+                }
+            },
             #[cfg(feature = "test-util")]
             Self::Memory(host) => host.send(datagram, to).await,
         }

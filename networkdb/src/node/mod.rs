@@ -39,6 +39,7 @@ mod refusals;
 mod report;
 mod seeds;
 mod shared;
+mod source;
 mod start;
 mod state_dir;
 #[cfg(feature = "disk")]
@@ -320,6 +321,12 @@ impl NetworkDb {
         Err(JoinError {
             failures: failures.into_iter().map(|(_, failure)| failure).collect(),
         })
+    }
+
+    /// Returns the members through which this node joins its cluster, each as `HOST[:PORT]`.
+    #[must_use]
+    pub fn seeds(&self) -> Vec<String> {
+        self.seeds.borrow().clone()
     }
 
     /// Returns the addresses that [`Self::join`] tries first for a member.

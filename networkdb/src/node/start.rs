@@ -15,6 +15,7 @@ use super::history::History;
 use super::host::{DatagramSocket, Host, StreamListener};
 use super::report::Report;
 use super::shared::SharedEngine;
+use super::source::Source;
 use super::state_dir::{LastRun, StateDirError};
 use super::table_limits::TableLimits;
 use super::{BindError, Closed, NetworkDb, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
@@ -272,14 +273,16 @@ fn spawn(
     let tag = engine.lock().id().tag();
     let boot = host.random_bytes();
     let seal = DatagramSeal::new(&cluster, tag, config.keyring.clone(), boot);
-    let socket = udp::SealedSocket::new(host.clone(), socket, seal, Arc::clone(&refusals));
+    let source = Source::new(config.bind.ip(), config.advertise);
+    let socket =
+        udp::SealedSocket::new(host.clone(), (socket, source), seal, Arc::clone(&refusals));
     let socket = Arc::new(socket);
     let history = History::new(u64::from_le_bytes(host.random_bytes()));
     let context = Arc::new(tcp::Context {
         host,
         cluster,
         tag,
-        bound: config.bind.ip(),
+        source,
         keyring,
         events: events.clone(),
         refusals: Arc::clone(&refusals),

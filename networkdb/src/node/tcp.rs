@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -22,6 +21,7 @@ use super::channel::{self, ChannelRequest};
 use super::driver::{Event, now};
 use super::host::{Host, Listener, Stream};
 use super::refusals::{Limit, Refusals};
+use super::source::Source;
 use crate::engine::StreamId;
 use crate::id::NodeTag;
 use crate::keyring::{KeyId, Keyring};
@@ -47,8 +47,7 @@ pub(crate) struct Context {
     pub cluster: String,
     /// Tag of this node.
     pub tag: NodeTag,
-    /// Address of the listener.
-    pub bound: IpAddr,
+    pub source: Source,
     pub keyring: watch::Sender<Option<Keyring>>,
     pub events: mpsc::Sender<Event>,
     pub refusals: Arc<Refusals>,
@@ -304,7 +303,7 @@ pub(crate) async fn connect(
 ) {
     match &context.host {
         Host::System => {
-            let connecting = connect_tcp(called.0, context.bound);
+            let connecting = context.source.connect(called.0);
             run_outgoing(id, called, connecting, queue, &context).await;
         }
         #[cfg(feature = "test-util")]
@@ -313,18 +312,6 @@ pub(crate) async fn connect(
             run_outgoing(id, called, connecting, queue, &context).await;
         }
     }
-}
-
-pub(super) async fn connect_tcp(to: SocketAddr, bound: IpAddr) -> io::Result<TcpStream> {
-    let socket = match to {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    // Peers and firewalls should see the configured address.
-    if !bound.is_unspecified() && bound.is_ipv4() == to.is_ipv4() {
-        socket.bind(SocketAddr::new(bound, 0))?;
-    }
-    socket.connect(to).await
 }
 
 async fn run_outgoing(

@@ -1,0 +1,140 @@
+//! Sends from the advertised address of a node that listens on all addresses.
+//!
+//! Otherwise the route would select the source, and a firewall that admits only the addresses of members would drop the packets.
+//! A host behind a NAT does not have its advertised address; the route then selects the source after all.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::time::sleep;
+
+/// Time after which a connection is also tried from the address of the route. A seed may have no route to the advertised one.
+const FALLBACK_DELAY: Duration = Duration::from_secs(1);
+
+/// The addresses from which a node sends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Source {
+    /// Address of the sockets.
+    bound: IpAddr,
+    /// The advertised address, if it was configured.
+    advertised: Option<IpAddr>,
+}
+
+impl Source {
+    pub(crate) fn new(bound: IpAddr, advertised: Option<IpAddr>) -> Self {
+        Self { bound, advertised }
+    }
+
+    /// Returns the source that packets to an address should have, unless the socket has it anyway.
+    fn preferred(self, to: SocketAddr) -> Option<IpAddr> {
+        let is_open = self.bound.is_unspecified() && !to.ip().is_loopback();
+        self.advertised
+            .filter(|ip| is_open && ip.is_ipv4() == to.is_ipv4())
+    }
+
+    /// Opens a connection.
+    pub(crate) async fn connect(self, to: SocketAddr) -> io::Result<TcpStream> {
+        let Some(preferred) = self.preferred(to) else {
+            return connect_from(self.bound, to).await;
+        };
+        let mut first = std::pin::pin!(connect_from(preferred, to));
+        let second = connect_from(self.bound, to);
+        tokio::select! {
+            connected = &mut first => return match connected {
+                Ok(stream) => Ok(stream),
+                Err(_) => second.await,
+            },
+            () = sleep(FALLBACK_DELAY) => {}
+        }
+        tokio::select! {
+            Ok(stream) = first => Ok(stream),
+            connected = second => connected,
+        }
+    }
+
+    /// Sends a datagram if the socket has room.
+    pub(crate) fn try_send(
+        self,
+        socket: &UdpSocket,
+        datagram: &[u8],
+        to: SocketAddr,
+    ) -> io::Result<usize> {
+        #[cfg(target_os = "linux")]
+        if let Some(from) = self.preferred(to) {
+            match try_send_from(socket, datagram, from, to) {
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {}
+                sent => return sent,
+            }
+        }
+        socket.try_send_to(datagram, to)
+    }
+}
+
+async fn connect_from(from: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = match to {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    if !from.is_unspecified() && from.is_ipv4() == to.is_ipv4() {
+        socket.bind(SocketAddr::new(from, 0))?;
+    }
+    socket.connect(to).await
+}
+
+/// Sends with `IP_PKTINFO` or `IPV6_PKTINFO`; see cmsg(3), ip(7) and RFC 3542, section 6.1.
+#[cfg(target_os = "linux")]
+fn try_send_from(
+    socket: &UdpSocket,
+    datagram: &[u8],
+    from: IpAddr,
+    to: SocketAddr,
+) -> io::Result<usize> {
+    // The zeros leave the interface to the route.
+    let (level, kind, info) = match from {
+        IpAddr::V4(ip) => (
+            libc::IPPROTO_IP,
+            libc::IP_PKTINFO,
+            [[0; 4], ip.octets(), [0; 4]].concat(),
+        ),
+        IpAddr::V6(ip) => (
+            libc::IPPROTO_IPV6,
+            libc::IPV6_PKTINFO,
+            [&ip.octets()[..], &[0; 4]].concat(),
+        ),
+    };
+    let length = size_of::<libc::cmsghdr>() + info.len();
+    let header = [
+        &length.to_ne_bytes()[..],
+        &level.to_ne_bytes(),
+        &kind.to_ne_bytes(),
+    ];
+    let control = [header.concat(), info].concat();
+    let (to, buffers) = (to.into(), [io::IoSlice::new(datagram)]);
+    let message = socket2::MsgHdr::new()
+        .with_addr(&to)
+        .with_buffers(&buffers)
+        .with_control(&control);
+    socket.try_io(tokio::io::Interest::WRITABLE, || {
+        socket2::SockRef::from(socket).sendmsg(&message, 0)
+    })
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn datagram_has_the_selected_source() {
+        let receiver = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let sender = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.unwrap();
+        let (from, to) = (IpAddr::from([127, 0, 0, 9]), receiver.local_addr().unwrap());
+        sender.writable().await.unwrap();
+        assert_eq!(try_send_from(&sender, b"abc", from, to).unwrap(), 3);
+        let (bytes, source) = receiver.recv_from(&mut [0; 8]).await.unwrap();
+        assert_eq!((bytes, source.ip()), (3, from));
+    }
+}
