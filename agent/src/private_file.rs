@@ -1,7 +1,7 @@
-//! Writes the small files of a state directory.
+//! Replaces files so that a power cut leaves the old content or the new one, and the new one after a success.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
 
@@ -26,8 +26,22 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
         }
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&new, path)
+        fs::rename(&new, path)?;
+        sync_parent(path)
     };
     let written = write().inspect_err(|_| drop(fs::remove_file(&new)));
     written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Moves a file that was just written into its place, durably.
+pub(crate) fn replace(new: &Path, path: &Path) -> io::Result<()> {
+    File::open(new)?.sync_all()?;
+    fs::rename(new, path)?;
+    sync_parent(path)
+}
+
+/// Makes the creation, renaming or removal of a file durable; see fsync(2).
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }

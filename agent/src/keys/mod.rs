@@ -10,10 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use libnetwork::cluster::Definitions;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::NodeTag;
+use networkdb::internal::keyring::KeyId;
 use networkdb::{GossipKey, Keyring};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -88,17 +89,24 @@ impl Keys {
         Ok(true)
     }
 
-    /// Makes a step of a rotation.
-    pub(crate) async fn apply(&self, step: Step) -> Result<Vec<Rank>, String> {
-        self.try_apply(step)
+    /// Makes a step of a rotation. `carrier` is the key under which another host has requested it.
+    pub(crate) async fn apply(
+        &self,
+        step: Step,
+        carrier: Option<KeyId>,
+    ) -> Result<Vec<Rank>, String> {
+        self.try_apply(step, carrier)
             .await
             .map_err(|error| format!("{error:#}"))
     }
 
-    async fn try_apply(&self, step: Step) -> Result<Vec<Rank>> {
+    async fn try_apply(&self, step: Step, carrier: Option<KeyId>) -> Result<Vec<Rank>> {
         let file = self.file.lock().await;
         let path = file.clone().context("it has no key file")?;
         let before = read(&path)?;
+        // The step may have waited for the lock while a rotation removed that key.
+        let has_ended = carrier.is_some_and(|key| !before.has_any(&[u32::from_be_bytes(key.0)]));
+        ensure!(!has_ended, "the request came under a key that has ended");
         let mut ring = before.clone();
         match step {
             Step::Read => return Ok(ring.ranks()),
@@ -160,4 +168,44 @@ impl Keys {
 pub(crate) fn read(path: &Path) -> Result<Ring> {
     let name = format!("key file {}", path.display());
     Ring::parse(&read_secret(&name, path)?).context(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::internal::identity::Attestation;
+    use networkdb::internal::node::NodeConfig;
+    use networkdb::test::Cluster;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn step_that_has_waited_for_the_end_of_its_key_is_refused() {
+        let [old, new, chosen] = [(); 3].map(|()| GossipKey::generate());
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("gossip.key");
+        let text = format!("# generation 1\n{}\n{}\n", new.to_base64(), old.to_base64());
+        write_private(&path, &text).unwrap();
+        let config = NodeConfig {
+            keyring: Some(Keyring::parse(&text).unwrap()),
+            ..NodeConfig::default()
+        };
+        let cluster = Cluster::new(1);
+        let db = cluster.start_with("host", config).await.unwrap();
+        let definitions = Definitions::open(&db).await.unwrap();
+        let keys = Keys::new(&db, &definitions, Some(path.clone()));
+        let attestation = Attestation::decode(&db.key().attest("", None, b""), "").unwrap();
+        let add = Step::Add {
+            generation: 2,
+            sealed: attestation.seal(chosen.to_base64().as_bytes()).unwrap(),
+        };
+
+        // The lock serves them in this order.
+        let finish = keys.apply(Step::Finish(Rank::of(&new, 1)), Some(new.id()));
+        let (finished, added) =
+            tokio::join!(biased; finish, keys.apply(add.clone(), Some(old.id())));
+        assert_eq!(finished, Ok(vec![Rank::of(&new, 1)]));
+        assert!(added.is_err_and(|reason| reason.contains("has ended")));
+        assert_eq!(read(&path).unwrap().lines(), [new.to_base64()]);
+        assert_eq!(keys.apply(add, Some(new.id())).await.unwrap().len(), 2);
+    }
 }

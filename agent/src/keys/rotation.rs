@@ -42,7 +42,7 @@ pub(crate) async fn rotate(
     survey: &Survey,
     request: RotationRequest,
 ) -> Result<Rotation, Problem> {
-    let read = host.keys.apply(Step::Read).await;
+    let read = host.keys.apply(Step::Read, None).await;
     read.map_err(|reason| Problem::no_state_dir(format!("this agent cannot rotate: {reason}")))?;
     let (members, mut unfit) = members(host).await?;
     let removed = find_removed(host, &members, &request.remove)?;

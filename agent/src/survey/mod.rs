@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 use libnetwork::cluster;
 use libnetwork::hosts::Host;
 use networkdb::NodeId;
+use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{ChannelRequest, Closed, Peer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -110,20 +111,21 @@ impl Survey {
 
     async fn respond(&self, request: ChannelRequest) {
         let response = match serde_json::from_slice(&request.body) {
-            Ok(known) => self.answer(known).await,
+            Ok(known) => self.answer(known, request.key).await,
             Err(_) => encode::<()>(&Err("its version does not know the request".to_owned())),
         };
         request.respond(response.into());
     }
 
-    async fn answer(&self, request: Request) -> Vec<u8> {
+    /// Answers a request that has arrived under a gossip key, or one of this host.
+    async fn answer(&self, request: Request, key: Option<KeyId>) -> Vec<u8> {
         match request {
             Request::Report { is_full } => {
                 encode(&Report::read(&self.host, &self.monitor, is_full).await)
             }
             Request::Probe(probe) => self.prober.answer(probe).await,
             Request::Encryption(question) => encode(&question.answer(&self.host).await),
-            Request::Keys(step) => encode(&self.host.keys.apply(step).await),
+            Request::Keys(step) => encode(&self.host.keys.apply(step, key).await),
         }
     }
 
@@ -135,7 +137,7 @@ impl Survey {
     ) -> Result<T, String> {
         let db = &self.host.db;
         if node == db.id().as_str() {
-            return decode(&self.answer(asked).await);
+            return decode(&self.answer(asked, None).await);
         }
         let members = db.members().await.map_err(|it| it.to_string())?;
         let members = members.into_iter().filter(|it| it.id.as_str() == node);
@@ -161,7 +163,7 @@ impl Survey {
         let members = &db.members().await.unwrap_or_default();
         let ask = |node: &'a NodeId, asked| async move {
             if node == db.id() {
-                return decode(&self.answer(asked).await);
+                return decode(&self.answer(asked, None).await);
             }
             let addr = members
                 .iter()

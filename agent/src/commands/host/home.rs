@@ -16,7 +16,7 @@ use crate::address::Stored;
 use crate::commands::args::AgentArgs;
 use crate::datapath::WIREGUARD_PORT;
 use crate::keys::{self, Ring};
-use crate::private_file::write_private;
+use crate::private_file::{sync_parent, write_private};
 use crate::{fresh_key, print_error, settings};
 
 const HOME: &str = "/var/lib/networkdb";
@@ -127,6 +127,7 @@ impl Home {
     pub(super) fn provide_keys(&self, token: Option<&JoinToken>) -> Result<()> {
         let mut dir = DirBuilder::new();
         let created = dir.recursive(true).mode(0o700).create(&self.0);
+        let created = created.and_then(|()| sync_parent(&self.0));
         created.with_context(|| format!("cannot create {}", self.0.display()))?;
         let path = self.keys();
         if path.exists() && !token.is_some_and(|it| self.is_left_out(it)) {

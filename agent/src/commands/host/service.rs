@@ -16,7 +16,7 @@ use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Home;
-use crate::print_error;
+use crate::{print_error, private_file};
 
 /// Exists while systemd runs.
 const SYSTEMD: &str = "/run/systemd/system";
@@ -155,7 +155,9 @@ pub(super) fn start(home: &Home) -> Result<Started> {
             run("systemd-sysusers", &["--inline", USER.trim()])?;
             for (name, text) in units(&install_program()?) {
                 let path = Path::new(DIR).join(name);
-                let written = fs::write(&path, text);
+                let written = fs::write(&path, text)
+                    .and_then(|()| File::open(&path)?.sync_all())
+                    .and_then(|()| private_file::sync_parent(&path));
                 written.with_context(|| format!("cannot write {}", path.display()))?;
             }
             run("systemctl", &["daemon-reload"])?;
@@ -318,7 +320,7 @@ fn install_program() -> Result<PathBuf> {
     // The user of the agent must be able to run it, whatever the umask of the build was.
     let copied = fs::copy(&own, &new)
         .and_then(|_| fs::set_permissions(&new, Permissions::from_mode(0o755)))
-        .and_then(|()| fs::rename(&new, PROGRAM));
+        .and_then(|()| private_file::replace(&new, PROGRAM.as_ref()));
     copied.with_context(|| format!("cannot copy this program to {PROGRAM}"))?;
     Ok(PROGRAM.into())
 }

@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::plugin::links;
+use crate::private_file;
 
 /// Directory of the configurations.
 const DIR: &str = "/etc/cni/net.d";
@@ -59,7 +60,7 @@ pub(crate) fn write(network: &str, is_default: bool) -> Result<(PathBuf, bool)> 
     let written = links::create_dir(DIR.as_ref())
         .and_then(|()| fs::write(&new, text(network)))
         .and_then(|()| fs::set_permissions(&new, Permissions::from_mode(0o644)))
-        .and_then(|()| fs::rename(&new, &path));
+        .and_then(|()| private_file::replace(&new, &path));
     written.with_context(|| format!("cannot write {}", path.display()))?;
     for (from, to) in renamed {
         let from = Path::new(DIR).join(from);
