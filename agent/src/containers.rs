@@ -122,6 +122,7 @@ impl HostEndpoints {
             .chain(of_controller)
             .chain(of_docker)
             .chain(started.plugged.iter().flat_map(|it| it.podman.faults()))
+            .chain(self.definitions.tunnel_conflicts())
             .chain(self.definitions.hidden_routes(&own.unwrap_or_default()))
             .collect()
     }

@@ -108,11 +108,15 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
     let path = settings.data_path.as_ref();
     let tunnel = path.map(|path| path.tunnel_addr(&db));
+    let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
     duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
     let known = duplicate::or_stopped(&db, Definitions::open(&db).await)?;
     let loaded = loading.end();
     let known = known.with_version(env!("NETWORKDB_VERSION"));
+    if has_lost_state {
+        known.note_lost_state();
+    }
     if let Some(path) = &data_path {
         path.follow(&known);
     }

@@ -16,10 +16,14 @@ use networkdb::internal::Epoch;
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use serde::{Deserialize, Serialize};
 
+use crate::encryption_default::Bootstrap;
 use crate::underlay::Underlay;
 
 /// Version of a host without a record.
 pub const FIRST_VERSION: &str = "86a5d80";
+
+/// Commits of the releases whose programs call themselves 0.1.0, and their numbers.
+const RELEASES: [(&str, &str); 2] = [(FIRST_VERSION, "0.1.1"), ("9e4c7d8", "0.1.2")];
 
 /// Limit on the hosts that an error names.
 const NAMED_MAX: usize = 10;
@@ -50,6 +54,12 @@ pub(crate) struct HostRecord {
     pub(crate) epoch: Epoch,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) underlay: Option<Underlay>,
+    /// `None` before release 0.1.3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) bootstrap: Option<Bootstrap>,
+    /// Its operator has turned encryption on, and the host has not passed that on yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) wants_encryption: bool,
 }
 
 /// A host of the cluster.
@@ -129,6 +139,8 @@ impl HostRecord {
             capabilities: capabilities.into(),
             epoch,
             underlay: None,
+            bootstrap: None,
+            wants_encryption: false,
         }
     }
 
@@ -160,6 +172,17 @@ impl Host {
             capabilities,
             underlay,
         }
+    }
+}
+
+/// Returns the version of a host with the number of its release, as in `0.1.2 (9e4c7d8)`.
+#[doc(hidden)]
+#[must_use]
+pub fn numbered(version: &str) -> String {
+    let commit = version.strip_prefix("0.1.0 (").unwrap_or(version);
+    match RELEASES.iter().find(|(of, _)| commit.starts_with(of)) {
+        Some((commit, number)) => format!("{number} ({commit})"),
+        None => version.to_owned(),
     }
 }
 
@@ -261,6 +284,13 @@ mod tests {
         let refused = hosts.require(Capability::Addresses).unwrap_err();
         let start = "upgrade networkdb on n4 at 192.0.2.4, n5 at 192.0.2.5, n6 (down) first: ";
         assert!(refused.to_string().starts_with(start), "{refused}");
+    }
+
+    #[test]
+    fn earlier_releases_have_numbers() {
+        assert_eq!(numbered(FIRST_VERSION), "0.1.1 (86a5d80)");
+        assert_eq!(numbered("0.1.0 (9e4c7d8a1b2c)"), "0.1.2 (9e4c7d8)");
+        assert_eq!(numbered("0.1.3 (9e4c7d8a1b2c)"), "0.1.3 (9e4c7d8a1b2c)");
     }
 
     #[test]

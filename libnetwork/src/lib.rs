@@ -27,6 +27,7 @@ pub mod controller;
 pub mod definitions;
 pub mod dns;
 pub mod drivers;
+mod encryption_default;
 mod endpoint;
 pub mod engine;
 mod fault;

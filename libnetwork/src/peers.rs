@@ -3,13 +3,17 @@
 //! Each host signs its WireGuard key and its endpoint with the key of its node, and adds a proof for each of its gossip keys. A
 //! host is a peer while one of its proofs fits a key of this host. So the end of a gossip key also ends the tunnels of all who have
 //! only that key.
+//!
+//! The signature proves who has made a statement, not that the address or the WireGuard key in it are that host's. So a claim
+//! never displaces a live host, and each conflict between live hosts is reported.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use networkdb::Keyring;
-use networkdb::internal::LamportTime;
 use networkdb::internal::identity::Attestation;
+use networkdb::internal::{LamportTime, NodeTag};
 use overlay_sync::kernel::wireguard::PublicKey;
 use serde::{Deserialize, Serialize};
 
@@ -31,34 +35,78 @@ pub(crate) struct Tunnel {
 pub(crate) struct Candidate<'a> {
     pub(crate) attestation: &'a Attestation,
     pub(crate) is_up: bool,
+    /// The address at which it gossips, if that is known.
+    pub(crate) address: Option<IpAddr>,
     /// Time of its record.
     pub(crate) time: LamportTime,
 }
 
-/// Returns the peers of the host with the tunnel `own`. Of several hosts with one address, one that is up counts, else the last one
-/// to announce it.
+/// The peers of a host.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Selection {
+    pub(crate) peers: BTreeMap<NodeTag, Tunnel>,
+    pub(crate) conflicts: Vec<Conflict>,
+}
+
+/// A live host claims the address or the WireGuard key of another one, and is no peer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Conflict {
+    pub(crate) claimant: NodeTag,
+    pub(crate) holder: NodeTag,
+    /// The address of the holder.
+    pub(crate) address: IpAddr,
+}
+
+/// Returns the peers of the host `me`. A key stays with the host that had it `before`. An address belongs to the host that gossips
+/// there; else to one that is up, that had it before, or that has the earlier record. Of hosts that are down, the later record counts.
 pub(crate) fn select<'a>(
     candidates: impl Iterator<Item = Candidate<'a>>,
-    own: Tunnel,
+    (me, own): (NodeTag, Tunnel),
     keyring: &Keyring,
-) -> BTreeMap<PublicKey, SocketAddr> {
+    before: &Selection,
+) -> Selection {
+    let key_holders = before.peers.iter().map(|(tag, it)| (it.key, *tag));
+    let key_holders: BTreeMap<PublicKey, NodeTag> = key_holders.collect();
     let members = candidates.filter(|it| keyring.keys().any(|key| it.attestation.proves(key)));
-    let tunnels = members.filter_map(|it| {
+    let claims = members.filter_map(|it| {
         let statement: Statement = serde_json::from_slice(it.attestation.statement()).ok()?;
-        Some(((it.is_up, it.time), statement.wireguard?))
+        let (tag, tunnel) = (it.attestation.tag(), statement.wireguard?);
+        let ip = tunnel.endpoint.ip();
+        let is_holder = it.is_up
+            && before
+                .peers
+                .get(&tag)
+                .is_some_and(|held| (held.key, held.endpoint.ip()) == (tunnel.key, ip));
+        let age = if it.is_up { !it.time.0 } else { it.time.0 };
+        let rank = (it.address == Some(ip), it.is_up, is_holder, age, tag);
+        // No two hosts have the same key by accident, so its first holder is the right one.
+        let has_key = key_holders.get(&tunnel.key).is_none_or(|it| *it == tag);
+        let rank = (has_key, rank);
+        let is_usable = tag != me && ip.is_ipv4() == own.endpoint.ip().is_ipv4();
+        is_usable.then_some((Reverse(rank), it.is_up, tag, tunnel))
     });
-    let is_other = |it: &Tunnel| {
-        let (ip, own_ip) = (it.endpoint.ip(), own.endpoint.ip());
-        it.key != own.key && ip != own_ip && ip.is_ipv4() == own_ip.is_ipv4()
-    };
-    let mut tunnels: Vec<_> = tunnels.filter(|(_, it)| is_other(it)).collect();
-    tunnels.sort_by_key(|(rank, it)| (*rank, it.key));
-    let by_address = tunnels.into_iter().map(|(_, it)| (it.endpoint.ip(), it));
-    let by_address: BTreeMap<_, _> = by_address.collect();
-    by_address
-        .into_values()
-        .map(|it| (it.key, it.endpoint))
-        .collect()
+    let mut claims: Vec<_> = claims.collect();
+    claims.sort_by_key(|(rank, ..)| *rank);
+    let mut addresses = BTreeMap::from([(own.endpoint.ip(), (me, own))]);
+    let mut keys = BTreeMap::from([(own.key, (me, own))]);
+    let mut selection = Selection::default();
+    for (_, is_up, tag, tunnel) in claims {
+        let ip = tunnel.endpoint.ip();
+        match addresses.get(&ip).or(keys.get(&tunnel.key)) {
+            // One that is down was replaced.
+            Some((holder, held)) => selection.conflicts.extend(is_up.then_some(Conflict {
+                claimant: tag,
+                holder: *holder,
+                address: held.endpoint.ip(),
+            })),
+            None => {
+                addresses.insert(ip, (tag, tunnel));
+                keys.insert(tunnel.key, (tag, tunnel));
+                selection.peers.insert(tag, tunnel);
+            }
+        }
+    }
+    selection
 }
 
 #[cfg(test)]
@@ -75,28 +123,86 @@ mod tests {
         Tunnel { key, endpoint }
     }
 
-    /// Returns the peers of host 1. Hosts are given with address, gossip keys and state, in the order of their records.
-    fn peers(own_keys: &str, hosts: &[(u8, &str, &str, bool)]) -> Vec<u8> {
-        let attest = |(host, address, keys, _): &(u8, &str, &str, bool)| {
-            let wireguard = Some(tunnel(*host, address));
-            let statement = serde_json::to_vec(&Statement { wireguard }).unwrap();
-            let ring = Keyring::parse(keys).ok();
-            let encoded = NodeKey::from_secret([*host; 32]).attest("", ring.as_ref(), &statement);
-            Attestation::decode(&encoded, "").unwrap()
-        };
-        let attestations: Vec<Attestation> = hosts.iter().map(attest).collect();
-        let candidates = (0..).zip(hosts).zip(&attestations);
-        let candidates = candidates.map(|((time, host), attestation)| Candidate {
+    /// A host with the tunnel that it claims, its gossip keys and its state. It gossips at 192.0.2.`number`.
+    type Claim<'a> = (u8, Tunnel, &'a str, bool);
+
+    fn tag(host: u8) -> NodeTag {
+        attest(&(host, tunnel(host, "192.0.2.0"), "", true)).tag()
+    }
+
+    fn attest((host, tunnel, keys, _): &Claim<'_>) -> Attestation {
+        let wireguard = Some(*tunnel);
+        let statement = serde_json::to_vec(&Statement { wireguard }).unwrap();
+        let ring = Keyring::parse(keys).ok();
+        let encoded = NodeKey::from_secret([*host; 32]).attest("", ring.as_ref(), &statement);
+        Attestation::decode(&encoded, "").unwrap()
+    }
+
+    /// Returns the selection of host 1. The claims are in the order of their records.
+    fn selected(own_keys: &str, claims: &[Claim<'_>], before: &Selection) -> Selection {
+        let attestations: Vec<Attestation> = claims.iter().map(attest).collect();
+        let candidates = (0..).zip(claims).zip(&attestations);
+        let candidates = candidates.map(|((time, claim), attestation)| Candidate {
             attestation,
-            is_up: host.3,
+            is_up: claim.3,
+            address: Some([192, 0, 2, claim.0].into()),
             time: LamportTime(time),
         });
-        let found = select(
-            candidates,
-            tunnel(1, "192.0.2.1"),
-            &Keyring::parse(own_keys).unwrap(),
-        );
-        found.keys().map(|key| key[0]).collect()
+        let (own, keyring) = (tunnel(1, "192.0.2.1"), Keyring::parse(own_keys).unwrap());
+        select(candidates, (tag(1), own), &keyring, before)
+    }
+
+    fn hosts(selection: &Selection) -> Vec<u8> {
+        let all = 1..10;
+        all.filter(|host| selection.peers.contains_key(&tag(*host)))
+            .collect()
+    }
+
+    /// Returns the peers of host 1 among hosts that are given with address, gossip keys and state.
+    fn peers(own_keys: &str, all: &[(u8, &str, &str, bool)]) -> Vec<u8> {
+        let claims = all
+            .iter()
+            .map(|(host, ip, keys, is_up)| (*host, tunnel(*host, ip), *keys, *is_up));
+        hosts(&selected(
+            own_keys,
+            &claims.collect::<Vec<_>>(),
+            &Selection::default(),
+        ))
+    }
+
+    #[test]
+    fn member_cannot_take_the_address_or_the_key_of_another() {
+        // The data path of the victim has its gossip address, or another one.
+        for address in ["192.0.2.2", "198.51.100.2"] {
+            let victim = (2, tunnel(2, address), OLD, true);
+            let before = selected(OLD, &[victim], &Selection::default());
+            for claimed in [tunnel(3, address), tunnel(2, "198.51.100.3")] {
+                let thief = (3, claimed, OLD, true);
+                for claims in [[victim, thief], [thief, victim]] {
+                    let after = selected(OLD, &claims, &before);
+                    let conflict = Conflict {
+                        claimant: tag(3),
+                        holder: tag(2),
+                        address: address.parse().unwrap(),
+                    };
+                    assert_eq!((hosts(&after), after.conflicts), (vec![2], vec![conflict]));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn live_holder_keeps_its_key_against_a_host_at_its_own_address() {
+        let victim = (2, tunnel(2, "198.51.100.2"), OLD, true);
+        let before = selected(OLD, &[victim], &Selection::default());
+        let thief = (3, tunnel(2, "192.0.2.3"), OLD, true);
+        assert_eq!(hosts(&selected(OLD, &[thief, victim], &before)), [2]);
+    }
+
+    #[test]
+    fn host_whose_agent_is_stopped_keeps_its_address() {
+        let claims = [(2, "192.0.2.2", OLD, false), (3, "192.0.2.2", OLD, true)];
+        assert_eq!(peers(OLD, &claims), [2]);
     }
 
     #[test]
@@ -115,8 +221,9 @@ mod tests {
 
     #[test]
     fn each_address_has_one_peer() {
-        let host = |number, is_up| (number, "192.0.2.2", OLD, is_up);
+        let host = |number, is_up| (number, "198.51.100.2", OLD, is_up);
         assert_eq!(peers(OLD, &[host(2, true), host(3, false)]), [2]);
+        assert_eq!(peers(OLD, &[host(2, false), host(3, true)]), [3]);
         assert_eq!(peers(OLD, &[host(3, false), host(2, false)]), [2]);
         let unusable = [
             (1, "192.0.2.9", OLD, true),

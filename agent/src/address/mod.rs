@@ -107,6 +107,11 @@ impl OwnAddress {
         })
     }
 
+    /// Returns true if an agent with a data path has used the state directory before. Call it before [`Self::move_records`].
+    pub(crate) fn has_earlier_run(&self) -> bool {
+        self.stored.tunnel.is_some()
+    }
+
     /// Returns the state of the address, now and after each change.
     pub(crate) fn state(&self) -> watch::Receiver<AddressState> {
         self.state.subscribe()

@@ -37,7 +37,7 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
                 format!("{}{mark}", host.name),
                 or_dash(host.address),
                 host.state.to_string(),
-                host.version.clone(),
+                libnetwork::hosts::numbered(&host.version),
                 or_dash(host.round_trip_ms.map(|it| format!("{it:.1} ms"))),
                 host.containers.map_or("?".to_owned(), |it| it.to_string()),
                 host.node.clone(),

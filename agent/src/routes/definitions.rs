@@ -89,7 +89,7 @@ async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkList>,
     request_body = NetworkRequest, responses(
     (status = 200, description = "The network exists.", body = NetworkDetails),
     (status = 201, description = "The network was created.", body = NetworkDetails),
-    (status = 409, description = "Another network has the name, the VNI or some of the addresses; or older hosts would ignore the address options, `swarm` or `encrypted`.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another network has the name, the VNI or some of the addresses; older hosts would ignore the address options, `swarm` or `encrypted`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
@@ -393,6 +393,7 @@ pub(crate) fn encryption_problem(error: EncryptionError) -> Problem {
     match error {
         EncryptionError::Upgrade(error) => Problem::upgrade_needed(error),
         EncryptionError::Change(error) => change_problem(*error),
+        EncryptionError::Unknown => Problem::no_consent(error),
         EncryptionError::NoGossipKey | EncryptionError::Mtu { .. } | _ => {
             Problem::no_data_path(error)
         }

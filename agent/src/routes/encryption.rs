@@ -64,7 +64,9 @@ async fn get_encryption(State(parts): State<Parts>) -> Result<Json<Encryption>, 
         .iter()
         .any(|it| it.is_encrypted());
     let mut state = Encryption::default();
-    state.new_networks = definitions.encrypts_new_networks();
+    let default = definitions.await_encryption_default().await;
+    let default = default.map_err(encryption_problem)?;
+    (state.new_networks, state.unknown) = (default == Some(true), default.is_none());
     if let Some(source) = parts.source {
         state.port = Some(source.wireguard_port);
         match source

@@ -2,20 +2,15 @@
 
 use std::time::Duration;
 
-use networkdb::internal::NetworkDb;
-use networkdb::internal::engine::Store;
 use networkdb::{NetworkId, WriteError};
 use overlay_sync::kernel::wireguard::{Implementation, WireGuardError};
 use tokio::time::sleep;
 use tracing::warn;
 
 use super::networks::with_default_mtu;
-use super::{ChangeError, Definitions, SECURITY, each_record, network_in, table, table_name};
+use super::{ChangeError, Definitions, network_in};
 use crate::definitions::{Name, NetworkDefinition};
-use crate::hosts::{Capability, UpgradeNeeded};
-
-/// Key of the entry that exists while new networks are encrypted.
-const DEFAULT: &str = "encrypted";
+use crate::hosts::{Capability, Hosts, UpgradeNeeded};
 
 /// Pause between two looks at a data path that has just got an encrypted network, and their number.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -33,6 +28,12 @@ pub enum EncryptionError {
         "encryption needs a gossip key, or anyone could pose as a host: start the agents with --key-file"
     )]
     NoGossipKey,
+    /// This host lacks the tables of its cluster, and so does not know whether a new network may be plain.
+    #[error(
+        "this host does not know whether its cluster encrypts new networks, because it has not reached a member since it started. \
+         Wait until it has, or choose on this host: networkdb up --encrypted, or --encrypted=false"
+    )]
+    Unknown,
     /// A host leaves too little room for the packets of a network.
     #[error("with encryption host {host} allows an MTU of {mtu}, and network {name} needs {min}")]
     Mtu {
@@ -57,23 +58,16 @@ impl<E: Into<ChangeError>> From<E> for EncryptionError {
 }
 
 impl Definitions {
-    /// Returns true if every new network of the cluster is encrypted.
-    #[must_use]
-    pub fn encrypts_new_networks(&self) -> bool {
-        encrypts_new_networks(&self.node)
-    }
-
-    /// Selects whether every new network of the cluster is encrypted. Existing ones stay as they are.
-    pub async fn encrypt_new_networks(&self, is_on: bool) -> Result<(), EncryptionError> {
-        self.attach().await?;
-        let entries = table(&self.node, SECURITY);
-        if is_on && !self.encrypts_new_networks() {
+    /// Returns true if a new network is encrypted. Refuses one that can be neither encrypted nor plain.
+    pub(crate) async fn encrypts(&self, is_requested: bool) -> Result<bool, EncryptionError> {
+        let default = match is_requested {
+            true => Some(true),
+            false => self.await_encryption_default().await?,
+        };
+        if default == Some(true) {
             self.require_encryption().await?;
-            entries.put(DEFAULT, &Vec::new()).await?;
-        } else if !is_on && self.encrypts_new_networks() {
-            entries.delete(DEFAULT).await?;
         }
-        Ok(())
+        default.ok_or(EncryptionError::Unknown)
     }
 
     /// Refuses unless the cluster can have encrypted networks.
@@ -89,26 +83,22 @@ impl Definitions {
         &self,
         id_or_name: &str,
     ) -> Result<NetworkDefinition, EncryptionError> {
-        let mut network = self.network(id_or_name).await?;
+        let network = self.network(id_or_name).await?;
         if network.is_encrypted() {
             return Ok(network);
         }
         self.require_encryption().await?;
         let hosts = self.settled_hosts().await?;
-        network = network.encrypted_if(true);
-        if let Some((host, mtu)) = hosts.smallest_mtu(&network) {
-            let (name, host, min) = (network.name.clone(), host.to_string(), network.mtu_min());
-            if mtu < min {
-                return Err(EncryptionError::Mtu {
-                    name,
-                    host,
-                    mtu,
-                    min,
-                });
-            }
-            network.mtu = network.mtu.map(|own| own.min(mtu));
+        let network = encrypted_among(network, &hosts);
+        match hosts.smallest_mtu(&network) {
+            Some((host, mtu)) if mtu < network.mtu_min() => Err(EncryptionError::Mtu {
+                name: network.name.clone(),
+                host: host.to_string(),
+                mtu,
+                min: network.mtu_min(),
+            }),
+            Some(_) | None => Ok(network),
         }
-        Ok(with_default_mtu(network, &hosts))
     }
 
     /// Makes a network encrypted. Each host follows when it learns of it. Until both have, two hosts do not reach each other.
@@ -176,22 +166,12 @@ impl Definitions {
     }
 }
 
-/// Returns true if a node knows that every new network of the cluster is encrypted.
-#[must_use]
-pub fn encrypts_new_networks(node: &NetworkDb) -> bool {
-    is_demanded(node.store())
-}
-
-/// Returns why a new network is rejected. An old host proposes plain ones, and so does one that has just joined.
-pub(super) fn objection(store: &Store, new: &NetworkDefinition) -> Option<String> {
-    let text = "all new networks of this cluster are encrypted, and this one is not";
-    (!new.is_encrypted() && is_demanded(store)).then(|| text.to_owned())
-}
-
-fn is_demanded(store: &Store) -> bool {
-    let mut exists = false;
-    each_record(store, &table_name(SECURITY), DEFAULT, |record, _| {
-        exists |= record.key() == DEFAULT
-    });
-    exists
+/// Returns a network encrypted, and with an MTU that leaves room for that on all hosts.
+pub(super) fn encrypted_among(network: NetworkDefinition, hosts: &Hosts) -> NetworkDefinition {
+    let mut network = network.encrypted_if(true);
+    if let Some((_, mtu)) = hosts.smallest_mtu(&network) {
+        let mtu = mtu.max(network.mtu_min());
+        network.mtu = network.mtu.map(|own| own.min(mtu));
+    }
+    with_default_mtu(network, hosts)
 }

@@ -71,11 +71,20 @@ impl Definitions {
     pub(super) async fn publish_host(&self, status: NodeStatus) -> Result<(), WriteError> {
         let mut record = HostRecord::new(status.hostname, self.version.to_string(), status.epoch);
         record.underlay = self.local.borrow().as_ref().map(|it| it.underlay.clone());
+        {
+            let known = self.knowledge.lock();
+            (record.bootstrap, record.wants_encryption) =
+                (Some(known.bootstrap), known.wants_encryption);
+        }
         let value = serde_json::to_vec(&record).expect("texts and numbers are JSON");
         let (me, records) = (self.node.id(), records(&self.node));
         let stored = records.get(&key(me)).ok().flatten();
         if stored.is_none_or(|stored| stored.value != value || stored.owner != *me) {
-            records.unsynced().put(&key(me), &value).await?;
+            let records = match record.wants_encryption {
+                true => records,
+                false => records.unsynced(),
+            };
+            records.put(&key(me), &value).await?;
         }
         Ok(())
     }

@@ -19,7 +19,8 @@ use super::hosts::is_predecessor;
 use super::leases::end_leases;
 use super::{Definitions, SECURITY, each_record, table, table_name};
 use crate::definitions::NetworkDefinition;
-use crate::peers::{self, Candidate, Statement, Tunnel};
+use crate::fault::{Fault, Subject};
+use crate::peers::{self, Candidate, Selection, Statement, Tunnel};
 
 /// Table of the attestations, by the tags of their nodes.
 const KEYS: &str = "keys";
@@ -48,6 +49,7 @@ struct Revoked {
 struct Keeper {
     definitions: Definitions,
     tunnel: Option<Tunnel>,
+    selection: Selection,
     /// The records that were checked, because a signature takes some time.
     checked: BTreeMap<Key, (Vec<u8>, Option<Attestation>)>,
     /// The keyring with which a revoked host keeps away from the others.
@@ -92,6 +94,13 @@ impl Definitions {
         self.wireguard.get()
     }
 
+    /// Returns a fault for each live host that claims the WireGuard address or key of another one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tunnel_conflicts(&self) -> Vec<Fault> {
+        self.tunnel_conflicts.lock().clone()
+    }
+
     /// Returns what a node has signed about its keys.
     #[doc(hidden)]
     #[must_use]
@@ -133,6 +142,7 @@ impl Definitions {
         let mut keeper = Keeper {
             definitions: self,
             tunnel,
+            selection: Selection::default(),
             checked: BTreeMap::new(),
             isolation: None,
         };
@@ -208,14 +218,16 @@ impl Keeper {
         let Some((wireguard, own)) = definitions.wireguard().zip(self.tunnel) else {
             return;
         };
-        let states: BTreeMap<_, _> = members.iter().map(|it| (it.id.tag(), it.state)).collect();
+        let members: BTreeMap<_, _> = members.iter().map(|it| (it.id.tag(), it)).collect();
         let candidates = self.checked.iter().filter_map(|(key, (_, attestation))| {
             let attestation = attestation.as_ref()?;
-            let state = states.get(&attestation.tag()).copied();
+            let member = members.get(&attestation.tag());
+            let state = member.map(|it| it.state);
             let is_out = state == Some(MemberState::Left) || revoked.0.contains_key(key.as_str());
             (!is_out).then(|| Candidate {
                 attestation,
                 is_up: matches!(state, Some(MemberState::Alive | MemberState::Suspect)),
+                address: member.and_then(|it| Some(it.addr?.ip())),
                 time: times[key],
             })
         });
@@ -225,11 +237,20 @@ impl Keeper {
                 .iter()
                 .any(NetworkDefinition::is_encrypted)
         };
-        let config = keyring.map(|keyring| Config {
+        if let Some(keyring) = keyring {
+            let own = (db.id().tag(), own);
+            self.selection = peers::select(candidates, own, keyring, &self.selection);
+        }
+        let is_needed = definitions.encrypts_new_networks() || has_networks();
+        let conflicts = self.selection.conflicts.iter().filter(|_| is_needed);
+        let faults = conflicts.map(|it| conflict_fault(it, &members));
+        *definitions.tunnel_conflicts.lock() = faults.collect();
+        let peers = self.selection.peers.values();
+        let config = keyring.map(|_| Config {
             key: db.key().exchange_key(WIREGUARD),
             local: own.endpoint,
-            peers: peers::select(candidates, own, keyring),
-            is_needed: definitions.encrypts_new_networks() || has_networks(),
+            peers: peers.map(|it| (it.key, it.endpoint)).collect(),
+            is_needed,
         });
         wireguard.configure(config.ok_or(WireGuardError::NoGossipKey));
     }
@@ -244,6 +265,21 @@ impl Keeper {
         }
         Ok(())
     }
+}
+
+fn conflict_fault(conflict: &peers::Conflict, members: &BTreeMap<NodeTag, &MemberStatus>) -> Fault {
+    let name = |tag: NodeTag| {
+        let member = members.get(&tag);
+        member.map_or_else(|| "a host that is down".to_owned(), |it| it.id.to_string())
+    };
+    let (claimant, holder) = (name(conflict.claimant), name(conflict.holder));
+    let text = format!(
+        "host {claimant} claims the WireGuard address or key of {holder} at {}, so this host exchanges no encrypted traffic with it",
+        conflict.address
+    );
+    let remedy = "give each host a tunnel address of its own, or remove the one that is not yours or no longer exists: networkdb key \
+                  rotate --remove HOST";
+    Fault::new(Subject::Program("WireGuard".to_owned()), text, remedy)
 }
 
 /// Decodes a record. Any member can write any key, so only the signature identifies the node.

@@ -6,6 +6,7 @@
 
 mod decoded;
 mod encryption;
+mod encryption_default;
 mod hosts;
 #[doc(hidden)]
 pub mod keys;
@@ -34,7 +35,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use self::decoded::Decoded;
-pub use self::encryption::{EncryptionError, encrypts_new_networks};
+pub use self::encryption::EncryptionError;
+use self::encryption_default::Knowledge;
+pub use self::encryption_default::encrypts_new_networks;
 pub use self::hosts::hosts;
 pub(crate) use self::networks::routes;
 pub use self::networks::{NetworkSettings, NewNetwork};
@@ -42,6 +45,7 @@ pub use self::service_records::ServiceRecord;
 pub(crate) use self::service_records::services_of;
 pub use self::services::{NewService, ServiceSettings, VipRequest};
 use crate::definitions::{Conflict, InUse, Name, NetworkDefinition, Networks, OptionsError};
+use crate::fault::Fault;
 use crate::hosts::UpgradeNeeded;
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::pool::FixedAddressError;
@@ -84,6 +88,9 @@ pub struct Definitions {
     awaited: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The device for encrypted networks, if this host has a data path.
     wireguard: Arc<OnceLock<WireGuard>>,
+    /// Live hosts whose WireGuard records conflict with those of others.
+    tunnel_conflicts: Arc<Mutex<Vec<Fault>>>,
+    knowledge: Arc<Mutex<Knowledge>>,
 }
 
 /// A definition that was created, or that existed.
@@ -205,7 +212,7 @@ impl Definitions {
             decide(new.map(|new| {
                 let used = || upkeep::deleted_networks(&store, &others).conflict(&new);
                 let conflict = others.conflict(&new).or_else(used).map(|it| it.to_string());
-                conflict.or_else(|| encryption::objection(&store, &new))
+                conflict.or_else(|| encryption_default::objection(&store, &new))
             }))
         };
         networks.set_consent_rule(rule).await?;
@@ -234,6 +241,8 @@ impl Definitions {
             local: watch::Sender::new(None),
             awaited: Arc::default(),
             wireguard: Arc::default(),
+            tunnel_conflicts: Arc::default(),
+            knowledge: Arc::new(Mutex::new(Knowledge::resume(node))),
         })
     }
 

@@ -118,7 +118,7 @@ impl Definitions {
     }
 
     /// Creates a network. All live hosts know it when this returns. It is encrypted if the cluster
-    /// [demands that](Definitions::encrypts_new_networks).
+    /// [demands that](Definitions::encrypts_new_networks), and refused if this host does not know.
     ///
     /// A network with the name, and with the VNI and the subnets if they are given, is returned as it is.
     pub async fn create_network(
@@ -193,21 +193,18 @@ impl Definitions {
         (options, swarm): (&NetworkOptions, Option<&SwarmNetwork>),
     ) -> Result<Created<NetworkDefinition>, CreateError> {
         self.attach().await?;
-        let is_encrypted = || options.encrypted || self.encrypts_new_networks();
-        if is_encrypted()
-            && self
-                .known_networks()
-                .iter()
-                .all(|it| !new.is_defined_by(it))
-        {
-            self.require_encryption().await?;
-        }
+        let known = self.known_networks();
+        let encrypted = match known.iter().find(|it| new.is_defined_by(it)) {
+            // It is created again only if another host removes it at this moment.
+            Some(existing) => options.encrypted || existing.is_encrypted(),
+            None => self.encrypts(options.encrypted).await?,
+        };
         let hosts = self.settled_hosts().await?;
         let occupied = self.occupied(&hosts).await?;
         let propose = |_| {
-            let (encrypted, known) = (is_encrypted(), self.known_networks());
+            let known = self.known_networks();
             let options = NetworkOptions {
-                encrypted,
+                encrypted: encrypted || self.encrypts_new_networks(),
                 ..options.clone()
             };
             new.propose((&options, swarm), &known, (&hosts, &occupied))

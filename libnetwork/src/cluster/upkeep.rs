@@ -3,6 +3,7 @@
 //! * It is attached to [`CLUSTER`](super::CLUSTER), and publishes its own record there.
 //! * It writes the definition of a network again while it is attached to it. Another host may have removed the definition
 //!   because it did not know of this one. Each network therefore has a copy of its definition in a table of its own.
+//! * It encrypts the plain networks that hosts have created without knowing that the cluster encrypts.
 //! * It moves services whose VIP was given out twice (`vips`).
 
 use std::collections::BTreeSet;
@@ -36,6 +37,7 @@ impl Definitions {
         let (mut checked, mut stale) = (CheckedVips::default(), Vec::new());
         let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
         let (mut local, mut kept) = (self.local.subscribe(), None);
+        let mut plain = BTreeSet::new();
         for check in 1_u64.. {
             tokio::select! {
                 biased;
@@ -57,6 +59,9 @@ impl Definitions {
                     continue;
                 }
             }
+            if let Err(error) = self.keep_encryption_default().await {
+                debug!(%error, "could not turn encryption on; trying again");
+            }
             if let Err(error) = self.publish_host(status).await {
                 debug!(%error, "could not publish the record of this host; trying again");
             }
@@ -74,6 +79,9 @@ impl Definitions {
                 resumed.len(),
             );
             let copy_checks = STALE_CHECKS * u64::from(calm_factor(state.1.len()));
+            if kept.as_ref() != Some(&state) || !plain.is_empty() {
+                plain = self.correct_plain_networks(&plain).await;
+            }
             if kept.as_ref() != Some(&state) || check.is_multiple_of(copy_checks) {
                 let done = self.keep_used_networks(&resumed).await;
                 let done = done.inspect_err(
@@ -96,6 +104,7 @@ impl Definitions {
             self.await_creation(&self.networks, id.as_str()).await;
             self.network_record(id.as_str())?;
         }
+        self.correct_plain_network(&id).await?;
         match self.node.join_network(&id).await {
             // Missing entries arrive later.
             Ok(())
@@ -108,6 +117,18 @@ impl Definitions {
         }
         self.keep_encryption(&id).await?;
         Ok(())
+    }
+
+    /// Encrypts the networks that are wrongly plain, and were so at the last call, which returned `before`. A sync that brings a plain
+    /// network may still bring the end of the setting.
+    async fn correct_plain_networks(&self, before: &BTreeSet<NetworkId>) -> BTreeSet<NetworkId> {
+        let plain = self.wrongly_plain_networks();
+        for network in plain.intersection(before) {
+            if let Err(error) = self.correct_plain_network(network).await {
+                debug!(%error, "could not encrypt a network; trying again");
+            }
+        }
+        plain
     }
 
     /// Returns the table in which a network has its own definition.

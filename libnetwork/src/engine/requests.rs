@@ -18,6 +18,7 @@ use super::plan::{Creation, Pool, Requested};
 use super::reconciler::State;
 use super::{Reconciler, Settings};
 use crate::addresses::{Subnets, SubnetsError};
+use crate::cluster::EncryptionError;
 use crate::controller::{AttachError, DetachError, Endpoint, Identity, PlugRequest};
 use crate::definitions::{Conflict, Name, NetworkDefinition, OptionsError};
 use crate::dns::View;
@@ -92,12 +93,19 @@ impl Reconciler {
             subnets,
         };
         unnamed.config()?;
-        if settings.options.encrypted || self.0.definitions.encrypts_new_networks() {
-            let allowed = self.0.definitions.require_encryption().await;
-            allowed.map_err(|error| RequestError::Network(error.to_string()))?;
-        }
         let known = self.0.definitions.known_networks();
         let is_defined = known.iter().any(|it| it.subnets == subnets);
+        match self
+            .0
+            .definitions
+            .encrypts(settings.options.encrypted)
+            .await
+        {
+            // It can be the engine's copy of that network.
+            Err(EncryptionError::Unknown) if is_defined => {}
+            Err(error) => return Err(RequestError::Network(error.to_string())),
+            Ok(_) => {}
+        }
         if is_defined || self.check_overlaps(&request, subnets).is_err() {
             // The other network may have been created or removed a moment ago.
             self.begin_creation(&mut self.state(), &request, false);

@@ -59,6 +59,7 @@ pub(super) async fn set_up(home: &Home, new_networks: Option<bool>) -> Result<()
         false => "Traffic of containers",
     };
     print_line(&match (state.new_networks, is_public(ip)) {
+        _ if state.unknown => "Until it reaches a member, this host does not know whether the cluster encrypts, and creates no plain network.".to_owned(),
         (true, _) => "Traffic of new networks between hosts is encrypted.".to_owned(),
         (false, false) => format!("{subject} between hosts is not encrypted."),
         (false, true) => format!(

@@ -63,9 +63,7 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
             "It only observes. Its diagnostic server listens on port {port}."
         ));
     } else {
-        if has_joined {
-            encryption::set_up(&home, args.encrypted).await?;
-        }
+        encryption::set_up(&home, args.encrypted).await?;
         connect_engines(&home).await;
     }
     let has_findings = print_findings(&home).await;

@@ -1,0 +1,129 @@
+//! Decides whether a host knows if new networks are encrypted, and which plain networks should not exist. Does no I/O.
+//!
+//! The setting is an entry that exists while it is on. Its absence means "off" only on a host that has the tables of its cluster.
+//! A host has them if it has founded the cluster, or has read them since its start from a host that has them.
+//!
+//! A running host that is cut off cannot notice that the others turn encryption on. The host that does so therefore lists the
+//! plain networks that exist at that moment, and every host encrypts any other one that it finds later. If several hosts have turned it
+//! on without knowing of each other, the earliest list counts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::definitions::NetworkDefinition;
+
+/// Digits of an id by which a list names a network. So it has room for over 5,000.
+const ID_DIGITS: usize = 8;
+
+/// How far a host has come in joining its cluster. It is part of the host's record.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Bootstrap {
+    /// It has had the tables of the cluster.
+    Done,
+    /// It had them, and has lost its state.
+    Lost,
+    /// It is new, and reaches all of its seeds.
+    Found,
+    /// It is new, and does not reach all of its seeds.
+    #[serde(other)]
+    Searching,
+}
+
+/// What a host sees of its cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct View {
+    pub(crate) own: Bootstrap,
+    /// It has a seed other than itself.
+    pub(crate) has_seeds: bool,
+    /// The other hosts that are up. One of an earlier release counts as [`Bootstrap::Done`].
+    pub(crate) live: Vec<Bootstrap>,
+    /// It knows hosts that are not up.
+    pub(crate) has_absent_hosts: bool,
+    /// No first sync with another host is in progress.
+    pub(crate) is_synced: bool,
+}
+
+/// The networks that were plain when a host turned encryption on. They stay so.
+#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub(crate) struct Exemptions {
+    /// Time of the host's clock, in milliseconds since the Unix epoch. The first field orders the lists.
+    since_ms: u128,
+    plain: BTreeSet<String>,
+}
+
+impl View {
+    /// Returns true if the host has the tables of its cluster.
+    pub(crate) fn has_tables(&self) -> bool {
+        let is_founding = |host: &Bootstrap| *host == Bootstrap::Found;
+        let is_complete = !self.has_absent_hosts;
+        self.is_synced
+            && match self.own {
+                _ if self.live.contains(&Bootstrap::Done) => true,
+                // It may have missed a change while it was stopped.
+                Bootstrap::Done => is_complete || !self.live.is_empty(),
+                Bootstrap::Found if !self.has_seeds => is_complete,
+                Bootstrap::Found => is_complete && self.live.iter().all(is_founding),
+                Bootstrap::Lost | Bootstrap::Searching => false,
+            }
+    }
+}
+
+impl Exemptions {
+    /// Returns the list for a cluster that has these networks at a Unix time.
+    pub(crate) fn new<'a>(
+        networks: impl Iterator<Item = &'a NetworkDefinition>,
+        now: Duration,
+    ) -> Self {
+        let plain = networks.filter(|network| !network.is_encrypted());
+        Self {
+            since_ms: now.as_millis(),
+            plain: plain.map(short_id).collect(),
+        }
+    }
+
+    /// Returns true for a plain network that a host has created without knowing of the setting.
+    pub(crate) fn is_violated_by(&self, network: &NetworkDefinition) -> bool {
+        !network.is_encrypted() && !self.plain.contains(&short_id(network))
+    }
+}
+
+fn short_id(network: &NetworkDefinition) -> String {
+    network.id().as_str()[..ID_DIGITS].to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Bootstrap::{Done, Found, Lost, Searching};
+    use super::*;
+
+    #[test]
+    fn tables_come_from_a_member_or_from_a_complete_group_of_founders() {
+        let cases: [(Bootstrap, &[Bootstrap], bool, bool); 10] = [
+            (Found, &[Found, Found], false, true),
+            (Found, &[Found], true, false),
+            (Found, &[Searching], false, false),
+            (Found, &[Lost], false, false),
+            (Searching, &[], false, false),
+            (Searching, &[Searching, Done], true, true),
+            (Lost, &[], false, false),
+            (Lost, &[Done], true, true),
+            (Done, &[], false, true),
+            (Done, &[], true, false),
+        ];
+        for (own, live, has_absent_hosts, expected) in cases {
+            let mut view = View {
+                own,
+                has_seeds: true,
+                live: live.to_vec(),
+                has_absent_hosts,
+                is_synced: true,
+            };
+            assert_eq!(view.has_tables(), expected, "{view:?}");
+            view.is_synced = false;
+            assert!(!view.has_tables(), "{view:?}");
+        }
+    }
+}

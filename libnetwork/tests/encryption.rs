@@ -1,0 +1,269 @@
+//! The setting that encrypts new networks, in clusters in memory whose hosts are new, cut off, restarted or without their state.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use libnetwork::cluster::{CreateError, Definitions, EncryptionError, NetworkSettings, NewNetwork};
+use networkdb::internal::{NetworkDb, NodeConfig};
+use networkdb::test::Cluster;
+use networkdb::{Keyring, NodeName};
+use proptest::prelude::*;
+use tokio::time::sleep;
+
+/// Time after which hosts know whom they reach, and have each other's records.
+const SETTLED: Duration = Duration::from_secs(40);
+
+const NAMES: [&str; 4] = ["h0", "h1", "h2", "h3"];
+
+struct World {
+    cluster: Cluster,
+    hosts: BTreeMap<usize, Definitions>,
+}
+
+/// Result of a creation.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Made {
+    Plain,
+    Encrypted,
+    Refused,
+}
+
+impl World {
+    /// Starts a cluster of two hosts. The others have addresses, but have never run an agent.
+    async fn new(seed: u64) -> Self {
+        let (cluster, hosts) = (Cluster::new(seed), BTreeMap::new());
+        let mut world = Self { cluster, hosts };
+        for name in NAMES {
+            world.cluster.start(name).await;
+            world.cluster.crash(name).await;
+        }
+        world.install(0, None).await;
+        world.install(1, Some(0)).await;
+        sleep(SETTLED).await;
+        world
+    }
+
+    /// Starts a host with an empty disk.
+    async fn install(&mut self, host: usize, seed: Option<usize>) {
+        let is_known = self.hosts.contains_key(&host);
+        self.cluster.crash(NAMES[host]).await;
+        let config = NodeConfig {
+            node_id: is_known.then(|| NodeName::new(format!("again{host}")).unwrap()),
+            keyring: Some(Keyring::parse("AAAAAAAAAAAAAAAAAAAAAA==").unwrap()),
+            join: vec![self.cluster.addr(NAMES[seed.unwrap_or(host)]).to_string()],
+            ..NodeConfig::default()
+        };
+        let node = self.cluster.start_with(NAMES[host], config).await.unwrap();
+        self.run(host, &node, is_known).await;
+    }
+
+    async fn restart(&mut self, host: usize) {
+        let node = self.cluster.restart(NAMES[host]).await.into_node();
+        self.run(host, &node, false).await;
+    }
+
+    async fn run(&mut self, host: usize, node: &NetworkDb, has_lost_state: bool) {
+        let definitions = Definitions::open(node).await.unwrap();
+        if has_lost_state {
+            definitions.note_lost_state();
+        }
+        tokio::spawn(definitions.clone().maintain());
+        self.hosts.insert(host, definitions);
+    }
+
+    /// Cuts some hosts off from the others, and repairs all other links.
+    fn separate(&self, side: &[usize]) {
+        for (one, other) in (0..4).flat_map(|one| (0..one).map(move |other| (one, other))) {
+            match side.contains(&one) == side.contains(&other) {
+                true => self.cluster.heal(NAMES[one], NAMES[other]),
+                false => self.cluster.cut(NAMES[one], NAMES[other]),
+            }
+        }
+    }
+
+    async fn set(&self, host: usize, is_on: bool) {
+        self.hosts[&host].encrypt_new_networks(is_on).await.unwrap();
+    }
+
+    async fn try_create(&self, host: usize, name: &str) -> Result<Made, CreateError> {
+        let new = NewNetwork {
+            name: name.to_owned().try_into().unwrap(),
+            vni: None,
+            subnets: None,
+            settings: NetworkSettings::default(),
+        };
+        match self.hosts[&host].create_network(&new).await {
+            Ok(created) if created.definition.is_encrypted() => Ok(Made::Encrypted),
+            Ok(_) => Ok(Made::Plain),
+            Err(CreateError::Encryption(EncryptionError::Unknown)) => Ok(Made::Refused),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn create(&self, host: usize, name: &str) -> Made {
+        self.try_create(host, name).await.unwrap()
+    }
+
+    /// Repairs all links, and returns the plain networks on which all hosts then agree.
+    async fn plain_after_healing(&self) -> Vec<String> {
+        self.separate(&[]);
+        sleep(SETTLED * 2).await;
+        let mut views = self.hosts.values().map(|host| {
+            let networks = host.known_networks();
+            let plain = networks.iter().filter(|it| !it.is_encrypted());
+            let mut plain: Vec<String> = plain.map(|it| it.name.to_string()).collect();
+            plain.sort();
+            plain
+        });
+        let first = views.next().unwrap();
+        assert!(views.all(|other| other == first));
+        first
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_hosts_that_reach_only_each_other_create_nothing() {
+    let mut world = World::new(1).await;
+    world.separate(&[2, 3]);
+    world.install(2, Some(0)).await;
+    assert_eq!(world.create(2, "alone").await, Made::Refused);
+    world.install(3, Some(2)).await;
+    sleep(SETTLED).await;
+    assert_eq!(world.create(3, "pair").await, Made::Refused);
+    world.plain_after_healing().await;
+    assert_eq!(world.create(3, "joined").await, Made::Plain);
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_of_a_host_that_has_not_joined_survives_a_restart_and_reaches_the_cluster() {
+    let mut world = World::new(2).await;
+    // The entry of the new host would lose against this tombstone.
+    world.set(0, true).await;
+    world.set(0, false).await;
+    world.create(0, "before").await;
+    world.separate(&[2]);
+    world.install(2, Some(0)).await;
+    world.set(2, true).await;
+    world.restart(2).await;
+    sleep(SETTLED).await;
+    assert_eq!(world.create(2, "early").await, Made::Encrypted);
+    assert_eq!(world.plain_after_healing().await, ["before"]);
+    assert_eq!(world.create(0, "later").await, Made::Encrypted);
+    world.set(1, false).await;
+    sleep(SETTLED).await;
+    assert_eq!(world.create(2, "last").await, Made::Plain);
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_starts_alone_refuses_until_its_operator_decides() {
+    for has_lost_state in [false, true] {
+        let mut world = World::new(3).await;
+        world.cluster.crash(NAMES[1]).await;
+        sleep(SETTLED).await;
+        assert_eq!(world.create(0, "survivor").await, Made::Plain);
+        match has_lost_state {
+            true => world.install(0, None).await,
+            false => world.restart(0).await,
+        }
+        sleep(SETTLED).await;
+        assert_eq!(world.create(0, "unknown").await, Made::Refused);
+        world.set(0, false).await;
+        assert_eq!(world.create(0, "decided").await, Made::Plain);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_has_missed_the_end_of_the_setting_encrypts_no_network() {
+    let world = World::new(4).await;
+    world.set(0, true).await;
+    sleep(SETTLED).await;
+    world.separate(&[1]);
+    sleep(SETTLED).await;
+    world.set(0, false).await;
+    world.create(0, "plain").await;
+    assert_eq!(world.plain_after_healing().await, ["plain"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_of_two_requests_decides_which_networks_stay_plain() {
+    let world = World::new(5).await;
+    world.separate(&[1]);
+    sleep(SETTLED).await;
+    world.create(0, "before").await;
+    world.set(0, true).await;
+    sleep(SETTLED).await;
+    for name in ["unaware1", "unaware2", "unaware3"] {
+        assert_eq!(world.create(1, name).await, Made::Plain);
+    }
+    world.set(1, true).await;
+    assert_eq!(world.plain_after_healing().await, ["before"]);
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Separate(Vec<usize>),
+    Install(usize, usize),
+    Restart(usize),
+    Create(usize),
+    TurnOn(usize),
+    Wait(u64),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        prop::collection::vec(1..4_usize, 0..3).prop_map(Step::Separate),
+        (2..4_usize, 0..3_usize).prop_map(|(host, seed)| Step::Install(host, seed)),
+        (1..4_usize).prop_map(Step::Restart),
+        (0..4_usize).prop_map(Step::Create),
+        (0..4_usize).prop_map(Step::Create),
+        (1..4_usize).prop_map(Step::TurnOn),
+        (0..20_000_u64).prop_map(Step::Wait),
+    ]
+}
+
+/// Host 0 turns encryption on while host 1 is cut off. Only that one, and a host that has its tables, can create a plain network.
+async fn simulate(seed: u64, steps: Vec<Step>) {
+    let mut world = World::new(seed).await;
+    world.create(1, "before").await;
+    world.separate(&[1]);
+    sleep(SETTLED).await;
+    world.set(0, true).await;
+    for (number, step) in steps.into_iter().enumerate() {
+        match step {
+            Step::Separate(side) => world.separate(&side),
+            Step::Install(host, seed) if seed != host && !world.hosts.contains_key(&host) => {
+                world.install(host, Some(seed)).await;
+            }
+            Step::Restart(host) if world.hosts.contains_key(&host) => world.restart(host).await,
+            Step::Create(host) if world.hosts.contains_key(&host) => {
+                let made = world.try_create(host, &format!("n{number}")).await;
+                let hosts = world.hosts[&host].hosts().await.unwrap();
+                let knows_host_1 = hosts.iter().any(|it| it.id.as_str() == NAMES[1]);
+                assert!(knows_host_1 || !matches!(made, Ok(Made::Plain)));
+            }
+            Step::TurnOn(host) if world.hosts.contains_key(&host) => {
+                // It is refused while the version of a host is not known.
+                drop(world.hosts[&host].encrypt_new_networks(true).await);
+            }
+            Step::Wait(millis) => sleep(Duration::from_millis(millis)).await,
+            Step::Install(..) | Step::Restart(_) | Step::Create(_) | Step::TurnOn(_) => {}
+        }
+    }
+    // A host whose seed has never run stays outside.
+    for host in [2, 3] {
+        if !world.hosts.contains_key(&host) {
+            world.install(host, Some(0)).await;
+        }
+    }
+    assert_eq!(world.plain_after_healing().await, ["before"]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(40))]
+
+    #[test]
+    fn only_networks_from_before_the_setting_stay_plain(seed: u64, steps in prop::collection::vec(step(), 1..12)) {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_time().start_paused(true).build().unwrap().block_on(simulate(seed, steps));
+    }
+}
