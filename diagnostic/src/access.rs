@@ -42,6 +42,7 @@ pub struct Access {
     any_host: bool,
     hosts: Vec<String>,
     tokens: Option<Tokens>,
+    read_tokens: Option<Tokens>,
     is_read_only: bool,
     guard: Option<Guard>,
 }
@@ -143,6 +144,13 @@ impl Access {
         self
     }
 
+    /// Requires a token like [`Self::require`], and accepts these for requests that change nothing.
+    #[must_use]
+    pub fn allow_reading(mut self, tokens: Tokens) -> Self {
+        self.read_tokens = Some(tokens);
+        self
+    }
+
     /// Refuses all requests that change data.
     #[must_use]
     pub fn read_only(mut self) -> Self {
@@ -190,14 +198,15 @@ impl Access {
                 "the host {host:?} is not allowed: use an IP address, or allow the name with --diagnostic-host"
             )));
         }
-        match &self.tokens {
-            Some(tokens) if needs_token && !tokens.accept(&head.headers) => Err(AccessDenied {
+        let mut lists = self.tokens.iter().chain(&self.read_tokens).peekable();
+        if needs_token && lists.peek().is_some() && !lists.any(|it| it.accept(&head.headers)) {
+            return Err(AccessDenied {
                 status: StatusCode::UNAUTHORIZED,
                 reason: "a token is required in the header \"Authorization: Bearer TOKEN\"".into(),
                 advice: String::new(),
-            }),
-            Some(_) | None => Ok(()),
+            });
         }
+        Ok(())
     }
 
     /// Applies the additional rules for requests that change data. Call it when the whole request was received: until then,
@@ -218,6 +227,15 @@ impl Access {
         else {
             return Ok(());
         };
+        let may_change = self
+            .tokens
+            .as_ref()
+            .is_some_and(|it| it.accept(&head.headers));
+        if self.read_tokens.is_some() && !may_change {
+            return Err(AccessDenied::forbidden(
+                "this token can only read: a change needs one of --diagnostic-token-file, or the Unix socket".into(),
+            ));
+        }
         if self.any_host || self.tokens.is_some() || *has_certificate {
             return Ok(());
         }
@@ -348,6 +366,12 @@ impl Tokens {
             return Err(TokenError::Empty);
         }
         Ok(Self(tokens))
+    }
+
+    /// Returns true if a token is in both lists.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.0.iter().any(|token| other.0.contains(token))
     }
 
     /// Returns true if the request has a valid token. Compares hashes, so that the timing reveals nothing about a token.

@@ -54,7 +54,18 @@ shows() {
     eventually shows $token
     create 1 third --token-file $token
 
-    configure '{"diagnostic-changes": "root", "diagnostic-token-file": null}'
+    reader=/var/lib/networkdb/read-token
+    on 1 sh -c "umask 077; echo fedcba9876543210 >$reader"
+    configure "{\"diagnostic-read-token-file\": \"$reader\"}"
+    eventually shows $reader
+    on 1 curl -fsS -H 'Authorization: Bearer fedcba9876543210' "$AGENT/metrics" | grep ^networkdb_findings
+    fails_with 'this token can only read' on 1 networkdb network rm --agent "$AGENT" --token-file $reader third
+    on 1 curl -sS -H 'Authorization: Bearer fedcba9876543210' "$AGENT/leavecluster" | grep 'this token can only read'
+    on 1 networkdb network rm --agent "$AGENT" --token-file $token third
+    fails_with 'is also in --diagnostic-token-file' \
+        on 1 networkdb agent --network-diagnostic-port 0 --diagnostic-token-file $token --diagnostic-read-token-file $token
+
+    configure '{"diagnostic-changes": "root", "diagnostic-token-file": null, "diagnostic-read-token-file": null}'
     eventually shows '"diagnostic-changes": "root"'
     create 1 fourth
 }

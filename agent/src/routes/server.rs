@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use diagnostic::{Access, Extras, Running, Server, Tls, TlsFiles, Tokens, UnixSocketError};
@@ -105,16 +105,25 @@ impl ServerSettings {
             .diagnostic_host
             .iter()
             .fold(Access::local(), |access, name| access.allow_host(name));
-        if let Some(path) = &args.diagnostic_token_file {
-            let name = format!("token file {}", path.display());
-            let tokens = Tokens::parse(&read_secret(&name, path)?).context(name)?;
-            access = access.require(tokens);
+        let full = read_tokens(args.diagnostic_token_file.as_deref())?;
+        let readers = read_tokens(args.diagnostic_read_token_file.as_deref())?;
+        if full
+            .as_ref()
+            .zip(readers.as_ref())
+            .is_some_and(|(full, readers)| full.overlaps(readers))
+        {
+            bail!(
+                "a token of --diagnostic-read-token-file is also in --diagnostic-token-file, so it could change data: remove it there"
+            );
         }
+        let has_tokens = full.is_some() || readers.is_some();
+        access = full.into_iter().fold(access, Access::require);
+        access = readers.into_iter().fold(access, Access::allow_reading);
         if args.diagnostic_read_only.unwrap_or(false) {
             access = access.read_only();
         }
         let tls = tls_files(args)?;
-        let is_protected = args.diagnostic_token_file.is_some()
+        let is_protected = has_tokens
             || tls
                 .as_ref()
                 .is_some_and(|files| files.client_roots.is_some());
@@ -122,7 +131,7 @@ impl ServerSettings {
         if is_open && !args.diagnostic_insecure.unwrap_or(false) {
             bail!(
                 "--diagnostic-addr {} is not a loopback address, so any host that reaches it could read and change the cluster: \
-                 use --diagnostic-token-file FILE, or --diagnostic-tls-client-ca FILE with certificate and key, or \
+                 use --diagnostic-token-file FILE or --diagnostic-read-token-file FILE, or --diagnostic-tls-client-ca FILE with certificate and key, or \
                  --diagnostic-insecure to allow access without authentication",
                 addr.ip()
             );
@@ -320,6 +329,15 @@ pub(crate) fn serve(server: Server, db: &NetworkDb) -> Running {
     );
     print_line(&format!("diagnostic server listening on {addr}"));
     server.serve(db.clone())
+}
+
+/// Reads a token file, if there is one.
+fn read_tokens(path: Option<&Path>) -> Result<Option<Tokens>> {
+    let read = |path: &Path| {
+        let name = format!("token file {}", path.display());
+        Tokens::parse(&read_secret(&name, path)?).context(name)
+    };
+    path.map(read).transpose()
 }
 
 /// Returns the TLS files, or an error if only some of them are given.

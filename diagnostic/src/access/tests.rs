@@ -208,3 +208,32 @@ fn with_changes_by_socket_tcp_clients_need_a_token_or_a_certificate() {
     assert!(access.check(&head(&[]), &local(), true).is_err());
     assert!(access.check_change(&head(&[]), &local()).is_ok());
 }
+
+#[test]
+fn read_token_changes_nothing() {
+    let [full, reader] = ["full-0123456789ab", "read-0123456789ab"];
+    let parse = |token| Tokens::parse(token).unwrap();
+    let status = |access: &Access, token: &str| {
+        let head = head(&[("authorization", &format!("Bearer {token}"))]);
+        let certified = Remote::Tcp {
+            addr: "192.0.2.7:4000".parse().unwrap(),
+            local: "192.0.2.1:2000".parse().unwrap(),
+            inode: 0,
+            is_tls: true,
+            has_certificate: true,
+        };
+        [local(), certified, Remote::Unix { uid: 0 }].map(|remote| {
+            let read = access.check(&head, &remote, true);
+            let changed = read.and_then(|()| access.check_change(&head, &remote));
+            changed.map_or_else(|denied| denied.status.as_u16(), |()| 200)
+        })
+    };
+    for base in [Access::local(), Access::open()] {
+        let access = base.allow_reading(parse(reader));
+        assert_eq!(status(&access, reader), [403, 403, 200]);
+        assert_eq!(status(&access, full), [401, 401, 200]);
+        let access = access.require(parse(full));
+        assert_eq!(status(&access, reader), [403, 403, 200]);
+        assert_eq!(status(&access, full), [200; 3]);
+    }
+}

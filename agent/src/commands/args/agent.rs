@@ -84,6 +84,9 @@ pub(crate) struct AgentArgs {
     /// File of bearer tokens, one per line; each diagnostic request must present one
     #[arg(long, value_name = "FILE")]
     pub(crate) diagnostic_token_file: Option<PathBuf>,
+    /// File of bearer tokens that can only read, for example for Prometheus; each diagnostic request must present a token of either file
+    #[arg(long, value_name = "FILE")]
+    pub(crate) diagnostic_read_token_file: Option<PathBuf>,
     /// Certificate of the diagnostic server, PEM; enables TLS
     #[arg(long, value_name = "FILE")]
     pub(crate) diagnostic_tls_cert: Option<PathBuf>,
@@ -248,6 +251,9 @@ impl AgentArgs {
                 .network_diagnostic_port
                 .or(file.network_diagnostic_port),
             diagnostic_token_file: self.diagnostic_token_file.or(file.diagnostic_token_file),
+            diagnostic_read_token_file: self
+                .diagnostic_read_token_file
+                .or(file.diagnostic_read_token_file),
             diagnostic_tls_cert: self.diagnostic_tls_cert.or(file.diagnostic_tls_cert),
             diagnostic_tls_key: self.diagnostic_tls_key.or(file.diagnostic_tls_key),
             diagnostic_tls_client_ca: self
