@@ -16,7 +16,7 @@ use overlay_sync::kernel::check::check;
 use overlay_sync::kernel::lock;
 use overlay_sync::kernel::mounts::are_private;
 use overlay_sync::kernel::netlink::NetlinkKernel;
-use overlay_sync::kernel::{Flavour, netns};
+use overlay_sync::kernel::{Flavour, limits, netns};
 use overlay_sync::shim::Shim;
 use overlay_sync::{DataPath, NetworkConfig, Settings, Timing};
 use tokio::sync::mpsc;
@@ -234,6 +234,7 @@ impl DataPathSettings {
             probes: self.probes,
             timing: self.timing,
         };
+        limits::raise();
         let (mut access, shim) = self.host(local, address.is_translated(local)?)?;
         let (firewall, wireguard) = (access.kernel.firewall(), access.kernel.wireguard());
         let started = DataPath::start(db, access, self.configs.clone(), settings);
@@ -250,7 +251,7 @@ impl DataPathSettings {
             wireguard,
             wireguard_port: self.wireguard_port,
             shim: supervisor.health(),
-            shim_log: self.dir.join("shim.log"),
+            dir: self.dir.clone(),
             port: self.port,
         };
         Ok(RunningDataPath {

@@ -47,7 +47,7 @@ async fn follow(
     };
     let mut events = db.watch(only_members).await?;
     let (mut members, mut live) = (Members::default(), Vec::new());
-    set_networks(&mut members, definitions, source.port);
+    set_networks(&mut members, definitions, source);
     let mut looks = 0_u32;
     loop {
         let peers = db.cluster_peers();
@@ -75,18 +75,20 @@ async fn follow(
             event = events.next() => drop(event.ok_or(Closed)?),
             changed = networks.changed() => {
                 changed?;
-                set_networks(&mut members, definitions, source.port);
+                set_networks(&mut members, definitions, source);
                 source.firewall.set_members(members.clone());
             }
         }
     }
 }
 
-fn set_networks(members: &mut Members, definitions: &Definitions, port: u16) {
+fn set_networks(members: &mut Members, definitions: &Definitions, source: &DataPathSource) {
     let networks = definitions.known_networks();
     let layouts = networks.iter().filter_map(|network| network.config().ok());
     let segments = layouts.flat_map(|layout| layout.segments);
-    members.segments = segments.map(|segment| (port, segment.vni)).collect();
+    members.segments = segments.map(|segment| (source.port, segment.vni)).collect();
+    let has_encrypted = networks.iter().any(|it| it.is_encrypted());
+    members.wireguard = has_encrypted.then(|| (source.path.local(), source.wireguard_port).into());
     // Containers of other networks may need the routes that a network hides.
     let encrypted = networks
         .iter()

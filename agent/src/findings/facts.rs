@@ -135,8 +135,8 @@ pub(crate) struct DataPathSource {
     /// UDP port of VXLAN.
     pub(crate) port: u16,
     pub(crate) shim: watch::Receiver<Health>,
-    /// Log file of a shim that systemd has not started.
-    pub(crate) shim_log: PathBuf,
+    /// Directory of the namespaces. A shim that systemd has not started has its log there.
+    pub(crate) dir: PathBuf,
 }
 
 /// Reads the facts.
@@ -241,6 +241,10 @@ impl Reader {
     #[cfg(test)]
     pub(super) async fn depart(&self) {
         self.db.depart().await;
+    }
+
+    pub(super) fn source(&self) -> Option<&DataPathSource> {
+        self.source.as_ref()
     }
 
     /// Returns true if no counter of faults has grown lately.
@@ -378,7 +382,7 @@ impl Reader {
         (facts.port, facts.wireguard_port) = (source.port, source.wireguard_port);
         facts.wireguard = source.wireguard.state();
         facts.shim = source.shim.borrow().clone();
-        facts.shim_log = Some(source.shim_log).filter(|file| file.exists());
+        facts.shim_log = Some(source.dir.join("shim.log")).filter(|file| file.exists());
         facts.no_balancer = match path.balancing() {
             Balancing::Unavailable(reason) => Some(reason.clone()),
             Balancing::On | Balancing::Off => None,

@@ -16,6 +16,7 @@ mod facts;
 mod firewall;
 mod flapping;
 mod history;
+mod limits;
 mod overlap;
 mod records;
 mod services;
@@ -108,6 +109,7 @@ struct Watcher {
     /// Time until the next reading.
     pause: Duration,
     heap: Heap,
+    limits: limits::Inspector,
 }
 
 impl Watcher {
@@ -119,6 +121,7 @@ impl Watcher {
             host: None,
             pause: PERIOD,
             heap: Heap::default(),
+            limits: limits::Inspector::default(),
         }
     }
 
@@ -138,6 +141,15 @@ impl Watcher {
                     .is_unfinished()
                     .then(encryption::unfinished_rotation),
             );
+            if let Some(source) = self.reader.source() {
+                let endpoints = || {
+                    host.controller()
+                        .map(|it| it.endpoints())
+                        .unwrap_or_default()
+                };
+                let users = || (host.db.networks(), endpoints());
+                causes.extend(self.limits.causes(source, users, is_full).await);
+            }
             let directory = directory::current();
             for Cause { finding, .. } in &mut causes {
                 let rename = |text| directory.rename(text, |key| host.endpoint_name(key));

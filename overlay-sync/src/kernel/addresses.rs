@@ -25,6 +25,7 @@ const IFA_LOCAL: u16 = 2;
 const RTM_NEWROUTE: u16 = 24;
 pub(super) const RTM_DELROUTE: u16 = 25;
 const RTA_OIF: u16 = 4;
+const RTA_PREFSRC: u16 = 7;
 
 /// Lists addresses with the indices of their links, optionally of one link only.
 pub(super) fn list(
@@ -59,6 +60,14 @@ pub(super) fn mtu_of(socket: &mut Socket, ip: IpAddr) -> Result<u32, RequestErro
 
 /// Returns the index of the outgoing link for packets to an address. Same as `ip route get IP`.
 pub(super) fn outgoing_link(socket: &mut Socket, ip: IpAddr) -> Result<Option<u32>, RequestError> {
+    Ok(route_to(socket, ip)?.map(|(link, _)| link))
+}
+
+/// Does the same, and also returns the source address that the route selects.
+pub(super) fn route_to(
+    socket: &mut Socket,
+    ip: IpAddr,
+) -> Result<Option<(u32, Option<IpAddr>)>, RequestError> {
     let mut message = RouteMessage::default();
     let (family, prefix) = match ip {
         IpAddr::V4(_) => (AddressFamily::Inet, 32),
@@ -68,9 +77,12 @@ pub(super) fn outgoing_link(socket: &mut Socket, ip: IpAddr) -> Result<Option<u3
     message.header.destination_prefix_length = prefix;
     message.attributes = vec![RouteAttribute::Destination(RouteAddress::from(ip))];
     socket.get(RouteNetlinkMessage::GetRoute(message), |kind, payload| {
-        let mut attributes = Attributes(payload.get(12..)?);
-        let (_, link) = attributes.find(|(attribute, _)| *attribute == RTA_OIF)?;
-        parse_u32(link).filter(|_| kind == RTM_NEWROUTE)
+        let attributes = payload.get(12..).filter(|_| kind == RTM_NEWROUTE)?;
+        let find = |wanted| Some(Attributes(attributes).find(|(it, _)| *it == wanted)?.1);
+        Some((
+            parse_u32(find(RTA_OIF)?)?,
+            find(RTA_PREFSRC).and_then(parse_ip),
+        ))
     })
 }
 

@@ -37,7 +37,7 @@ pub(super) struct Message {
 
 impl Family {
     /// Looks up a family by name; returns `None` if the kernel does not have it. The lookup loads the kernel module of
-    /// the family.
+    /// the family, if that has an alias for it.
     pub(super) fn find(
         socket: &mut Socket,
         name: &str,

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use super::links::{Link, RTM_DELLINK, RTM_NEWLINK};
 use super::monitor::Sockets;
 use super::netns::{self, NamespaceId};
+use super::routes;
 use super::rules::{self, Message};
 use super::socket::Frames;
 
@@ -69,9 +70,9 @@ impl HostWatch {
         Self::join(&[LINKS])
     }
 
-    /// Also reports the changes of forwarding.
+    /// Also reports the changes of forwarding, addresses and routes.
     pub(super) fn open_with_settings() -> io::Result<Self> {
-        Self::join(&[LINKS, SETTINGS[0], SETTINGS[1]])
+        Self::join(&[&routes::GROUPS[..], &SETTINGS].concat())
     }
 
     fn join(groups: &[u32]) -> io::Result<Self> {

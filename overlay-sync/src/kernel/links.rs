@@ -194,6 +194,14 @@ impl Link {
         self.kind.as_deref() == Some("bridge")
     }
 
+    /// Returns true for the kinds of links by which containers and virtual machines are connected to a bridge.
+    pub(super) fn may_lead_to_guest(&self) -> bool {
+        matches!(
+            self.kind.as_deref(),
+            Some("veth" | "tun" | "netkit" | "dummy")
+        )
+    }
+
     pub(super) fn is_wireguard(&self) -> bool {
         self.kind.as_deref() == Some("wireguard")
     }

@@ -18,6 +18,8 @@ pub mod host_addresses;
 pub mod host_bridge;
 pub mod host_watch;
 mod interfaces;
+pub mod inventory;
+pub mod limits;
 mod links;
 pub mod lock;
 #[cfg(any(test, feature = "memory-kernel"))]

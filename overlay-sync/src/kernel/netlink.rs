@@ -542,9 +542,15 @@ fn describe(network: &NetworkId, op: &Op) -> String {
 }
 
 pub(super) fn kernel_error(operation: String, error: RequestError) -> KernelError {
+    let reason = match error.is(Errno::XFULL) {
+        true => {
+            "the bridge of the network has 1,023 ports, which is the limit of the kernel".to_owned()
+        }
+        false => error.to_string(),
+    };
     KernelError::Refused {
         operation,
-        reason: error.to_string(),
+        reason,
         errno: error.errno,
     }
 }

@@ -26,7 +26,7 @@ const RTN_LOCAL: u8 = 2;
 const RTM_F_CLONED: u32 = 0x200;
 
 /// Multicast groups for links, and for addresses and routes of both families.
-const GROUPS: [u32; 5] = [1, 5, 7, 9, 11];
+pub(super) const GROUPS: [u32; 5] = [1, 5, 7, 9, 11];
 
 /// Addresses for documentation. Only a default route leads to them.
 const OUTSIDE: [IpAddr; 2] = [

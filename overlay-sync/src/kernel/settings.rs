@@ -38,9 +38,8 @@ const OF_NAMESPACE: [(&str, &str); 16] = [
     ("bridge/bridge-nf-call-arptables", "0"),
     // IPVS: track connections, so that nftables can translate their source addresses.
     ("ipv4/vs/conntrack", "1"),
-    // Keep the target of a client that reuses a port, instead of delaying the connection by a second to select a new
-    // one.
-    ("ipv4/vs/conn_reuse_mode", "0"),
+    // Select a new target for a client that reuses a port. This is the default, but release 0.1.2 has set 0.
+    ("ipv4/vs/conn_reuse_mode", "1"),
     // End connections to a removed target at once instead of letting them time out, and select a new target if a client
     // reuses the port of a connection to a target with weight 0.
     ("ipv4/vs/expire_nodest_conn", "1"),

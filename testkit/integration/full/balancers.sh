@@ -51,6 +51,7 @@ replica() {
     ip netns exec "$4" httpd -h "/tmp/$4"
 }
 
+echo "Linux $(uname -r), $(nft --version)"
 ip link add switch up type bridge
 for host in 1 2 3; do
     ip netns add h$host
@@ -90,4 +91,14 @@ if [ "$balancer" = ipvs ]; then
         nsenter --net="$namespace" ipvsadm -L --timeout | grep ': 432000 '
     done
 fi
+# A client that uses its ports again must reach a replica that has started since.
+from_port() {
+    printf 'GET / HTTP/1.0\r\n\r\n' | on 3 nc -p "$1" -w 20 10.77.0.2 8080 | tail -n 1
+}
+for port in 7001 7002 7003 7004; do
+    eventually from_port $port
+done
+replica 2 app web d
+eventually gets 'a 10.77.0.3,d 10.77.0.3' http://10.77.0.2:8080 h3
+[ "$balancer" != ipvs ] || for port in 7001 7002 7003 7004; do from_port $port; done | grep '^d '
 echo "all passed with $balancer"

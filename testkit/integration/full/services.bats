@@ -76,18 +76,3 @@ start() {
     served_by a "$vip" 80 inside client
     eventually on 2 networkdb status
 }
-
-# Runs balancers.sh in a virtual machine: in_machine BALANCER
-in_machine() {
-    strip -o "$BATS_TEST_TMPDIR/networkdb" "$(command -v networkdb)"
-    testkit vm --tools --ram 1500 --time 900 --file "$BATS_TEST_TMPDIR/networkdb:/networkdb" \
-        --file "$BATS_TEST_DIRNAME/balancers.sh:/balancers.sh" -- "$(command -v dash)" /balancers.sh "$1"
-}
-
-@test "IPVS serves the ports of two networks with the address of the client" {
-    in_machine ipvs
-}
-
-@test "nftables does the same on that kernel" {
-    in_machine nftables
-}

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use agent::api::Kind;
-use overlay_sync::kernel::firewall::{Obstacle, Owner, Traffic};
+use ipnet::IpNet;
+use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 use overlay_sync::record::Protocol;
 
 pub(super) use self::facts::{FirewallFacts, Inspector};
@@ -26,6 +27,10 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     let firewall = &facts.firewall;
     let mut groups: BTreeMap<(bool, &Owner), Vec<&Obstacle>> = BTreeMap::new();
     for obstacle in firewall.obstacles.iter().filter(|it| it.is_certain) {
+        if let Traffic::Translated(range) = obstacle.traffic {
+            causes.push(closed_range(range, obstacle, &firewall.files));
+            continue;
+        }
         let is_link = matches!(obstacle.traffic, Traffic::Link(_));
         let group = groups.entry((is_link, &obstacle.owner));
         group.or_default().push(obstacle);
@@ -67,6 +72,29 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         causes.push(cause.after(REPAIR_SECONDS));
     }
     refused(facts, causes);
+}
+
+/// Returns the cause for a rule that drops the packets of services because of their translated addresses.
+fn closed_range(range: IpNet, obstacle: &Obstacle, files: &remedy::Files) -> Cause {
+    let clients = match obstacle.hook {
+        Hook::Forward => "clients on other machines",
+        Hook::Input | Hook::Output | _ => "programs of this host",
+    };
+    let name = describe(&[obstacle]);
+    let rule = obstacle
+        .rule
+        .map(|it| format!(", rule {it}"))
+        .unwrap_or_default();
+    let text = format!(
+        "the firewall of this host ({name}{rule}) closes the ports of services to {clients}: it drops {range}, to which this host translates them"
+    );
+    let subject = format!("firewall/{name}/{:?}/{range}", obstacle.hook);
+    Cause::new(
+        Kind::Service,
+        subject,
+        text,
+        remedy::open(&[obstacle], files),
+    )
 }
 
 /// Returns the remedy for a port that is blocked between this host and another one, which is given by its description.

@@ -114,6 +114,14 @@ pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> String {
     format!("{note}as root run: {}", line(&commands.all.join(" && ")))
 }
 
+/// Returns the words for source and destination, as far as packets of a hook have the translated address there.
+fn sides(hook: Hook, [source, destination]: [&str; 2]) -> impl Iterator<Item = &str> {
+    let source = (hook != Hook::Output).then_some(source);
+    source
+        .into_iter()
+        .chain((hook != Hook::Input).then_some(destination))
+}
+
 impl Commands {
     fn add(&mut self, command: String) {
         if !self.all.contains(&command) {
@@ -144,6 +152,16 @@ impl Commands {
                     self.add(format!("ufw route allow {side} on {}", argument(link)));
                 }
             }
+            Traffic::Translated(range) => {
+                let route = if obstacle.hook == Hook::Forward {
+                    "route "
+                } else {
+                    ""
+                };
+                for side in sides(obstacle.hook, ["from", "to"]) {
+                    self.add(format!("ufw {route}prepend allow {out}{side} {range}"));
+                }
+            }
             _ => {}
         }
     }
@@ -172,6 +190,10 @@ impl Commands {
                 "--zone=trusted ".to_owned(),
                 format!("--change-interface={}", argument(link)),
             ),
+            // Only a policy of the operator drops them, and only its own rules can except them.
+            Traffic::Translated(_) => {
+                return self.add("firewall-cmd --list-all-policies".to_owned());
+            }
             _ => return,
         };
         self.zones.entry(zone).or_default().insert(change);
@@ -188,6 +210,9 @@ impl Commands {
             Traffic::Link(link) => ["-i", "-o"]
                 .map(|side| format!("{side} {}", argument(link)))
                 .into(),
+            Traffic::Translated(range) => sides(obstacle.hook, ["-s", "-d"])
+                .map(|side| format!("{side} {range} -m conntrack --ctstate DNAT"))
+                .collect(),
             _ => Vec::new(),
         };
         for selector in selectors {
@@ -211,6 +236,12 @@ impl Commands {
             Traffic::Link(link) => ["iifname", "oifname"]
                 .map(|side| format!("{side} \"{link}\""))
                 .into(),
+            Traffic::Translated(range) => {
+                let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+                sides(obstacle.hook, ["saddr", "daddr"])
+                    .map(|side| format!("{ip} {side} {range} ct status dnat"))
+                    .collect()
+            }
             _ => Vec::new(),
         };
         let is_plain = |name: &str| {

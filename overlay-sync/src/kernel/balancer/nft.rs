@@ -20,6 +20,9 @@ use crate::record::Protocol;
 const MISSING: &str =
     "the program nft is not installed in /usr/sbin or another system directory (Debian: nftables)";
 
+/// Oldest version of the program that accepts all our rules.
+const VERSION_MIN: [u32; 3] = [0, 9, 8];
+
 /// Longest part of the program's error output that is reported, in characters.
 const ERROR_CHARS_MAX: usize = 300;
 
@@ -28,7 +31,8 @@ pub(in crate::kernel) fn apply(namespace: Option<&File>, script: &str) -> Result
     if script.is_empty() {
         return Ok(());
     }
-    run(namespace, &["-f", "-"], script).map(drop)
+    let applied = run(namespace, &["-f", "-"], script).map(drop);
+    applied.map_err(|error| too_old().map_or(error, |reason| RequestError::custom(&reason)))
 }
 
 /// Reads a table of the family `inet`; returns `None` if it does not exist.
@@ -122,7 +126,29 @@ pub(in crate::kernel) fn remove(
 /// Returns the reason if the program cannot be used here.
 pub(super) fn unavailable_reason(namespace: Option<&File>) -> Option<String> {
     let outcome = run(namespace, &["list", "tables"], "");
-    outcome.err().map(|error| error.to_string())
+    outcome
+        .err()
+        .map(|error| error.to_string())
+        .or_else(too_old)
+}
+
+/// Returns the reason if the program is too old.
+fn too_old() -> Option<String> {
+    let output = program::command(&program::find("nft")?)
+        .arg("--version")
+        .output();
+    judge_version(&String::from_utf8_lossy(&output.ok()?.stdout))
+}
+
+/// Does the same for a line such as `nftables v0.9.3 (Topsy)`.
+fn judge_version(line: &str) -> Option<String> {
+    let version = line.split(' ').nth(1)?.strip_prefix('v')?;
+    let numbers = version.split('.').map(|it| it.trim().parse().ok());
+    let numbers: Vec<u32> = numbers.collect::<Option<_>>()?;
+    let [major, minor, patch] = VERSION_MIN;
+    (numbers[..] < VERSION_MIN[..]).then(|| {
+        format!("the program nft has version {version}; upgrade nftables to {major}.{minor}.{patch} or later")
+    })
 }
 
 fn run(namespace: Option<&File>, args: &[&str], script: &str) -> Result<Vec<u8>, RequestError> {
@@ -158,4 +184,21 @@ fn run(namespace: Option<&File>, args: &[&str], script: &str) -> Result<Vec<u8>,
     let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
     let message: String = message.chars().take(ERROR_CHARS_MAX).collect();
     Err(RequestError::custom(&format!("nft: {message}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_versions_are_named() {
+        let old = judge_version("nftables v0.9.3 (Topsy)\n").unwrap();
+        assert!(old.contains("0.9.3; upgrade nftables to 0.9.8"), "{old}");
+        for version in ["0.9.8", "0.10.0", "1.0.6.1"] {
+            assert_eq!(
+                judge_version(&format!("nftables v{version} (Name)\n")),
+                None
+            );
+        }
+    }
 }

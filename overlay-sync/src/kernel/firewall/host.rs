@@ -39,10 +39,15 @@ pub(in crate::kernel) fn mark() -> LinkAttribute {
     LinkAttribute::IfAlias(MARK.to_owned())
 }
 
+/// Returns true if a bridge has our mark.
+pub(super) fn is_own_bridge(bridge: &links::Link) -> bool {
+    bridge.has_alias_text(MARK)
+}
+
 /// Lists our links, also those of an earlier run.
 pub(super) fn own_links(socket: &mut Socket) -> Result<Vec<OwnLink>, RequestError> {
     let mut found = links::list(socket, InfoKind::Bridge)?;
-    found.retain(|link| link.has_alias_text(MARK));
+    found.retain(is_own_bridge);
     found.extend(list_uplinks(socket)?);
     let mut own = Vec::new();
     for link in found {

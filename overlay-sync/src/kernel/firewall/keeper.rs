@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use super::super::netlink::kernel_error;
 use super::super::socket::RequestError;
 use super::iptables::Iptables;
 use super::tunnels::{self, Filter, Refused, Tunnels};
-use super::{host, table};
+use super::{host, source, table};
 use crate::vni::Vni;
 
 /// Pause after a notification. A program that reloads its rules makes many changes.
@@ -45,8 +45,8 @@ struct State {
     cluster: Mutex<Cluster>,
     /// Held while the kernel is changed. True after [`Firewall::remove`].
     is_removed: Mutex<bool>,
-    /// Last errors of the filter and of the rest.
-    errors: Mutex<[Option<KernelError>; 2]>,
+    /// Last errors of the filter, of the source of WireGuard, and of the rest.
+    errors: Mutex<[Option<KernelError>; 3]>,
     /// Another program may have changed the filter.
     is_doubtful: Notify,
 }
@@ -73,11 +73,14 @@ pub struct Members {
     pub segments: BTreeSet<(u16, Vni)>,
     /// Subnets for which no packet of a container may leave this host in the clear.
     pub encrypted: Vec<IpNet>,
+    /// Tunnel address and port of WireGuard, if it carries a network.
+    pub wireguard: Option<SocketAddr>,
 }
 
 /// Removes the filter of the tunnels, and what no link needs any more.
 pub fn clear() -> Result<(), KernelError> {
-    let cleared = table::remove(tunnels::TABLE).and(host::reconcile());
+    let removed = table::remove(tunnels::TABLE).and(table::remove(source::TABLE));
+    let cleared = removed.and(host::reconcile());
     cleared.map_err(|error| kernel_error("remove the rules of this host".to_owned(), error))
 }
 
@@ -140,6 +143,7 @@ impl Firewall {
             filter.known.entry(*port).or_default().insert(*vni);
         }
         filter.encrypted = IpNet::aggregate(&members.encrypted);
+        filter.wireguard = members.wireguard;
         Some(filter)
     }
 
@@ -147,14 +151,9 @@ impl Firewall {
         let mut written = None;
         loop {
             let mut is_right = true;
-            if let Some(filter) = self.filter().filter(|it| written.as_ref() != Some(it)) {
-                let (wanted, state) = (filter.clone(), Arc::clone(&self.state));
-                let write = move || match *state.is_removed.lock() {
-                    true => Ok(()),
-                    false => wanted.write(),
-                };
-                is_right = self.attempt(0, "restrict VXLAN to members", write).await;
-                written = is_right.then_some(filter);
+            if let Some(filter) = self.filter() {
+                written = self.write_filter(filter, written).await;
+                is_right = written.is_some();
             }
             tokio::select! {
                 () = self.tunnels.changed.notified() => {}
@@ -164,6 +163,28 @@ impl Firewall {
         }
     }
 
+    /// Writes a filter for the present links, unless it is `written`. Returns what the kernel then has, `None` after an error.
+    async fn write_filter(&self, filter: Filter, written: Option<Filter>) -> Option<Filter> {
+        let state = Arc::clone(&self.state);
+        let write = move || {
+            let filter = filter.with_ways()?;
+            let is_removed = state.is_removed.lock();
+            let is_due = !*is_removed && written.as_ref() != Some(&filter);
+            is_due.then(|| filter.write()).transpose()?;
+            Ok(filter)
+        };
+        let filter = self.attempt(0, "restrict VXLAN to members", write).await?;
+        let state = Arc::clone(&self.state);
+        let write = move || {
+            let is_removed = state.is_removed.lock();
+            let write = || source::write(filter.wireguard, &filter.ways.misrouted);
+            (!*is_removed).then(write).transpose()?;
+            Ok(filter)
+        };
+        let operation = "make WireGuard send from its tunnel address, instead of the source address of the route";
+        self.attempt(1, operation, write).await
+    }
+
     async fn keep_host(&self) {
         let mut watch = HostWatch::open_with_settings();
         let mut change = AnyChange::ALL;
@@ -171,14 +192,17 @@ impl Firewall {
             if change.has_own_rules {
                 self.state.is_doubtful.notify_one();
             }
+            // The filter depends on links and routes.
+            self.tunnels.changed.notify_one();
             let reconcile = match change.has_rules {
                 true => host::reconcile,
                 false => host::reconcile_forwarding,
             };
             let reconcile = move || reconcile().and_then(|()| host::check_forwarding());
             let is_right = self
-                .attempt(1, "forward the packets of containers", reconcile)
-                .await;
+                .attempt(2, "forward the packets of containers", reconcile)
+                .await
+                .is_some();
             let due = async {
                 if !is_right {
                     return sleep(RETRY_PERIOD).await;
@@ -195,21 +219,18 @@ impl Firewall {
         }
     }
 
-    /// Runs a change on a thread that may block, and keeps its error. Returns true if it has succeeded.
-    async fn attempt(
+    /// Runs a change on a thread that may block, and keeps its error.
+    async fn attempt<T: Send + 'static>(
         &self,
         slot: usize,
         operation: &str,
-        change: impl FnOnce() -> Result<(), RequestError> + Send + 'static,
-    ) -> bool {
+        change: impl FnOnce() -> Result<T, RequestError> + Send + 'static,
+    ) -> Option<T> {
         let outcome = spawn_blocking(change).await;
         let outcome = outcome.unwrap_or_else(|error| Err(RequestError::custom(&error.to_string())));
-        let error = outcome
-            .err()
-            .map(|error| kernel_error(operation.to_owned(), error));
-        let mut errors = self.state.errors.lock();
-        errors[slot] = error;
-        errors[slot].is_none()
+        let outcome = outcome.map_err(|error| kernel_error(operation.to_owned(), error));
+        self.state.errors.lock()[slot] = outcome.as_ref().err().cloned();
+        outcome.ok()
     }
 }
 

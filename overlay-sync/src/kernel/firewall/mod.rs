@@ -6,6 +6,8 @@
 //! | `ingress` | the table `networkdb-ingress`: published ports of services |
 //! | `flows` | tracked flows, which follow the published ports of both |
 //! | `tunnels` | the table `networkdb-tunnels`: VXLAN only from members |
+//! | `source` | the table `networkdb-source`: WireGuard sends from the tunnel address |
+//! | `ways` | reads the links and routes that these two depend on |
 //! | `forwarding` | the settings that forward packets, and the table `networkdb-forwarding`, which keeps the host from routing for others |
 //! | `iptables` | the one chain in a table of another program: it overrules the policy that Docker sets |
 //! | `others` | reads the rules of other programs |
@@ -21,8 +23,10 @@ pub(super) mod ingress;
 mod iptables;
 mod keeper;
 mod others;
+mod source;
 pub(super) mod table;
 mod tunnels;
+mod ways;
 
 pub use self::keeper::{Firewall, Members, clear};
 pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};

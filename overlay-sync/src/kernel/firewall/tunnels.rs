@@ -4,7 +4,7 @@
 //! container that has left an encrypted network, or has lost its interface there, sends nothing for it by its default route.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -17,6 +17,7 @@ use super::super::balancer::{UPLINK_PREFIX, nft};
 use super::super::socket::RequestError;
 use super::super::{ActualSegment, Op};
 use super::table::{self, Chain, Table, set_of};
+use super::ways::Ways;
 use crate::mac::Mac;
 use crate::vni::Vni;
 
@@ -31,9 +32,6 @@ counter dropped { }";
 
 /// The VNI in a packet, by its bits after the start of the UDP header (RFC 7348, section 5).
 const VNI: &str = "@th,96,24";
-
-/// Names of our bridges and of those of container engines.
-const CONTAINER_BRIDGES: [&str; 3] = ["br-*", "docker*", "podman*"];
 
 /// VXLAN packets that this host has dropped because no member has sent them.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -72,6 +70,9 @@ pub(super) struct Filter {
     pub(super) members: BTreeSet<IpAddr>,
     /// Subnets of the encrypted networks. None overlaps another.
     pub(super) encrypted: Vec<IpNet>,
+    /// Tunnel address and port of WireGuard, if it carries a network.
+    pub(super) wireguard: Option<SocketAddr>,
+    pub(super) ways: Ways,
 }
 
 impl Tunnels {
@@ -228,12 +229,28 @@ impl Filter {
         nft::apply(None, &script)
     }
 
+    /// Reads the links and routes that the rules depend on.
+    pub(super) fn with_ways(mut self) -> Result<Self, RequestError> {
+        let tunnel = self.wireguard.map(|addr| addr.ip());
+        self.ways = Ways::read(&self.members, &self.encrypted, tunnel)?;
+        Ok(self)
+    }
+
+    /// Returns the match for packets of containers. It includes a bridge from the moment that it exists.
+    fn container_match(&self) -> String {
+        match &self.ways.outside_bridges {
+            none if none.is_empty() => "meta iifkind \"bridge\"".to_owned(),
+            outside => format!("meta iifkind \"bridge\" iif != {}", set_of(outside.iter())),
+        }
+    }
+
     /// Returns the rules that drop packets of containers for encrypted networks on their way out of this host.
     fn stray_rules(&self) -> Vec<String> {
-        let local = CONTAINER_BRIDGES
-            .map(|name| format!("oifname != \"{name}\""))
-            .join(" ");
-        let mut rules = Vec::new();
+        let local = self.ways.local_subnets.iter().map(|(bridge, net)| {
+            let ip = if net.addr().is_ipv4() { "ip" } else { "ip6" };
+            format!("oif {bridge} {ip} daddr {net} accept")
+        });
+        let (mut rules, containers) = (Vec::from_iter(local), self.container_match());
         for (ip, is_v6) in [("ip", false), ("ip6", true)] {
             let subnets = self
                 .encrypted
@@ -241,9 +258,9 @@ impl Filter {
                 .filter(|net| net.addr().is_ipv6() == is_v6);
             if subnets.clone().next().is_some() {
                 let subnets = set_of(subnets);
-                rules.extend(CONTAINER_BRIDGES.map(|name| {
-                    format!("iifname \"{name}\" {ip} daddr {subnets} oifname != \"{UPLINK_PREFIX}*\" {local} drop")
-                }));
+                rules.push(format!(
+                    "{ip} daddr {subnets} {containers} oifname != \"{UPLINK_PREFIX}*\" drop"
+                ));
             }
         }
         rules
@@ -277,13 +294,11 @@ impl Filter {
                 format!("{foreign} {ip} daddr @members{version} counter name dropped drop")
             });
         // A container can write any source. That of a member does not come from its bridge.
-        let forged = self.known.iter().flat_map(|(port, vnis)| {
-            let vnis = set_of(vnis.iter().map(|vni| vni.number()));
-            CONTAINER_BRIDGES.map(|name| {
-                format!(
-                    "udp dport {port} iifname \"{name}\" {VNI} {vnis} fib saddr . iif oif missing counter name dropped drop"
-                )
-            })
+        let forged = self.known.iter().map(|(port, vnis)| {
+            let (vnis, containers) = (set_of(vnis.iter().map(|vni| vni.number())), self.container_match());
+            format!(
+                "udp dport {port} {containers} {VNI} {vnis} fib saddr . iif oif missing counter name dropped drop"
+            )
         });
         Table {
             name: TABLE.to_owned(),

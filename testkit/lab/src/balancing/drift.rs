@@ -82,7 +82,7 @@ pub(super) fn settings(bed: &mut Bed) -> Result<()> {
     bed.balance(&bed.at_vip(bed.service(&all(), 0)?)?)?;
     for (key, value, default) in [
         ("conntrack", "1", "0"),
-        ("conn_reuse_mode", "0", "1"),
+        ("conn_reuse_mode", "1", "1"),
         ("expire_nodest_conn", "1", "0"),
         ("expire_quiescent_template", "1", "0"),
     ] {

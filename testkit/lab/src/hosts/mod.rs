@@ -23,6 +23,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use overlay_sync::kernel::balancer::BalancerKind;
 
 pub use net::{address, command, create, enter_file, remove, run_in};
 
@@ -163,6 +164,9 @@ fn missing() -> Option<String> {
     }
     if let Some(missing) = skip::missing_programs(&PROGRAMS) {
         return Some(missing);
+    }
+    if let Err(error) = BalancerKind::Nftables.check_support() {
+        return Some(error.to_string());
     }
     let mut probe = Command::new("unshare");
     probe.args(["--net", "--mount", "sh", "-ec", PROBE]);

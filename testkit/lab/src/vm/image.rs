@@ -18,7 +18,7 @@ use super::{Vm, run};
 const INIT: &str = include_str!("init.sh");
 
 /// Modules, and directories of modules, for networking.
-const MODULES: [&str; 20] = [
+const MODULES: [&str; 21] = [
     "arch/x86/crypto",
     "crypto",
     "drivers/char",
@@ -34,6 +34,7 @@ const MODULES: [&str; 20] = [
     "drivers/net/veth.ko",
     "drivers/net/vrf.ko",
     "drivers/net/vxlan",
+    "drivers/net/vxlan.ko",
     "drivers/net/wireguard",
     "drivers/virtio",
     "lib",

@@ -33,6 +33,7 @@ use super::{INDEX_MIN, Place, TargetSelector, UplinkNumber, nft};
 use crate::kernel::genl::{Family, Message};
 use crate::kernel::netns;
 use crate::kernel::socket::{Request, RequestError, Socket};
+use crate::program;
 use crate::record::Protocol;
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Published, Target, VirtualService};
@@ -56,6 +57,12 @@ pub(super) struct Ipvs;
 /// Checks that IPVS can be used in a namespace, or in that of the calling thread. The check loads the kernel module.
 pub(super) fn check_support(namespace: Option<&File>) -> Result<(), RequestError> {
     let mut socket = in_namespace(namespace, Socket::open_generic)?;
+    if find_family(&mut socket).is_err()
+        && let Some(modprobe) = program::find("modprobe")
+    {
+        // The lookup does not load the module of Linux 5.10. The next one reports a failure.
+        drop(program::command(&modprobe).args(["-q", "ip_vs"]).output());
+    }
     find_family(&mut socket)?;
     // The settings exist once the module is loaded.
     if !in_namespace(namespace, || Ok(Path::new(CONNTRACK).exists()))? {
@@ -378,7 +385,7 @@ fn find_family(socket: &mut Socket) -> Result<Family, RequestError> {
     let found = Family::find(socket, message::FAMILY, message::VERSION)?;
     found.ok_or_else(|| {
         RequestError::custom(
-            "the kernel has no IPVS, neither built in nor as a module (CONFIG_IP_VS)",
+            "the kernel has no IPVS (CONFIG_IP_VS), or its module is not loaded: as root, try `modprobe ip_vs`",
         )
     })
 }

@@ -1,7 +1,8 @@
 //! Reads the table over netlink. The program `nft` would take many seconds for a large one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+
+use rustix::io::Errno;
 
 use super::super::super::firewall::table::{INET, chains, count_rules, elements};
 use super::super::super::links::parse_ip;
@@ -36,18 +37,42 @@ pub(super) fn table() -> Result<ServicesTable, RequestError> {
         return Ok(ServicesTable::default());
     }
     let (mut verdicts, mut slots) = (BTreeMap::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
+    let mut has_leftovers = false;
     for (map, has_ports, is_v6) in MAPS {
         let frontend = |key: &[u8]| parse_frontend(key, has_ports, is_v6);
         let verdict = |key: &[u8], chain: &[u8]| frontend(key).zip(parse_text(chain));
         verdicts.extend(elements((TABLE, map), verdict)?);
-        let slot = |key: &[u8], value: &[u8]| {
+        let place = |key: &[u8]| {
             let (key, slot) = key.split_last_chunk()?;
-            let target = parse_target(value, has_ports)?;
-            Some((frontend(key)?, u32::from_ne_bytes(*slot), target))
+            Some((frontend(key)?, u32::from_ne_bytes(*slot)))
         };
-        for (frontend, slot, target) in elements((TABLE, &format!("slots-{map}")), slot)? {
-            slots.entry(frontend).or_default().insert(slot, target);
+        let port = |key: &[u8], value: &[u8]| place(key).zip(value.first_chunk().copied());
+        let ports = match has_ports {
+            true => elements((TABLE, &format!("targets-{map}")), port),
+            false => Ok(Vec::new()),
+        };
+        // Release 0.1.2 lacks that map, and has the port after the address.
+        let is_missing = ports.as_ref().is_err_and(|error| error.is(Errno::NOENT));
+        has_leftovers |= is_missing;
+        let mut ports = BTreeMap::from_iter(if is_missing { Vec::new() } else { ports? });
+        let slot = |key: &[u8], value: &[u8]| Some((place(key)?, value.to_vec()));
+        for (at, value) in elements((TABLE, &format!("slots-{map}")), slot)? {
+            let target = match (has_ports, is_missing) {
+                (false, _) => parse_target(&value, [0; 2]),
+                (true, false) => ports
+                    .remove(&at)
+                    .and_then(|port| parse_target(&value, port)),
+                (true, true) => value
+                    .split_last_chunk()
+                    .and_then(|(ip, [high, low, _, _])| parse_target(ip, [*high, *low])),
+            };
+            has_leftovers |= target.is_none();
+            slots
+                .entry(at.0)
+                .or_default()
+                .extend(target.map(|target| (at.1, target)));
         }
+        has_leftovers |= !ports.is_empty();
     }
     let (mut table, mut shared) = (ServicesTable::default(), INDEX_MIN + OWN_CHAINS..);
     let mut used = BTreeSet::new();
@@ -61,6 +86,7 @@ pub(super) fn table() -> Result<ServicesTable, RequestError> {
     }
     table.is_intact = table.entries.len() == verdicts.len()
         && slots.is_empty()
+        && !has_leftovers
         && chains(INET, TABLE)?.len() == RULES.len() + used.len();
     Ok(table)
 }
@@ -98,12 +124,7 @@ fn parse_frontend(key: &[u8], has_ports: bool, is_v6: bool) -> Option<Frontend> 
     }))
 }
 
-fn parse_target(value: &[u8], has_ports: bool) -> Option<Target> {
-    let (ip, [high, low, _, _]) = match has_ports {
-        true => value.split_last_chunk().map(|(ip, port)| (ip, *port))?,
-        false => (value, [0; 4]),
-    };
-    let ip: IpAddr = parse_ip(ip)?;
-    let port = u16::from_be_bytes([high, low]);
+fn parse_target(ip: &[u8], port: [u8; 2]) -> Option<Target> {
+    let (ip, port) = (parse_ip(ip)?, u16::from_be_bytes(port));
     Some(Target { ip, port })
 }

@@ -1,7 +1,8 @@
 //! The table `inet networkdb-services`, and the scripts that change it.
 //!
 //! A verdict map leads each frontend to a chain that draws a *slot*, a number below the count of its targets. One map for
-//! all frontends has the target of each slot. So a change of a service is a change of few elements, at any size.
+//! all frontends has the address of each slot, and for published ports another one has its port. So a change of a service is a
+//! change of few elements, at any size. nft 0.9.8 cannot define one map for both.
 //!
 //! Round robin needs a counter, which belongs to a rule. The first frontends therefore have chains of their own. Many
 //! chains make each change slow, so all others share one for each count, which draws at random.
@@ -242,18 +243,29 @@ impl Script {
             }
         }
         let [old, new] = [old, new].map(|it| it.map_or(&[][..], |it| &it.slots));
-        let slots = format!("slots-{map}");
         let stale = (0..old.len()).filter(|slot| old.get(*slot) != new.get(*slot));
         let stale = stale.map(|slot| format!("{key} . {slot}"));
-        self.list("delete", &slots).extend(stale);
         let fresh = new.iter().enumerate();
         let fresh = fresh.filter(|(slot, target)| old.get(*slot) != Some(target));
-        let fresh = fresh.map(|(slot, Target { ip, port })| match (frontend, port) {
-            (Frontend::Address(_), _) => format!("{key} . {slot} : {ip}"),
-            (Frontend::Published(it), 0) => format!("{key} . {slot} : {ip} . {}", it.port),
-            (Frontend::Published(_), _) => format!("{key} . {slot} : {ip} . {port}"),
-        });
-        self.list("add", &slots).extend(fresh);
+        let slots = format!("slots-{map}");
+        self.list("delete", &slots).extend(stale.clone());
+        let addresses = fresh
+            .clone()
+            .map(|(slot, it)| format!("{key} . {slot} : {}", it.ip));
+        self.list("add", &slots).extend(addresses);
+        if let Frontend::Published(published) = frontend {
+            let targets = format!("targets-{map}");
+            self.list("delete", &targets).extend(stale);
+            let port = |it: &Target| {
+                if it.port == 0 {
+                    published.port
+                } else {
+                    it.port
+                }
+            };
+            let ports = fresh.map(|(slot, it)| format!("{key} . {slot} : {}", port(it)));
+            self.list("add", &targets).extend(ports);
+        }
     }
 
     fn list(&mut self, verb: &'static str, map: &str) -> &mut Vec<String> {
@@ -305,16 +317,17 @@ fn key_of(frontend: &Frontend) -> String {
 /// Returns commands that create the table again. The slot travels in the mark of the packet, which would also select the
 /// route of its tunnel.
 fn definition() -> String {
-    let [v4, v6] = UPLINK_RANGES;
+    let ([v4, v6], slot) = (UPLINK_RANGES, "meta l4proto . th dport . meta mark");
     let versions = [(4, "ip"), (6, "ip6")].map(|(v, ip)| {
         format!(
             "  map vips{v} {{ type ipv{v}_addr : verdict; }}
   map ports{v} {{ type inet_proto . inet_service : verdict; }}
   map slots-vips{v} {{ type ipv{v}_addr . mark : ipv{v}_addr; }}
-  map slots-ports{v} {{ type inet_proto . inet_service . mark : ipv{v}_addr . inet_service; }}
+  map slots-ports{v} {{ type inet_proto . inet_service . mark : ipv{v}_addr; }}
+  map targets-ports{v} {{ type inet_proto . inet_service . mark : inet_service; }}
   chain to-vips{v} {{ dnat {ip} to {ip} daddr . meta mark map @slots-vips{v}; }}
   chain to-ports{v} {{
-    meta l4proto {{ tcp, udp, sctp }} dnat {ip} addr . port to meta l4proto . th dport . meta mark map @slots-ports{v}
+    meta l4proto {{ tcp, udp, sctp }} dnat {ip} to {slot} map @slots-ports{v} : {slot} map @targets-ports{v}
   }}\n"
         )
     });

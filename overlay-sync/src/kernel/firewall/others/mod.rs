@@ -11,9 +11,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 pub use self::ruleset::Hook;
 use self::ruleset::{Chains, Packet};
-use super::super::balancer::nft;
+use super::super::balancer::{UPLINK_RANGES, UplinkNumber, nft};
 use super::super::netlink::kernel_error;
 use super::super::socket::{RequestError, Socket};
 use super::super::{KernelError, addresses, links, rules};
@@ -54,6 +56,8 @@ pub enum Traffic {
     Port(Protocol, u16),
     /// Connections of containers to the outside and to their published ports, through a link of this host.
     Link(String),
+    /// Connections to the ports of services, which this host translates to addresses of a subnet.
+    Translated(IpNet),
 }
 
 /// A chain of another program that drops packets of ours.
@@ -138,6 +142,7 @@ impl OtherRules {
                     .iter()
                     .flat_map(|link| routes.through(link, local)),
             );
+            packets.extend(self.links.iter().flat_map(|link| routes.translated(link)));
             packets
         });
         let packets = packets.map_err(|error| kernel_error("read the routes".to_owned(), error))?;
@@ -151,11 +156,15 @@ impl OtherRules {
         let mut found = Vec::new();
         let tables = self.tables.iter();
         for (owner, _, chains) in tables.filter(|(_, is_v6, _)| *is_v6 != Some(!packet.is_v6)) {
+            let is_translated = matches!(traffic, Traffic::Translated(_));
+            // A rule that would also drop the packet at another address is the operator's decision about the service.
+            let intended = is_translated.then(|| chains.droppers(&packet.at_ordinary_address()));
             for (dropper, is_certain) in chains.droppers(packet) {
+                let is_intended = intended.iter().flatten().any(|(it, _)| *it == dropper);
                 // A rule that selects forwarded packets is the operator's decision about the containers.
                 // So is `StrictForwardPorts` of firewalld.
                 let is_default = dropper.is_default && dropper.chain != "filter_FORWARD_dnat";
-                if packet.hook != Hook::Forward || is_default {
+                if !is_intended && (packet.hook != Hook::Forward || is_default || is_translated) {
                     found.push(Obstacle {
                         owner: owner.of_chain(chains, &dropper.chain, dropper.rule.is_none()),
                         hook: packet.hook,
@@ -191,7 +200,7 @@ impl Owner {
 #[derive(Debug)]
 struct Routes {
     socket: Socket,
-    addresses: Vec<(u32, ipnet::IpNet)>,
+    addresses: Vec<(u32, IpNet)>,
 }
 
 impl Routes {
@@ -260,6 +269,42 @@ impl Routes {
         packets
     }
 
+    /// Returns the packets between the services behind an uplink and their clients on this host and outside.
+    fn translated(&mut self, link: &OwnLink) -> Vec<(Traffic, Packet)> {
+        let (mut packets, name) = (Vec::new(), Some(link.name.clone()));
+        let Some(uplink) = UplinkNumber::of_name(&link.name) else {
+            return packets;
+        };
+        for is_v6 in link.subnets.iter().map(|net| net.addr().is_ipv6()) {
+            let range = UPLINK_RANGES[usize::from(is_v6)].parse().expect("a subnet");
+            let forwarded = Packet {
+                hook: Hook::Forward,
+                is_v6,
+                source: None,
+                destination: Some(uplink.inner(is_v6)),
+                protocol: Protocol::Tcp,
+                port: None,
+                from_link: self.link_to(OUTSIDE[usize::from(is_v6)]),
+                to_link: name.clone(),
+                state: &["new", "dnat"],
+            };
+            let reply = forwarded.reversed(&["established", "dnat"]);
+            // The filter sees the link of the address before the translation.
+            let own = Packet {
+                hook: Hook::Output,
+                to_link: Some("lo".to_owned()),
+                ..forwarded.clone()
+            };
+            let own_reply = Packet {
+                hook: Hook::Input,
+                ..reply.clone()
+            };
+            let all = [forwarded, reply, own, own_reply];
+            packets.extend(all.map(|packet| (Traffic::Translated(range), packet)));
+        }
+        packets
+    }
+
     fn through(&mut self, link: &OwnLink, local: IpAddr) -> Vec<(Traffic, Packet)> {
         let mut packets = Vec::new();
         for net in link.subnets.iter().filter(|_| !link.is_internal) {
@@ -298,6 +343,21 @@ impl Routes {
 }
 
 impl Packet {
+    /// Returns this packet of a service, with an address in place of the translated one that no rule treats specially.
+    fn at_ordinary_address(&self) -> Self {
+        let replace = |ip: Option<IpAddr>| {
+            let is_translated = ip.and_then(UplinkNumber::of_inner).is_some();
+            is_translated
+                .then(|| OUTSIDE[usize::from(self.is_v6)])
+                .or(ip)
+        };
+        Self {
+            source: replace(self.source),
+            destination: replace(self.destination),
+            ..self.clone()
+        }
+    }
+
     /// Returns a packet in the other direction, to any port.
     fn reversed(&self, state: &'static [&'static str]) -> Self {
         Self {

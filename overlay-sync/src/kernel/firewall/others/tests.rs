@@ -92,6 +92,29 @@ fn sets_and_maps_of_nftables_are_followed() {
     assert_eq!(found, Some(("own".to_owned(), Some(3), true)));
 }
 
+#[test]
+fn rule_against_link_local_addresses_is_an_obstacle_for_services() {
+    let obstacles = |rules: &str| {
+        let mut all = OtherRules::default();
+        let chains = iptables::parse(&format!("-P FORWARD ACCEPT\n-N own\n{rules}"));
+        all.add(Owner::Iptables("iptables"), Some(false), chains);
+        let packet = Packet {
+            hook: Hook::Forward,
+            destination: Some(UplinkNumber::default().inner(false)),
+            ..packet(80, None)
+        };
+        let found = all.judge(
+            &Traffic::Translated(UPLINK_RANGES[0].parse().unwrap()),
+            &packet,
+        );
+        Vec::from_iter(found.into_iter().map(|it| (it.chain, it.rule)))
+    };
+    let rules = "-A FORWARD -d 169.254.0.0/16 -j own\n-A own -d 169.254.169.254 -j ACCEPT\n-A own -j REJECT";
+    assert_eq!(obstacles(rules), [("own".to_owned(), Some(2))]);
+    assert_eq!(obstacles("-A FORWARD -d 169.254.169.254 -j DROP"), []);
+    assert_eq!(obstacles("-A FORWARD -i eth0 -j DROP"), []);
+}
+
 proptest! {
     #[test]
     fn any_rules_are_judged(rules in "(-A (INPUT|own)( (-j|-g|!|-p|-m|--dport|own|INPUT|7|:|\"|é)){0,6}\n){0,6}") {

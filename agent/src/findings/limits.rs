@@ -1,0 +1,122 @@
+//! Findings about tables of the kernel that are full.
+
+use std::time::Instant;
+
+use agent::api::Kind;
+use libnetwork::controller::Endpoint;
+use networkdb::NetworkId;
+use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
+use tokio::task::spawn_blocking;
+
+use super::facts::{DataPathSource, next_check};
+use super::history::History;
+use super::now;
+use super::tracker::Cause;
+use crate::names::shown;
+
+/// File in which a remedy keeps a setting for the next boot.
+const SETTINGS: &str = "/etc/sysctl.d/90-networkdb.conf";
+
+/// Reads the tables.
+#[derive(Debug, Default)]
+pub(super) struct Inspector {
+    overflows: History,
+    /// Overflows of the neighbour tables of IPv4 and IPv6, and their limits at the last one.
+    last: [(u64, u32); 2],
+    /// Namespaces whose table of connections is full, by their descriptions.
+    full: Vec<(String, Connections)>,
+    due: Option<Instant>,
+}
+
+impl Inspector {
+    /// Returns the causes. Entering all namespaces takes time, so that is done less often, unless `is_full`.
+    pub(super) async fn causes(
+        &mut self,
+        source: &DataPathSource,
+        users: impl FnOnce() -> (Vec<NetworkId>, Vec<Endpoint>),
+        is_full: bool,
+    ) -> Vec<Cause> {
+        let start = now();
+        if is_full || !self.full.is_empty() || self.due.is_none_or(|due| due <= start) {
+            let (dir, (networks, endpoints)) = (source.dir.clone(), users());
+            let read = move || {
+                let host = [("this host".to_owned(), Connections::of_host())];
+                let networks = networks.iter().map(|id| {
+                    let name = format!("network {}", shown(id.as_str()));
+                    (name, Connections::of_network(&dir, id))
+                });
+                let containers = endpoints.iter().map(|it| {
+                    let name = format!("container {}", it.name);
+                    (name, Connections::of_namespace(&it.namespace))
+                });
+                // A namespace may have ended, and a kernel may track no connections.
+                let all = host.into_iter().chain(networks).chain(containers);
+                let all = all.filter_map(|(name, read)| Some((name, read.ok()?)));
+                all.filter(|(_, it)| it.is_full()).collect()
+            };
+            self.full = spawn_blocking(read).await.unwrap_or_default();
+            self.due = next_check(start);
+        }
+        let mut causes = Vec::from_iter(self.full.first().map(full_connections));
+        match limits::neighbour_tables() {
+            Ok(tables) => causes.extend(tables.iter().filter_map(|it| self.overflow(it, start))),
+            Err(error) => causes.push(
+                Cause::new(
+                    Kind::Kernel,
+                    "neighbours",
+                    format!("this host cannot {error}"),
+                    "remove the cause; the agent tries again",
+                )
+                .after(super::datapath::CHANGE_SECONDS),
+            ),
+        }
+        causes
+    }
+
+    /// Returns a cause if a table has overflowed in the last half minute, and its limit was not raised since.
+    fn overflow(&mut self, table: &NeighbourTable, now: Instant) -> Option<Cause> {
+        let version = if table.is_v6 { 6 } else { 4 };
+        let (count, limit) = &mut self.last[usize::from(table.is_v6)];
+        if std::mem::replace(count, table.overflows) != table.overflows {
+            *limit = table.limit;
+        }
+        let growths = self
+            .overflows
+            .growths(format!("{version}"), table.overflows, now);
+        if growths == 0 || table.limit > *limit {
+            return None;
+        }
+        let text = format!(
+            "the kernel's table of IPv{version} neighbours overflows at {} entries, so containers lose packets",
+            table.limit
+        );
+        let wanted = table.limit.saturating_mul(2).max(limits::NEIGHBOURS);
+        let remedy = raise(
+            &format!("net.ipv{version}.neigh.default.gc_thresh3"),
+            wanted,
+        );
+        Some(Cause::new(
+            Kind::Kernel,
+            format!("neighbours/{version}"),
+            text,
+            remedy,
+        ))
+    }
+}
+
+/// All namespaces have the same limit, so one cause stands for all.
+fn full_connections((name, connections): &(String, Connections)) -> Cause {
+    let text = format!(
+        "the kernel's table of tracked connections is full for {name}, at {} entries, so new connections time out",
+        connections.limit
+    );
+    let wanted = connections.limit.saturating_mul(2).max(1 << 18);
+    let remedy = raise("net.netfilter.nf_conntrack_max", wanted);
+    Cause::new(Kind::Kernel, "connections", text, remedy)
+}
+
+fn raise(setting: &str, value: u32) -> String {
+    format!(
+        "as root on the machine, outside of any container, run: sysctl -w {setting}={value} && echo {setting}={value} >>{SETTINGS}"
+    )
+}

@@ -1,0 +1,41 @@
+# Other kernels, in a virtual machine: the oldest one that we support with the oldest nft, and one with its default limits.
+
+load ../helpers
+
+# Runs a script of this directory in a virtual machine: in_machine SCRIPT ARGUMENT [OPTION...]
+in_machine() {
+    strip -o "$BATS_TEST_TMPDIR/networkdb" "$(command -v networkdb)"
+    testkit vm --tools --ram 2000 --time 1800 --file "$BATS_TEST_TMPDIR/networkdb:/networkdb" --file "$BATS_TEST_DIRNAME/$1:/test.sh" \
+        "${@:3}" -- "$(command -v dash)" /test.sh "$2" | tee "$BATS_TEST_TMPDIR/output"
+    grep '^all passed' "$BATS_TEST_TMPDIR/output"
+}
+
+# Runs balancers.sh with the kernel and the nft of `.ci/oldest`: on_oldest BALANCER
+on_oldest() {
+    local dir
+    dir=$(bash "$BATS_TEST_DIRNAME/../../../.ci/oldest")
+    printf '#!/bin/sh\nLD_LIBRARY_PATH=/oldest exec /oldest/nft "$@"\n' | install /dev/stdin "$BATS_TEST_TMPDIR/nft"
+    TESTKIT_VM_CACHE=$dir in_machine balancers.sh "$1" --file "$dir/nft:/oldest" --file "$BATS_TEST_TMPDIR/nft:/usr/local/sbin/nft"
+    grep '^Linux 5\.10\..*, nftables v0\.9\.8 ' "$BATS_TEST_TMPDIR/output"
+}
+
+@test "IPVS serves the ports of two networks with the address of the client" {
+    in_machine balancers.sh ipvs
+}
+
+@test "nftables does the same on that kernel" {
+    in_machine balancers.sh nftables
+}
+
+@test "IPVS does the same on the oldest kernel" {
+    on_oldest ipvs
+}
+
+@test "nftables does the same on the oldest kernel" {
+    on_oldest nftables
+}
+
+@test "100 containers reach each other with the default limits, and a full table is a finding" {
+    in_machine limits.sh ''
+    grep 'pings were answered' "$BATS_TEST_TMPDIR/output" >&3
+}
