@@ -53,7 +53,7 @@ def versions():
     assert succeeds("VERSION", config='{"cniVersion": "1.0.0"}')["supportedVersions"][-3:] == ["0.4.0", "1.0.0", "1.1.0"]
     for version, families in [("0.4.0", ["4", "6"]), ("1.0.0", [None, None]), ("1.1.0", [None, None])]:
         result = succeeds("ADD", config={"cniVersion": version}, args="IgnoreUnknown=1;IP=10.62.0.77")
-        assert result["cniVersion"] == version and [it.get("version") for it in result["ips"]] == families, result
+        assert result["cniVersion"] == version and [it.get("version") for it in result["ips"][:2]] == families, result
         assert result["ips"][0]["address"] == "10.62.0.77/24" and result["interfaces"][0]["sandbox"] == "/run/netns/a", result
         assert succeeds("CHECK", config={"cniVersion": version, "prevResult": result}) is None
         fails(7, "has an interface net0", "ADD")
@@ -66,7 +66,12 @@ def versions():
 def chain_and_check():
     earlier = {"interfaces": [{"name": "lo", "sandbox": "/run/netns/a"}], "ips": [{"address": "127.0.0.1/8", "interface": 0}]}
     result = succeeds("ADD", config={"prevResult": earlier})
-    assert [it["interface"] for it in result["ips"]] == [0, 1, 1], result
+    assert [it["interface"] for it in result["ips"]][:4] == [0, 1, 1, 2], result
+    *inside, on_host = result["interfaces"]
+    assert [it["name"] for it in inside] == ["lo", "net0", "gw0"] and "sandbox" not in on_host, result
+    assert on_host["mac"] in shell(f"ip -o link show {on_host['name']}"), result
+    gateway = result["ips"][3]["gateway"]
+    assert {"dst": "0.0.0.0/0", "gw": gateway} in result["routes"] and f"default via {gateway} " in shell("ip -n a route"), result
     succeeds("CHECK", config={"prevResult": result})
     shell("ip -n a address flush dev net0")
     fails(101, "lacks the address", "CHECK", config={"prevResult": result})

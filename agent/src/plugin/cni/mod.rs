@@ -121,12 +121,17 @@ async fn add(config: &Config, target: &Target, version: &str) -> Result<Value, E
     let described = containerd::describe(target).await;
     let new = config.endpoint(target, described)?;
     await_agent(ENGINE).await?;
+    // The agent explains why it cannot use a namespace.
+    let inventory = || anyhow::Ok(Namespace::open(&target.namespace)?.inventory()?);
+    let before = inventory();
     let endpoint = call(
         &ENGINE.plug(&target.container, &target.interface, &new),
         WORK_MAX,
     )
     .await?;
-    Ok(config.result(&endpoint, version))
+    let [before, after] =
+        [before, inventory()].map(|it| it.map_err(|error| Code::Io.with(error.to_string())));
+    Ok(config.result(&endpoint, [&before?, &after?], version))
 }
 
 async fn delete(target: Target) -> Result<Value, Error> {

@@ -9,6 +9,7 @@ use agent::api::plugins::NewPluggedEndpoint;
 use ipnet::IpNet;
 use libnetwork::controller::PublishedPort;
 use libnetwork::services::LABEL_PREFIX;
+use overlay_sync::kernel::inventory::Inventory;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -132,6 +133,8 @@ struct Outcome {
     interfaces: Vec<Value>,
     #[serde(deserialize_with = "or_default")]
     ips: Vec<Value>,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    routes: Vec<Value>,
     #[serde(flatten)]
     others: Map<String, Value>,
 }
@@ -281,19 +284,52 @@ impl Config {
         Ok(new)
     }
 
-    /// Returns the result of ADD, which continues that of the plugins before.
-    pub(super) fn result(&self, endpoint: &AttachedEndpoint, version: &str) -> Value {
+    /// Returns the result of ADD, which continues that of the plugins before. The container had `before`, and now has `after`.
+    pub(super) fn result(
+        &self,
+        endpoint: &AttachedEndpoint,
+        [before, after]: [&Inventory; 2],
+        version: &str,
+    ) -> Value {
         let mut result = self.prev_result.clone();
-        for address in &endpoint.addresses {
-            let mut ip = json!({"address": address, "interface": result.interfaces.len()});
-            if version < "1.0.0" {
-                ip["version"] = json!(if address.addr().is_ipv4() { "4" } else { "6" });
+        let routes = after.routes.iter().filter(|it| !before.routes.contains(it));
+        let mut add = |interface: Value, addresses: &[IpNet]| {
+            for address in addresses {
+                let mut ip = json!({"address": address, "interface": result.interfaces.len()});
+                if version < "1.0.0" {
+                    ip["version"] = json!(if address.addr().is_ipv4() { "4" } else { "6" });
+                }
+                let mut gateways = routes.clone().filter_map(|(_, gateway)| *gateway);
+                if let Some(gateway) = gateways.find(|it| address.contains(it)) {
+                    ip["gateway"] = json!(gateway);
+                }
+                result.ips.push(ip);
             }
-            result.ips.push(ip);
+            result.interfaces.push(interface);
+        };
+        // Runtimes take the first address for that of the container.
+        let own =
+            json!({"name": endpoint.interface, "mac": endpoint.mac, "sandbox": endpoint.netns});
+        add(own, &endpoint.addresses);
+        let is_new = |name: &str| {
+            name != endpoint.interface && before.interfaces.iter().all(|it| it.name != name)
+        };
+        for other in after.interfaces.iter().filter(|it| is_new(&it.name)) {
+            let mac = other.mac.to_string();
+            add(
+                json!({"name": other.name, "mac": mac, "sandbox": endpoint.netns}),
+                &other.addresses,
+            );
+            if let Some((name, mac)) = &other.host_end {
+                add(json!({"name": name, "mac": mac.to_string()}), &[]);
+            }
         }
-        result.interfaces.push(
-            json!({"name": endpoint.interface, "mac": endpoint.mac, "sandbox": endpoint.netns}),
-        );
+        result
+            .routes
+            .extend(routes.map(|(to, gateway)| match gateway {
+                Some(gateway) => json!({"dst": to, "gw": gateway}),
+                None => json!({"dst": to}),
+            }));
         result
             .others
             .insert("cniVersion".to_owned(), json!(version));
