@@ -152,12 +152,18 @@ impl Demo {
             "\n{} nodes on network \"demo\", gossip encrypted with a random key. Try:",
             self.nodes.len()
         ));
-        print_line(&format!("  curl 'http://{second}/gettable?{entry}'"));
+        // curl sends even requests for loopback to a proxy.
+        let proxies = ["http_proxy", "all_proxy", "ALL_PROXY"];
+        let curl = match proxies.iter().any(|name| std::env::var_os(name).is_some()) {
+            true => "curl --noproxy '*'",
+            false => "curl",
+        };
+        print_line(&format!("  {curl} 'http://{second}/gettable?{entry}'"));
         print_line(&format!(
-            "  curl 'http://{first}/createentry?{entry}&key=you&value=hi'"
+            "  {curl} 'http://{first}/createentry?{entry}&key=you&value=hi'"
         ));
-        print_line(&format!("  curl 'http://{first}/clusterpeers'"));
-        print_line(&format!("  curl 'http://{first}/help'"));
+        print_line(&format!("  {curl} 'http://{first}/clusterpeers'"));
+        print_line(&format!("  {curl} 'http://{first}/help'"));
         print_line("Press Ctrl-C to exit.\n");
     }
 

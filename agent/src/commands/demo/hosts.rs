@@ -14,6 +14,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use ipnet::IpNet;
 use libnetwork::Sandbox;
 use libnetwork::sandbox::SandboxOptions;
+use overlay_sync::kernel::balancer::BalancerKind;
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::HostBridge;
 use overlay_sync::mac::Mac;
@@ -32,11 +33,14 @@ use crate::process::log::Log;
 use crate::process::signals::Signals;
 
 /// Files of the demo. They exist in memory and for its processes only.
-const DIR: &str = "/tmp";
+pub(super) const DIR: &str = "/tmp";
 
 /// Bridge that connects the hosts, and their subnet.
 const BRIDGE: &str = "switch";
 const SUBNET: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 0);
+
+/// Name server of the hosts, in place of those of this machine. No route leads to it, so a query for another name fails at once.
+const NAME_SERVER: Option<Ipv4Addr> = Some(Ipv4Addr::new(198, 51, 100, 53));
 
 /// Characters of a token that are shown.
 const TOKEN_SHOWN: usize = 8;
@@ -69,7 +73,7 @@ pub(super) async fn run(args: &DemoArgs) -> Result<()> {
         let listener = StdListener::from(io::stdin().as_fd().try_clone_to_owned()?);
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
-        mount("tmpfs", DIR, "tmpfs", MountFlags::empty(), None)?;
+        mount_dir()?;
         let hosts = create(args.nodes)?;
         show(&hosts).await?;
         let (took, port) = (start.elapsed(), listener.local_addr()?.port());
@@ -86,6 +90,11 @@ pub(super) async fn run(args: &DemoArgs) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// Gives this process an empty [`DIR`].
+pub(super) fn mount_dir() -> io::Result<()> {
+    Ok(mount("tmpfs", DIR, "tmpfs", MountFlags::empty(), None)?)
 }
 
 /// Connects hosts by a bridge.
@@ -146,6 +155,12 @@ async fn show(hosts: &[Host]) -> Result<()> {
     let [first, others @ ..] = hosts else {
         return Ok(());
     };
+    let no_nft = BalancerKind::Nftables.check_support().err();
+    if let Some(reason) = &no_nft {
+        print_line(&format!(
+            "The demo runs without virtual IPs and firewall rules, and `status` reports that: {reason}.\n"
+        ));
+    }
     print_line("Some hosts, simulated on this machine, and the commands that run on them:\n");
     first.show("networkdb up");
     first.run(&["up"]).await?;
@@ -157,20 +172,18 @@ async fn show(hosts: &[Host]) -> Result<()> {
         host.run(&["up", "--join", token]).await?;
     }
     let mut create = vec!["network", "create", "app"];
-    // The way out of a network needs this program.
-    create.extend(program::find("nft").is_none().then_some("--internal"));
+    // The way out of a network needs nft.
+    create.extend(no_nft.is_some().then_some("--internal"));
     first.show(&format!("networkdb {}", create.join(" ")));
     first.run(&create).await?;
 
-    show_service(first, others).await
+    show_service(first, others, no_nft.is_none()).await
 }
 
 /// Starts a service with two replicas, and shows that a client reaches both.
-async fn show_service(first: &Host, others: &[Host]) -> Result<()> {
-    // Without this program, the name has the addresses of the containers.
-    let mode = program::find("nft")
-        .is_none()
-        .then_some("--endpoint-mode=dnsrr");
+async fn show_service(first: &Host, others: &[Host], has_nft: bool) -> Result<()> {
+    // Without nft, the name has the addresses of the containers.
+    let mode = (!has_nft).then_some("--endpoint-mode=dnsrr");
     let mut create = vec!["service", "create", "--network", "app"];
     create.extend(mode.into_iter().chain(["web"]));
     first.show(&format!("networkdb {}", create.join(" ")));
@@ -196,7 +209,8 @@ async fn show_service(first: &Host, others: &[Host]) -> Result<()> {
     let (shown, fetch) = match program::find("curl") {
         Some(_) => (
             "curl http://web http://web",
-            &["curl", "-sS", "http://web"][..],
+            // The settings and the proxy of the user do not apply to these hosts.
+            &["curl", "--disable", "--noproxy", "*", "-sS", "http://web"][..],
         ),
         None => (
             "networkdb hello http://web",
@@ -238,7 +252,9 @@ impl Host {
     /// Does the same, and also returns the error text if the program has failed.
     async fn output(&self, args: &[&str]) -> Result<(Option<String>, String)> {
         let mut command = self.command(args);
-        let child = self.sandbox.start(&mut command, &[self.address], None)?;
+        let child = self
+            .sandbox
+            .start(&mut command, &[self.address], NAME_SERVER)?;
         let output = spawn_blocking(move || child.wait_with_output()).await??;
         let error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         let error = (!output.status.success()).then_some(error);
@@ -249,7 +265,9 @@ impl Host {
     async fn serve(&self, args: Vec<&str>) -> Result<()> {
         let mut command = self.command(&args);
         command.stderr(Stdio::inherit());
-        let mut child = self.sandbox.start(&mut command, &[self.address], None)?;
+        let mut child = self
+            .sandbox
+            .start(&mut command, &[self.address], NAME_SERVER)?;
         let output = child.stdout.take().context("a pipe")?;
         let mut line = String::new();
         let read = spawn_blocking(move || BufReader::new(output).read_line(&mut line)).await??;

@@ -11,13 +11,14 @@ use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::{Command, Stdio};
-
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
-use libnetwork::sandbox::{enter_namespaces, enter_user_namespace, run_as_first_process};
-
+use anyhow::{Context as _, Result, anyhow, ensure};
+use libnetwork::sandbox::{enter_namespaces, enter_user_namespace, is_root, run_as_first_process};
+use networkdb::internal::input::shell_word;
+use overlay_sync::kernel::check::check;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -32,7 +33,7 @@ const LEAVE_WAIT: Duration = Duration::from_millis(300);
 /// Runs the demo until Ctrl-C or SIGTERM.
 pub(crate) fn run(args: &DemoArgs) -> Result<()> {
     match args.stage {
-        Some(DemoStage::Trial) => return enter(),
+        Some(DemoStage::Trial) => return trial(),
         Some(DemoStage::Hosts) => return block_on(hosts::run(args)),
         None if args.database => return block_on(database::run(args)),
         None => {}
@@ -48,7 +49,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
         let reason = String::from_utf8_lossy(&trial.stderr);
         let reason = reason.trim().trim_start_matches("networkdb: ");
         print_error(&format!(
-            "{reason}\nSo this shows the database alone, without containers.\n"
+            "{reason}\nUntil then, this shows the database alone, without containers.\n"
         ));
         return block_on(database::run(args));
     }
@@ -65,7 +66,11 @@ async fn wait(mut hosts: Command) -> Result<()> {
     tokio::select! {
         ended = &mut running => {
             let status = ended??;
-            ensure!(status.success(), "the demo has ended early");
+            ensure!(
+                status.success(),
+                "the demo has ended early. To see the database alone, run: {} demo --database",
+                own_path()
+            );
         }
         _ = signals.next() => {
             // Ctrl-C reaches the hosts, too. They say so.
@@ -83,27 +88,50 @@ fn own_program(args: &DemoArgs, stage: &str) -> Command {
     command
 }
 
-/// Gives this process networks of its own. Needs no rights where ordinary users may create user namespaces.
-fn enter() -> Result<()> {
-    if enter_namespaces().is_ok() {
-        return Ok(());
-    }
-    let Err(error) = enter_user_namespace() else {
-        return Ok(());
-    };
-    bail!(
-        "this machine does not let you create networks ({error}). {}",
-        advice(&error)
-    )
+/// Tries everything that the hosts need of this machine.
+fn trial() -> Result<()> {
+    let tried = enter().and_then(|()| {
+        hosts::mount_dir()?;
+        Ok(check(hosts::DIR.as_ref())?)
+    });
+    tried.map_err(|error| {
+        let is_used_up = error
+            .downcast_ref::<io::Error>()
+            .is_some_and(|it| it.kind() == io::ErrorKind::StorageFull);
+        anyhow!(
+            "this machine does not let you create networks: {error:#}.\n{}",
+            advice(is_used_up)
+        )
+    })
 }
 
-/// Returns what to change so that the demo works.
-fn advice(error: &io::Error) -> &'static str {
-    if error.kind() == io::ErrorKind::StorageFull {
-        return "The settings `user.max_user_namespaces` and `user.max_net_namespaces` must not be 0.";
+/// Gives this process networks of its own. Needs no rights where ordinary users may create user namespaces.
+fn enter() -> Result<()> {
+    Ok(enter_namespaces().or_else(|_| enter_user_namespace())?)
+}
+
+/// Returns what to type so that the demo works. `is_used_up` says that a limit on namespaces is reached.
+fn advice(is_used_up: bool) -> String {
+    let marks = [
+        "/.dockerenv",
+        "/run/.containerenv",
+        "/run/systemd/container",
+    ];
+    if marks.iter().any(|file| Path::new(file).exists()) {
+        "To see containers, start this container with the option --privileged, and run the demo as root.".to_owned()
+    } else if !is_root() {
+        format!("To see containers, run: sudo {}", own_path())
+    } else if is_used_up {
+        "To see containers, first run: sysctl user.max_net_namespaces=1000".to_owned()
+    } else {
+        "To see containers, run the demo as root on a Linux with VXLAN, or in a container with the option --privileged.".to_owned()
     }
-    "In a container, start it with `--security-opt seccomp=unconfined --security-opt apparmor=unconfined`. On Ubuntu, run `sudo \
-     sysctl kernel.apparmor_restrict_unprivileged_userns=0`, or the demo with sudo."
+}
+
+/// Returns the path of this program for a shell.
+fn own_path() -> String {
+    let path = std::env::current_exe().unwrap_or_else(|_| "networkdb".into());
+    shell_word(&path.to_string_lossy()).to_string()
 }
 
 /// Reads the clock to measure the reported time.

@@ -60,6 +60,8 @@ fn demo_connects_containers_for_an_ordinary_user_and_leaves_nothing() -> Result<
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
         let mut command = as_ordinary_user(&program);
         command.args(["--network-diagnostic-port", "0"]);
+        // Nothing listens there.
+        command.envs(["http_proxy", "ALL_PROXY"].map(|name| (name, "http://127.0.0.1:9")));
         let mut demo = Process::start_command(command)?;
         demo.line("Hello from web", 1)?;
         let took = demo.line("That took ", 1)?;
