@@ -206,6 +206,15 @@ mod tests {
     }
 
     #[test]
+    fn token_of_9e4c7d8_is_read_with_its_former_key() {
+        let text = include_str!("../../../../testkit/released/tests/9e4c7d8/token.txt");
+        let token: JoinToken = text.parse().unwrap();
+        assert_eq!(token.keys, ["e1R5VNdSCP4nHWH/vXHDZAalnk3vilVWZ/ltd1zsJXg="]);
+        assert_eq!(token.former, [0x2e4b_5614]);
+        assert_eq!(token.to_string(), text.trim());
+    }
+
+    #[test]
     fn each_damage_is_found() {
         let text = token().to_string();
         for length in 0..text.len() {

@@ -28,6 +28,7 @@ macro_rules! items {
 
 items!(items_fdc4a37, "../fdc4a37/items.rs");
 items!(items_86a5d80, "../86a5d80/items.rs");
+items!(items_9e4c7d8, "../9e4c7d8/items.rs");
 
 #[path = "../86a5d80/examples"]
 mod examples_86a5d80 {
@@ -37,6 +38,11 @@ mod examples_86a5d80 {
     mod readme;
     mod registry;
     mod work_sharding;
+}
+
+#[path = "../9e4c7d8/examples"]
+mod examples_9e4c7d8 {
+    mod readme;
 }
 
 /// Stands for a value of any type.

@@ -1,6 +1,6 @@
 //! The state directory that `networkdb up` of a release has left.
 //!
-//! Its only other member has a loopback address. Unit tests of `libnetwork` decode the values in `entries.txt` with its private
+//! Its other members have loopback addresses. Unit tests of `libnetwork` decode the values in `entries.txt` with its private
 //! types, and one of `agent` reads the join token.
 
 use std::fs::{self, File};

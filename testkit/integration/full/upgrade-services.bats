@@ -1,0 +1,65 @@
+# An encrypted cluster with a service is upgraded host by host. RELEASED names the directory with a `networkdb` that has both.
+
+load ../helpers
+load ../profiles
+load ../cluster
+load ../encryption
+
+# Runs a function with the released program.
+released() {
+    PATH=${RELEASED:?}:$PATH "$@"
+}
+
+# Succeeds if the port of each host reaches both containers.
+is_served() {
+    local host
+    for host in 1 2 3; do
+        eventually receives c1 "${ADDRESS[$host]}/8080" on 4 || return
+        eventually receives c2 "${ADDRESS[$host]}/8080" on 4 || return
+    done
+}
+
+setup() {
+    export HOSTS
+    routed_hosts 4
+}
+
+@test "requests, the setting and rotations survive the upgrade of each host, and a downgrade" {
+    released on 1 networkdb up
+    released on 1 networkdb network create plain
+    released on 1 networkdb up --encrypted
+    released join 2
+    released join 3
+    released on 1 networkdb network create app --subnet 10.50.0.0/24
+    released on 1 networkdb service create --network app --publish 8080:80 web
+    for host in 1 2; do
+        ip netns add "$HOSTS-c$host"
+        released on $host networkdb attach --network app --name c$host --service web --ip 10.50.0.1$host --netns "/run/netns/$HOSTS-c$host"
+        serve c$host
+    done
+    is_served
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    on 4 bash -c 'while sleep 0.02; do for ip; do timeout 10 cat </dev/tcp/$ip/8080 || printf lost; echo; done; done' - \
+        "${ADDRESS[1]}" "${ADDRESS[2]}" "${ADDRESS[3]}" >"$BATS_TEST_TMPDIR/answers" 2>&1 3>&- &
+
+    for host in 1 2 3; do
+        on $host networkdb down
+        on $host networkdb up 3>&-
+        ((host == 3)) || eventually prints '0\.1\.2 \(9e4c7d8\)' on $host networkdb node ls
+        eventually on $host networkdb key rotate
+        on $host networkdb network create net$host
+        on 3 networkdb network ls | grep " net$host .* yes\$"
+        # A change of the service replaces the rules of the earlier version.
+        on $host networkdb service update --publish-add 900$host:80 web
+        eventually receives c2 "${ADDRESS[$host]}/900$host" on 4
+        eventually on $host networkdb status --all
+    done
+    on 3 networkdb down
+    released on 3 networkdb up 3>&-
+    is_served
+    eventually on 1 networkdb status --all
+    on 1 networkdb network ls | grep ' plain .* no$'
+    grows "$BATS_TEST_TMPDIR/answers" 30
+    run -1 grep -vx 'c[12]' "$BATS_TEST_TMPDIR/answers"
+    echo "# $(wc -l <"$BATS_TEST_TMPDIR/answers") requests, none lost" >&3
+}
