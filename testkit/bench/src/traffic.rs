@@ -2,6 +2,9 @@
 //!
 //! Hosts 1 and 2 run Docker, in a swarm and in a cluster. Host 3 is the client of a published port of host 1, whose container is
 //! on host 2. The ways take turns, and each ratio is the median of those of the rounds.
+//!
+//! Rates are per second of CPU time of the whole machine, which includes `wireguard-go` and the threads of the kernel. Client and server
+//! share one core, because waking another one costs more than the network does. The links have their offloads, like real ones.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -11,8 +14,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use lab::e2e::process::{SOON, now, until};
-use lab::hosts::{Hosts, enter_file};
+use lab::hosts::{Hosts, enter_file, run_in};
 use lab::skip;
+use rustix::net::sockopt::set_tcp_congestion;
+use rustix::param::clock_ticks_per_second;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::engine::{Engine, is_skipped};
 use super::figure::{Report, Unit};
@@ -46,6 +52,12 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         return Ok(());
     }
     let hosts = Hosts::up(&format!("benchtr{}", std::process::id() % 10_000), 3, 135)?;
+    for host in 1..=3 {
+        run_in(
+            &hosts.namespace(host),
+            "ethtool -K eth0 tx on tso on gso on",
+        )?;
+    }
     let engines = [Engine::start(&hosts, 1)?, Engine::start(&hosts, 2)?];
     let ways = connect(&hosts, &engines)?;
     let loads: [(&str, Unit, Load); 3] = [
@@ -59,11 +71,12 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         for round in 0..mode.pick(1, 9, 25) {
             for index in (round..round + ways.len()).map(|turn| turn % ways.len()) {
                 let Way { name, from, to } = &ways[index];
-                rates[index].push(enter_file(from, || load(*to, time))?.context(*name)?);
+                let rate = enter_file(from, || share_core().and_then(|()| load(*to, time)))?;
+                rates[index].push(rate.context(*name)?);
             }
         }
         for (way, rates) in ways.iter().zip(&rates) {
-            report.add(format!("{what}: {}", way.name), unit, rates);
+            add_with_spread(report, &format!("{what}: {}", way.name), unit, rates);
         }
         all.push(rates);
     }
@@ -79,9 +92,50 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     ] {
         let pairs = all[load][one].iter().zip(&all[load][other]);
         let ratios: Vec<f64> = pairs.map(|(one, other)| one / other).collect();
-        report.add(what, Unit::Number, &ratios);
+        add_with_spread(report, what, Unit::Number, &ratios);
     }
     Ok(())
+}
+
+/// Reports samples, and the values between which half of them lie.
+fn add_with_spread(report: Report, what: &str, unit: Unit, samples: &[f64]) {
+    report.add(what, unit, samples);
+    let mut sorted = samples.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    let quarter = sorted.len() / 4;
+    for (name, at) in [("lower", quarter), ("upper", sorted.len() - 1 - quarter)] {
+        report.add(format!("  {name} quartile"), unit, &[sorted[at]]);
+    }
+}
+
+/// Moves the calling thread to the first core that it may use.
+fn share_core() -> io::Result<()> {
+    let (allowed, mut one) = (sched_getaffinity(None)?, CpuSet::new());
+    let first = (0..CpuSet::MAX_CPU).find(|core| allowed.is_set(*core));
+    one.set(first.unwrap_or_default());
+    Ok(sched_setaffinity(None, &one)?)
+}
+
+/// Returns the seconds for which the cores of this machine have been busy, from an arbitrary start.
+///
+/// The kernel only samples the busy times, but it measures the idle time; see proc_stat(5).
+fn busy_seconds(elapsed: Duration) -> io::Result<f64> {
+    let text = std::fs::read_to_string("/proc/stat")?;
+    let cores = text
+        .lines()
+        .skip(1)
+        .filter(|line| line.starts_with("cpu"))
+        .count();
+    let times = text.split_whitespace().skip(1).map(str::parse::<f64>);
+    let times: Vec<f64> = times
+        .take(8)
+        .collect::<Result<_, _>>()
+        .map_err(io::Error::other)?;
+    let [_, _, _, idle, waiting, _, _, stolen] = times[..] else {
+        return Err(io::Error::other("/proc/stat lacks a column"));
+    };
+    let unused = (idle + waiting + stolen) / clock_ticks_per_second() as f64;
+    Ok(elapsed.as_secs_f64() * cores as f64 - unused)
 }
 
 /// Creates the networks, containers and servers, and waits until all ways work.
@@ -119,7 +173,9 @@ fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
     ] {
         let listener = enter_file(namespace, || TcpListener::bind(("0.0.0.0", PORT)))??;
         // An error ends one connection. The threads end with the process of the row.
-        thread::spawn(move || listener.incoming().flatten().for_each(|it| drop(serve(it))));
+        thread::spawn(move || {
+            share_core().map(|()| listener.incoming().flatten().for_each(|it| drop(serve(it))))
+        });
     }
     let ways = [
         (
@@ -199,19 +255,23 @@ fn serve(mut client: TcpStream) -> io::Result<()> {
 fn open(to: SocketAddr, kind: u8) -> io::Result<TcpStream> {
     let mut server = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
     server.set_nodelay(true)?;
+    // The default of most distributions. BBR paces by timers, whose cost would hide that of the network.
+    set_tcp_congestion(&server, "cubic")?;
     server.set_read_timeout(Some(SOON))?;
     server.write_all(&[kind])?;
     Ok(server)
 }
 
-/// Repeats a step at least once, and returns the steps per second.
+/// Repeats a step at least once, and returns the steps per second of CPU time.
 fn rate(time: Duration, mut step: impl FnMut() -> io::Result<()>) -> io::Result<f64> {
-    let (start, mut count) = (now(), 0_u32);
+    let (before, start, mut count) = (busy_seconds(Duration::ZERO)?, now(), 0_u32);
     while count == 0 || start.elapsed() < time {
         step()?;
         count += 1;
     }
-    Ok(f64::from(count) / start.elapsed().as_secs_f64())
+    // In a very short run, the resolution of the times exceeds them.
+    let busy = busy_seconds(start.elapsed())? - before;
+    Ok(f64::from(count) / busy.max(1.0 / clock_ticks_per_second() as f64))
 }
 
 fn stream(to: SocketAddr, time: Duration) -> io::Result<f64> {
