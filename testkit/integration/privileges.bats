@@ -60,7 +60,7 @@ shows() {
     eventually shows $reader
     on 1 curl -fsS -H 'Authorization: Bearer fedcba9876543210' "$AGENT/metrics" | grep ^networkdb_findings
     fails_with 'this token can only read' on 1 networkdb network rm --agent "$AGENT" --token-file $reader third
-    on 1 curl -sS -H 'Authorization: Bearer fedcba9876543210' "$AGENT/leavecluster" | grep 'this token can only read'
+    on 1 curl -sS -H 'Authorization: Bearer fedcba9876543210' "$AGENT/leave" | grep 'this token can only read'
     on 1 networkdb network rm --agent "$AGENT" --token-file $token third
     fails_with 'is also in --diagnostic-token-file' \
         on 1 networkdb agent --network-diagnostic-port 0 --diagnostic-token-file $token --diagnostic-read-token-file $token

@@ -17,7 +17,8 @@ call() {
 }
 
 eventually() {
-    for _ in $(seq 200); do
+    end=$(($(date +%s) + 120))
+    while [ "$(date +%s)" -lt $end ]; do
         "$@" >/dev/null 2>&1 && return
         sleep 0.5
     done

@@ -4,7 +4,7 @@ export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/r
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev
 mkdir -p /dev/pts /dev/shm /sys/fs/cgroup
 mount -t devpts pts /dev/pts; mount -t tmpfs tmp /dev/shm; mount -t tmpfs run /run
-mount -t cgroup2 cg /sys/fs/cgroup 2>/dev/null; mkdir -p /run/netns; ln -sf /proc/self/fd /dev/fd
+mount -t cgroup2 cg /sys/fs/cgroup 2>/dev/null; mkdir -p /run/netns; ln -sf /proc/self/fd /dev/fd; ln -sf fd/0 /dev/stdin
 modprobe -a virtio_pci virtio_console
 i=0; while [ ! -e /dev/vport0p3 ] && [ $i -lt 100 ]; do usleep 20000; i=$((i+1)); done
 busybox ip link set lo up

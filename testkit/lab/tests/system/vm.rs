@@ -24,7 +24,18 @@ const ONE_PASSED: &str = "test result: ok. 1 passed;";
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
+fn agent_balances_with_ipvs() -> Result<()> {
+    in_machine("vm::inside_agent_with_ipvs")
+}
+
+#[test]
+#[ignore = "takes minutes; .ci/full runs it"]
 fn ipvs_passes_all_balancing_cases() -> Result<()> {
+    in_machine("vm::inside_ipvs")
+}
+
+/// Runs one of the tests below in a virtual machine.
+fn in_machine(test: &str) -> Result<()> {
     if skip::unless_installed(&["ip", "nft", "ipvsadm", "strip"])?
         || skip::if_missing(vm::missing())?
     {
@@ -35,7 +46,7 @@ fn ipvs_passes_all_balancing_cases() -> Result<()> {
     strip(&std::env::current_exe()?, &tests)?;
     strip(&binary()?, &agent)?;
     let mut machine = Vm::new(&tests);
-    machine.args = inner("vm::inside_ipvs");
+    machine.args = inner(test);
     machine.has_tools = true;
     machine.files.push((agent, PathBuf::from(AGENT)));
     machine
@@ -104,17 +115,23 @@ fn inner(name: &str) -> Vec<String> {
 #[test]
 #[ignore = "run by another test in a virtual machine"]
 fn inside_ipvs() -> Result<()> {
-    inside(BalancerKind::Ipvs)
+    balancing::run(BalancerKind::Ipvs)
+}
+
+#[test]
+#[ignore = "run by another test in a virtual machine"]
+fn inside_agent_with_ipvs() -> Result<()> {
+    run_agent(BalancerKind::Ipvs)
 }
 
 #[test]
 #[ignore = "run by another test in a network namespace"]
 fn inside_nftables() -> Result<()> {
-    inside(BalancerKind::Nftables)
+    balancing::run(BalancerKind::Nftables)?;
+    run_agent(BalancerKind::Nftables)
 }
 
-fn inside(kind: BalancerKind) -> Result<()> {
-    balancing::run(kind)?;
+fn run_agent(kind: BalancerKind) -> Result<()> {
     let agent = std::env::var_os(AGENT_VARIABLE).context("an agent")?;
     let start = now();
     balancing::agent::run(Path::new(&agent), kind).context("an agent")?;

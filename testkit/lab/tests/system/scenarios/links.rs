@@ -11,6 +11,7 @@ use super::{under_writes, up};
 const APART: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "waits for half a minute; .ci/full runs it"]
 fn conflicting_writes_converge_after_a_30_s_partition() -> Result<()> {
     let Some(mut cluster) = up("halves", 6)? else {
         return Ok(());
