@@ -17,7 +17,7 @@ use crate::definitions::NetworkDefinition;
 /// Digits of an id by which a list names a network. So it has room for over 5,000.
 const ID_DIGITS: usize = 8;
 
-/// How far a host has come in joining its cluster. It is part of the host's record.
+/// Progress of a host in joining its cluster. It is part of the host's record.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Bootstrap {
@@ -32,11 +32,11 @@ pub(crate) enum Bootstrap {
     Searching,
 }
 
-/// What a host sees of its cluster.
+/// A host's view of its cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
     pub(crate) own: Bootstrap,
-    /// It has a seed other than itself.
+    /// It is new, and has a seed other than itself.
     pub(crate) has_seeds: bool,
     /// The other hosts that are up. One of an earlier release counts as [`Bootstrap::Done`].
     pub(crate) live: Vec<Bootstrap>,

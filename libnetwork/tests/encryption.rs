@@ -10,7 +10,7 @@ use networkdb::{Keyring, NodeName};
 use proptest::prelude::*;
 use tokio::time::sleep;
 
-/// Time after which hosts know whom they reach, and have each other's records.
+/// Time after which hosts know which others they reach, and have each other's records.
 const SETTLED: Duration = Duration::from_secs(40);
 
 const NAMES: [&str; 4] = ["h0", "h1", "h2", "h3"];

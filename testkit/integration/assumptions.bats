@@ -85,6 +85,12 @@ is_encrypted() {
     prints_no networkdb on 1 nft list tables
 }
 
+@test "a host that advertises an address to which the members have no route learns the one that they see" {
+    on 1 networkdb up
+    in_network 2 'ip address add 192.168.99.2/32 dev eth0'
+    fails_with 'members see this host at 10.77.0.3' join 2 --advertise-addr 192.168.99.2
+}
+
 @test "a rule against link-local addresses is a finding for services, and its remedy opens them" {
     on 1 networkdb up
     on 1 networkdb network create app

@@ -1,6 +1,6 @@
 //! Findings about tables of the kernel that are full.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use agent::api::Kind;
 use libnetwork::controller::Endpoint;
@@ -16,6 +16,9 @@ use crate::names::shown;
 
 /// File in which a remedy keeps a setting for the next boot.
 const SETTINGS: &str = "/etc/sysctl.d/90-networkdb.conf";
+
+/// Shortest interval between two readings of all namespaces. Entries stay for longer than that.
+const PERIOD: Duration = Duration::from_secs(5);
 
 /// Reads the tables.
 #[derive(Debug, Default)]
@@ -55,7 +58,7 @@ impl Inspector {
                 all.filter(|(_, it)| it.is_full()).collect()
             };
             self.full = spawn_blocking(read).await.unwrap_or_default();
-            self.due = next_check(start);
+            self.due = next_check(start).max(Some(start + PERIOD));
         }
         let mut causes = Vec::from_iter(self.full.first().map(full_connections));
         match limits::neighbour_tables() {

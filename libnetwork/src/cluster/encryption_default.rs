@@ -36,7 +36,7 @@ const LOOKUP_MAX: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 const LOOKS: u32 = 100;
 
-/// What this host knows of the setting.
+/// This host's knowledge of the setting.
 #[derive(Debug)]
 pub(super) struct Knowledge {
     pub(super) bootstrap: Bootstrap,
@@ -112,7 +112,7 @@ impl Definitions {
         Ok(self.publish_host(self.node.status().await?).await?)
     }
 
-    /// Follows the joining of this host, and then writes the entry that its operator has asked for.
+    /// Follows the joining of this host, and then writes the entry that its operator has requested.
     pub(super) async fn keep_encryption_default(&self) -> Result<(), EncryptionError> {
         self.check_tables().await?;
         self.write_setting().await
@@ -165,7 +165,14 @@ impl Definitions {
             return Ok(true);
         }
         let node = &self.node;
-        let seeds = self.other_seeds().await;
+        let is_new = matches!(
+            self.knowledge.lock().bootstrap,
+            Bootstrap::Found | Bootstrap::Searching
+        );
+        let seeds = match is_new {
+            true => self.other_seeds().await,
+            false => Vec::new(),
+        };
         let members = node.cluster_peers();
         let is_up = |addr: &SocketAddr| members.iter().any(|it| it.addr == *addr);
         let has_found_seeds = seeds.iter().all(|addrs| addrs.iter().any(is_up));

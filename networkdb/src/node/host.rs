@@ -130,7 +130,7 @@ impl DatagramSocket {
     pub(crate) fn try_send_to(
         &self,
         datagram: &[u8],
-        from: Source,
+        from: &Source,
         to: SocketAddr,
     ) -> io::Result<usize> {
         match self {
@@ -143,7 +143,7 @@ impl DatagramSocket {
     pub(crate) async fn send_to(
         &self,
         datagram: &[u8],
-        from: Source,
+        from: &Source,
         to: SocketAddr,
     ) -> io::Result<usize> {
         match self {

@@ -50,6 +50,12 @@ pub struct Timings {
 }
 
 impl NetworkDb {
+    /// Returns the members through which this node joins its cluster, each as `HOST[:PORT]`.
+    #[must_use]
+    pub fn seeds(&self) -> Vec<String> {
+        self.seeds.borrow().clone()
+    }
+
     /// Returns the replication latencies of this node.
     pub async fn timings(&self) -> Result<Timings, Closed> {
         self.request(Command::Timings).await

@@ -323,12 +323,6 @@ impl NetworkDb {
         })
     }
 
-    /// Returns the members through which this node joins its cluster, each as `HOST[:PORT]`.
-    #[must_use]
-    pub fn seeds(&self) -> Vec<String> {
-        self.seeds.borrow().clone()
-    }
-
     /// Returns the addresses that [`Self::join`] tries first for a member.
     pub async fn resolve_member(&self, member: &str) -> io::Result<Vec<SocketAddr>> {
         Ok(Seed::resolve(member, self.own_port).await?.first)

@@ -1,68 +1,88 @@
 //! Sends from the advertised address of a node that listens on all addresses.
 //!
 //! Otherwise the route would select the source, and a firewall that admits only the addresses of members would drop the packets.
-//! A host behind a NAT does not have its advertised address; the route then selects the source after all.
+//! The route still selects it for a host behind a NAT, which does not have its advertised address, and for a peer that has answered only
+//! a connection from the address of the route. That peer can then report the address at which it sees this node.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
-/// Time after which a connection is also tried from the address of the route. A seed may have no route to the advertised one.
+use crate::sync::Mutex;
+
+/// Time after which a connection is also tried from the address of the route.
 const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 
+/// Limit on the peers that are remembered to need the address of the route. Further ones get datagrams from the advertised address.
+const FALLBACKS_MAX: usize = 1_024;
+
 /// The addresses from which a node sends.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct Source {
     /// Address of the sockets.
     bound: IpAddr,
     /// The advertised address, if it was configured.
     advertised: Option<IpAddr>,
+    /// Peers whose last connection has come about only from the address of the route.
+    fallbacks: Mutex<BTreeSet<IpAddr>>,
 }
 
 impl Source {
     pub(crate) fn new(bound: IpAddr, advertised: Option<IpAddr>) -> Self {
-        Self { bound, advertised }
+        Self {
+            bound,
+            advertised,
+            fallbacks: Mutex::default(),
+        }
     }
 
     /// Returns the source that packets to an address should have, unless the socket has it anyway.
-    fn preferred(self, to: SocketAddr) -> Option<IpAddr> {
+    fn preferred(&self, to: SocketAddr) -> Option<IpAddr> {
         let is_open = self.bound.is_unspecified() && !to.ip().is_loopback();
         self.advertised
             .filter(|ip| is_open && ip.is_ipv4() == to.is_ipv4())
     }
 
     /// Opens a connection.
-    pub(crate) async fn connect(self, to: SocketAddr) -> io::Result<TcpStream> {
+    pub(crate) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
         let Some(preferred) = self.preferred(to) else {
             return connect_from(self.bound, to).await;
         };
         let mut first = std::pin::pin!(connect_from(preferred, to));
         let second = connect_from(self.bound, to);
-        tokio::select! {
-            connected = &mut first => return match connected {
-                Ok(stream) => Ok(stream),
-                Err(_) => second.await,
+        let stream = match timeout(FALLBACK_DELAY, &mut first).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(_)) => second.await?,
+            Err(_) => tokio::select! {
+                biased;
+                Ok(stream) = first => stream,
+                connected = second => connected?,
             },
-            () = sleep(FALLBACK_DELAY) => {}
+        };
+        let mut fallbacks = self.fallbacks.lock();
+        if stream.local_addr()?.ip() == preferred {
+            fallbacks.remove(&to.ip());
+        } else if fallbacks.len() < FALLBACKS_MAX {
+            fallbacks.insert(to.ip());
         }
-        tokio::select! {
-            Ok(stream) = first => Ok(stream),
-            connected = second => connected,
-        }
+        Ok(stream)
     }
 
     /// Sends a datagram if the socket has room.
     pub(crate) fn try_send(
-        self,
+        &self,
         socket: &UdpSocket,
         datagram: &[u8],
         to: SocketAddr,
     ) -> io::Result<usize> {
         #[cfg(target_os = "linux")]
-        if let Some(from) = self.preferred(to) {
+        if let Some(from) = self.preferred(to)
+            && !self.fallbacks.lock().contains(&to.ip())
+        {
             match try_send_from(socket, datagram, from, to) {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => {}
                 sent => return sent,

@@ -273,9 +273,13 @@ fn spawn(
     let tag = engine.lock().id().tag();
     let boot = host.random_bytes();
     let seal = DatagramSeal::new(&cluster, tag, config.keyring.clone(), boot);
-    let source = Source::new(config.bind.ip(), config.advertise);
-    let socket =
-        udp::SealedSocket::new(host.clone(), (socket, source), seal, Arc::clone(&refusals));
+    let source = Arc::new(Source::new(config.bind.ip(), config.advertise));
+    let socket = udp::SealedSocket::new(
+        host.clone(),
+        (socket, Arc::clone(&source)),
+        seal,
+        Arc::clone(&refusals),
+    );
     let socket = Arc::new(socket);
     let history = History::new(u64::from_le_bytes(host.random_bytes()));
     let context = Arc::new(tcp::Context {

@@ -47,7 +47,7 @@ pub(crate) struct Context {
     pub cluster: String,
     /// Tag of this node.
     pub tag: NodeTag,
-    pub source: Source,
+    pub source: Arc<Source>,
     pub keyring: watch::Sender<Option<Keyring>>,
     pub events: mpsc::Sender<Event>,
     pub refusals: Arc<Refusals>,

@@ -39,7 +39,7 @@ pub(crate) fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
 pub(crate) struct SealedSocket {
     host: Host,
     socket: DatagramSocket,
-    source: Source,
+    source: Arc<Source>,
     /// Locked for one datagram at a time.
     seal: Mutex<DatagramSeal>,
     refusals: Arc<Refusals>,
@@ -50,7 +50,7 @@ pub(crate) struct SealedSocket {
 impl SealedSocket {
     pub(crate) fn new(
         host: Host,
-        (socket, source): (DatagramSocket, Source),
+        (socket, source): (DatagramSocket, Arc<Source>),
         seal: DatagramSeal,
         refusals: Arc<Refusals>,
     ) -> Self {
@@ -83,9 +83,9 @@ impl SealedSocket {
     /// Seals a payload for a node, or for any node if the tag is 0, and sends it.
     pub(crate) async fn send(&self, to: SocketAddr, node: NodeTag, payload: &[u8]) {
         let datagram = self.seal.lock().seal(payload, node, now());
-        let mut sent = self.socket.try_send_to(&datagram, self.source, to);
+        let mut sent = self.socket.try_send_to(&datagram, &self.source, to);
         if matches!(&sent, Err(error) if error.kind() == io::ErrorKind::WouldBlock) {
-            sent = self.socket.send_to(&datagram, self.source, to).await;
+            sent = self.socket.send_to(&datagram, &self.source, to).await;
         }
         self.count_sent(sent.is_ok(), datagram.len());
     }
@@ -134,7 +134,7 @@ impl SealedSocket {
         drop(stats);
         if let Some(reply) = opened.reply {
             // If this reply is lost, the next datagram triggers another one.
-            let sent = self.socket.try_send_to(&reply, self.source, from);
+            let sent = self.socket.try_send_to(&reply, &self.source, from);
             self.count_sent(sent.is_ok(), reply.len());
         }
         for payload in opened.payloads {

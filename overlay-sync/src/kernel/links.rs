@@ -76,7 +76,7 @@ pub(super) struct Link {
     pub(super) name: String,
     alias: Option<String>,
     address: Vec<u8>,
-    kind: Option<String>,
+    pub(super) kind: Option<String>,
     vxlan: Option<Vxlan>,
     /// Index of the other end of a veth pair.
     pub(super) peer: u32,
@@ -192,14 +192,6 @@ impl Link {
 
     pub(super) fn is_bridge(&self) -> bool {
         self.kind.as_deref() == Some("bridge")
-    }
-
-    /// Returns true for the kinds of links by which containers and virtual machines are connected to a bridge.
-    pub(super) fn may_lead_to_guest(&self) -> bool {
-        matches!(
-            self.kind.as_deref(),
-            Some("veth" | "tun" | "netkit" | "dummy")
-        )
     }
 
     pub(super) fn is_wireguard(&self) -> bool {

@@ -95,12 +95,16 @@ fn trial() -> Result<()> {
         Ok(check(hosts::DIR.as_ref())?)
     });
     tried.map_err(|error| {
-        let is_used_up = error
-            .downcast_ref::<io::Error>()
-            .is_some_and(|it| it.kind() == io::ErrorKind::StorageFull);
+        let reason = match error.downcast_ref::<io::Error>().map(io::Error::kind) {
+            Some(io::ErrorKind::StorageFull) => {
+                "the setting user.max_user_namespaces or user.max_net_namespaces allows no more"
+                    .to_owned()
+            }
+            _ => format!("{error:#}"),
+        };
         anyhow!(
-            "this machine does not let you create networks: {error:#}.\n{}",
-            advice(is_used_up)
+            "this machine does not let you create networks: {reason}.\n{}",
+            advice()
         )
     })
 }
@@ -110,21 +114,23 @@ fn enter() -> Result<()> {
     Ok(enter_namespaces().or_else(|_| enter_user_namespace())?)
 }
 
-/// Returns what to type so that the demo works. `is_used_up` says that a limit on namespaces is reached.
-fn advice(is_used_up: bool) -> String {
+/// Returns what to type so that the demo works.
+fn advice() -> String {
     let marks = [
         "/.dockerenv",
         "/run/.containerenv",
         "/run/systemd/container",
     ];
-    if marks.iter().any(|file| Path::new(file).exists()) {
-        "To see containers, start this container with the option --privileged, and run the demo as root.".to_owned()
-    } else if !is_root() {
-        format!("To see containers, run: sudo {}", own_path())
-    } else if is_used_up {
-        "To see containers, first run: sysctl user.max_net_namespaces=1000".to_owned()
-    } else {
-        "To see containers, run the demo as root on a Linux with VXLAN, or in a container with the option --privileged.".to_owned()
+    let is_container = marks.iter().any(|file| Path::new(file).exists());
+    let privileged = "start this container with `docker run --privileged`";
+    match (is_root(), is_container) {
+        (false, false) => format!("To see containers, run: sudo {}", own_path()),
+        (false, true) => format!(
+            "To see containers, {privileged}, and run: sudo {}",
+            own_path()
+        ),
+        (true, true) => format!("To see containers, {privileged}."),
+        (true, false) => "To see containers, remove that cause, or use another machine.".to_owned(),
     }
 }
 

@@ -11,6 +11,9 @@ use super::super::socket::{RequestError, Socket};
 use super::super::{addresses, links};
 use super::host::{OUTSIDE, is_own_bridge};
 
+/// Kinds of the ports of a bridge that has only containers and virtual machines.
+const GUEST_PORTS: [&str; 4] = ["veth", "tun", "netkit", "dummy"];
+
 /// The ways from this host to others. Links are given by their indices, because not every name can be written in a rule.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(super) struct Ways {
@@ -37,7 +40,12 @@ impl Ways {
         let is_own = |ip: &IpAddr| own.iter().any(|(_, net)| net.addr() == *ip);
         // Behind a NAT, the router sets the source.
         let tunnel = tunnel.filter(is_own);
-        let ports = all.iter().filter(|link| !link.may_lead_to_guest());
+        let ports = all.iter().filter(|link| {
+            !link
+                .kind
+                .as_deref()
+                .is_some_and(|it| GUEST_PORTS.contains(&it))
+        });
         let mut outside: BTreeSet<u32> = ports.map(|link| link.master).collect();
         let with_address = own.iter().filter(|(_, net)| members.contains(&net.addr()));
         outside.extend(with_address.map(|(link, _)| *link));

@@ -48,6 +48,25 @@ fn missing_namespaces() -> Option<String> {
 }
 
 #[test]
+fn demo_without_namespaces_shows_the_database_and_what_to_type() -> Result<()> {
+    if skip::if_missing(missing_namespaces())? {
+        return Ok(());
+    }
+    let restrict = "echo 0 >/proc/sys/user/max_user_namespaces; exec setpriv --bounding-set -all --inh-caps -all \"$@\" 2>&1";
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "sh", "-ec", restrict, "sh"]);
+    command
+        .arg(binary()?)
+        .args(["--network-diagnostic-port", "0"]);
+    let demo = Process::start_command(command)?;
+    let reason = demo.line("networkdb: this machine does not let you", 1)?;
+    ensure!(reason.contains("user.max_user_namespaces"), "{reason}");
+    demo.line("To see containers, ", 1)?;
+    demo.line("3 entries, one written on each node", 1)?;
+    Ok(())
+}
+
+#[test]
 fn demo_connects_containers_for_an_ordinary_user_and_leaves_nothing() -> Result<()> {
     if skip::if_missing(missing_namespaces())? {
         return Ok(());
