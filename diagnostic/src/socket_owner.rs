@@ -91,7 +91,7 @@ fn established(from: SocketAddr, to: SocketAddr) -> io::Result<Option<Establishe
 mod tests {
     use std::net::{Shutdown, TcpListener, TcpStream};
 
-    use socket2::{Domain, SockRef, Type};
+    use socket2::{Domain, Type};
 
     use super::*;
 
@@ -125,12 +125,14 @@ mod tests {
     fn later_connection_from_the_same_port_is_not_the_client() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let local = listener.local_addr().unwrap();
-        let first = TcpStream::connect(local).unwrap();
+        // At 127.0.0.1, connections of other tests can have the same port.
+        let own: SocketAddr = "127.0.0.136:0".parse().unwrap();
+        let first = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        first.bind(&own.into()).unwrap();
+        first.connect(&local.into()).unwrap();
         let (server, remote) = listener.accept().unwrap();
         // A reset leaves what was sent readable, and the port free.
-        SockRef::from(&first)
-            .set_linger(Some(std::time::Duration::ZERO))
-            .unwrap();
+        first.set_linger(Some(std::time::Duration::ZERO)).unwrap();
         drop(first);
         let second = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         second.bind(&remote.into()).unwrap();
