@@ -111,12 +111,8 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
     duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
-    let known = duplicate::or_stopped(&db, Definitions::open(&db).await)?;
+    let known = open_definitions(&db, has_lost_state).await?;
     let loaded = loading.end();
-    let known = known.with_version(env!("NETWORKDB_VERSION"));
-    if has_lost_state {
-        known.note_lost_state();
-    }
     if let Some(path) = &data_path {
         path.follow(&known);
     }
@@ -159,6 +155,14 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     diagnostic::release_memory();
     loaded.report(host.ready());
     agent.serve(flags, &mut signals, address).await
+}
+
+async fn open_definitions(db: &NetworkDb, has_lost_state: bool) -> Result<Definitions> {
+    let definitions = duplicate::or_stopped(db, Definitions::open(db).await)?;
+    if has_lost_state {
+        definitions.note_lost_state();
+    }
+    Ok(definitions.with_version(env!("NETWORKDB_VERSION")))
 }
 
 impl Agent {

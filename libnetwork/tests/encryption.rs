@@ -1,5 +1,7 @@
 //! The setting that encrypts new networks, in clusters in memory whose hosts are new, cut off, restarted or without their state.
 
+#![cfg(test)]
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -71,6 +71,20 @@ is_encrypted() {
     wire_is_clean
 }
 
+@test "a member that claims the tunnel address of another host is a finding, and takes nothing" {
+    on 1 networkdb up --encrypted
+    join 2
+    join 3
+    containers 1 2
+    configure 3 '{"data-path-addr": "10.77.0.3"}'
+    in_network 3 'ip address add 10.77.0.3/32 dev lo; sysctl -qw net.ipv4.conf.all.arp_ignore=1'
+    restart 3
+    patiently read_finding 'claims the WireGuard address or key of' on 1
+    reaches c1 10.50.0.12
+    on 1 networkdb key rotate --remove "$(id_of 3)"
+    works 1 2
+}
+
 @test "gossip and WireGuard leave from the advertised address" {
     for host in 1 2; do
         in_network $host "ip address add 10.77.0.10$host/24 dev eth0

@@ -128,10 +128,8 @@ impl Definitions {
             self.delete_lists().await?;
             let list = Exemptions::new(self.known_networks().iter(), self.node.unix_time());
             let list = serde_json::to_vec(&list).expect("a number and texts are JSON");
-            let (entries, key) = (
-                table(&self.node, SECURITY),
-                format!("{LISTS}{}", self.node.id().tag()),
-            );
+            let entries = table(&self.node, SECURITY);
+            let key = format!("{LISTS}{}", self.node.id().tag());
             entries.put(&key, &list).await?;
             entries.put(DEFAULT, &HAS_LISTS.to_vec()).await?;
         }
@@ -190,10 +188,8 @@ impl Definitions {
         let live = others.map(|peer| {
             let since = *known.unpublished.entry(peer.id.clone()).or_insert(uptime);
             let is_old = uptime >= since + RECORD_TIME;
-            match (
-                attached.iter().any(|it| it.id == peer.id),
-                records.get(&peer.id),
-            ) {
+            let is_attached = attached.iter().any(|it| it.id == peer.id);
+            match (is_attached, records.get(&peer.id)) {
                 (true, Some(record)) => record.bootstrap.unwrap_or(Bootstrap::Done),
                 (true, None) if is_old => Bootstrap::Done,
                 // It embeds the database, and has no definitions.
@@ -226,8 +222,14 @@ impl Definitions {
         let mut seeds = Vec::new();
         for seed in node.seeds() {
             let addrs = timeout(LOOKUP_MAX, node.resolve_member(&seed)).await;
-            let addrs = addrs.ok().and_then(Result::ok).unwrap_or_default();
-            seeds.extend((!addrs.iter().any(is_own)).then_some(addrs));
+            let mut addrs = addrs.ok().and_then(Result::ok).unwrap_or_default();
+            let names_this_host = addrs.iter().any(is_own);
+            if names_this_host {
+                // One name can stand for all hosts. Those have the IP version of this one.
+                let is_v4 = node.advertised_addr().is_ipv4();
+                addrs.retain(|addr| !is_own(addr) && addr.is_ipv4() == is_v4);
+            }
+            seeds.extend((!names_this_host || !addrs.is_empty()).then_some(addrs));
         }
         seeds
     }

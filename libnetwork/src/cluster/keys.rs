@@ -35,6 +35,9 @@ const WIREGUARD: &str = "wireguard";
 const PERIOD: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// Time after which a conflict is a fault. A machine that replaces another one has its address before that one is declared down.
+const CONFLICT_TIME: Duration = Duration::from_secs(10);
+
 /// The hosts that were removed for good.
 #[derive(Clone, Debug, Default)]
 pub struct Revocations(BTreeMap<String, Revoked>);
@@ -98,7 +101,9 @@ impl Definitions {
     #[doc(hidden)]
     #[must_use]
     pub fn tunnel_conflicts(&self) -> Vec<Fault> {
-        self.tunnel_conflicts.lock().clone()
+        let (mut all, now) = (self.tunnel_conflicts.lock().clone(), self.node.unix_time());
+        all.retain(|_, since| now.abs_diff(*since) >= CONFLICT_TIME);
+        all.into_keys().collect()
     }
 
     /// Returns what a node has signed about its keys.
@@ -244,7 +249,10 @@ impl Keeper {
         let is_needed = definitions.encrypts_new_networks() || has_networks();
         let conflicts = self.selection.conflicts.iter().filter(|_| is_needed);
         let faults = conflicts.map(|it| conflict_fault(it, &members));
-        *definitions.tunnel_conflicts.lock() = faults.collect();
+        let mut known = definitions.tunnel_conflicts.lock();
+        let since = |fault: &Fault| known.get(fault).copied().unwrap_or_else(|| db.unix_time());
+        *known = faults.map(|fault| (fault.clone(), since(&fault))).collect();
+        drop(known);
         let peers = self.selection.peers.values();
         let config = keyring.map(|_| Config {
             key: db.key().exchange_key(WIREGUARD),

@@ -18,7 +18,7 @@ mod underlay;
 mod upkeep;
 mod vips;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -88,8 +88,8 @@ pub struct Definitions {
     awaited: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The device for encrypted networks, if this host has a data path.
     wireguard: Arc<OnceLock<WireGuard>>,
-    /// Live hosts whose WireGuard records conflict with those of others.
-    tunnel_conflicts: Arc<Mutex<Vec<Fault>>>,
+    /// Live hosts whose WireGuard records conflict with those of others, each with the Unix time at which that began.
+    tunnel_conflicts: Arc<Mutex<BTreeMap<Fault, Duration>>>,
     knowledge: Arc<Mutex<Knowledge>>,
 }
 

@@ -137,7 +137,7 @@ fn advice() -> String {
 /// Returns the path of this program for a shell.
 fn own_path() -> String {
     let path = std::env::current_exe().unwrap_or_else(|_| "networkdb".into());
-    shell_word(&path.to_string_lossy()).to_string()
+    shell_word(&path.to_string_lossy())
 }
 
 /// Reads the clock to measure the reported time.

@@ -152,7 +152,7 @@ fn list_traffic(obstacles: &[&Obstacle]) -> String {
     let names = obstacles.iter().filter_map(|it| match &it.traffic {
         Traffic::Port(protocol, port) => Some(format!("{port}/{}", protocol.name())),
         Traffic::Link(link) => Some(link.clone()),
-        _ => None,
+        Traffic::Translated(_) | _ => None,
     });
     line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", "))
 }
