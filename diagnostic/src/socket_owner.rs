@@ -105,7 +105,13 @@ mod tests {
     fn only_established_connections_have_an_owner() {
         let me = rustix::process::geteuid().as_raw();
         for ip in ["127.0.0.1", "::1"] {
-            let listener = TcpListener::bind((ip, 0)).unwrap();
+            let listener = TcpListener::bind((ip, 0));
+            // Containers often have no IPv6.
+            if listener.is_err() && ip == "::1" && std::env::var_os("CI").is_none() {
+                let line = b"SKIPPED socket_owner: this machine has no address ::1\n";
+                return io::Write::write_all(&mut io::stderr(), line).unwrap();
+            }
+            let listener = listener.unwrap();
             let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let (server, remote) = listener.accept().unwrap();
             let local = server.local_addr().unwrap();

@@ -81,10 +81,11 @@ fn descriptors_outlive_the_client_the_shim_and_its_version() -> Result<()> {
     ensure!(found == wanted, "{found:?}");
     ensure!(shim.process().is_none(), "the shim was started again");
     let running = fs::read_link(format!("/proc/{}/exe", second.as_raw_nonzero()));
-    // Only root can read the link.
-    if lab::hosts::check_root().is_ok() {
-        let running = running?;
-        ensure!(running == next, "{}", running.display());
+    match running {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            lab::skip::because("reading the program of the shim needs CAP_SYS_PTRACE")?;
+        }
+        running => ensure!(running? == next, "the shim runs another program"),
     }
     drop(other);
     wait_for(dir, &wanted)?;
