@@ -260,6 +260,25 @@ async fn simulate(seed: u64, steps: Vec<Step>) {
     assert_eq!(world.plain_after_healing().await, ["before"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn request_right_after_a_partition_keeps_the_earlier_list() {
+    let steps = vec![
+        Step::Wait(14_919),
+        Step::Install(3, 1),
+        Step::Create(1),
+        Step::Separate(vec![2]),
+        Step::Create(1),
+        Step::TurnOn(3),
+    ];
+    simulate(4_236_112_020_833_961_351, steps).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_whose_agent_has_not_started_is_no_founder() {
+    let steps = vec![Step::Install(3, 2), Step::Install(2, 1), Step::Create(3)];
+    simulate(5_501_549_709_078_732_053, steps).await;
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 

@@ -125,6 +125,9 @@ impl Definitions {
         }
         if setting(self.node.store()).is_none() {
             self.require_encryption().await?;
+        }
+        // While this host has waited for the records of the others, the entry may have arrived with an earlier list.
+        if setting(self.node.store()).is_none() {
             self.delete_lists().await?;
             let list = Exemptions::new(self.known_networks().iter(), self.node.unix_time());
             let list = serde_json::to_vec(&list).expect("a number and texts are JSON");
@@ -192,8 +195,7 @@ impl Definitions {
             match (is_attached, records.get(&peer.id)) {
                 (true, Some(record)) => record.bootstrap.unwrap_or(Bootstrap::Done),
                 (true, None) if is_old => Bootstrap::Done,
-                // It embeds the database, and has no definitions.
-                (false, None) if is_old => Bootstrap::Found,
+                // Its agent may still be starting.
                 (_, _) => Bootstrap::Searching,
             }
         });
