@@ -145,10 +145,23 @@ async fn a_snapshot_and_what_follows_have_neither_gap_nor_double_while_others_wr
             .expect("not closed");
         folds.spawn(async move {
             let mut seen: BTreeMap<Key, Bytes> = BTreeMap::new();
-            loop {
-                let change = next_change(&mut watch).await;
+            // A snapshot has no order, so the last word can come before its end.
+            let (mut is_synced, mut has_last) = (false, false);
+            while !(is_synced && has_last) {
+                let change = match watch.next_told().await.expect("the node runs") {
+                    WatchItem::Synced(_) => {
+                        is_synced = true;
+                        continue;
+                    }
+                    WatchItem::Snapshot(WatchEvent::Change(change))
+                    | WatchItem::Event(WatchEvent::Change(change), _) => change,
+                    other @ (WatchItem::Snapshot(_) | WatchItem::Event(..)) => {
+                        panic!("not asked for: {other:?}")
+                    }
+                };
                 if change.key.as_str() == "last" {
-                    return seen;
+                    has_last = true;
+                    continue;
                 }
                 let before = match change.value {
                     Some(value) => seen.insert(change.key, value),
@@ -157,6 +170,7 @@ async fn a_snapshot_and_what_follows_have_neither_gap_nor_double_while_others_wr
                 // A gap or a double would show here.
                 assert_eq!(before, change.previous);
             }
+            seen
         });
         tokio::task::yield_now().await;
     }
