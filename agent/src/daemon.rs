@@ -1,7 +1,7 @@
 //! `networkdb agent`: starts the parts of an agent, supervises them, and stops them.
 //!
 //! The order is node, data path, definitions, addresses, controller, engines. Routes and findings do not wait for the last three.
-//! If a part panics, the agent ends with an error, so that its service manager starts it again.
+//! If a [lasting task](tasks) panics, the agent ends with its name, so that its service manager starts it again.
 
 use std::os::unix::process::CommandExt as _;
 use std::pin::pin;
@@ -9,13 +9,15 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
+use futures_util::FutureExt as _;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::{self, Addresses};
 use libnetwork::controller::HeldByShim;
 use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
 use libnetwork::{Controller, Fault, Subject};
 use networkdb::internal::node::{NetworkDb, StartError};
+use networkdb::internal::tasks::{self, named};
 use networkdb::{NetworkError, NetworkId};
 use overlay_sync::DataPath;
 use tokio::sync::{oneshot, watch};
@@ -82,8 +84,17 @@ pub(crate) fn start_again() -> anyhow::Error {
     anyhow!(again.exec()).context("cannot start again with the new address of this host")
 }
 
-/// Runs a node until SIGTERM or Ctrl-C.
+/// Runs a node until SIGTERM or Ctrl-C, or until one of its tasks panics.
 pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
+    // An orderly stop could wait for the task that has panicked. Other hosts see a crash, and containers keep their connections.
+    tokio::select! {
+        biased;
+        failure = tasks::failed() => Err(failure.into()),
+        end = run_parts(flags) => tasks::failed().now_or_never().map_or(end, |it| Err(it.into())),
+    }
+}
+
+async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let loading = systemd::Loading::begin();
     let mut settings = Settings::read(flags)?;
     let log = Log::start(settings.log_level, settings.log_format);
@@ -113,16 +124,14 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
     let known = open_definitions(&db, has_lost_state).await?;
     let loaded = loading.end();
-    if let Some(path) = &data_path {
-        path.follow(&known);
-    }
-    let (started, receiver) = watch::channel(Started::default());
+    data_path.iter().for_each(|path| path.follow(&known));
+    let ((started, receiver), has_data_path) = (watch::channel(Started::default()), path.is_some());
     let host = HostEndpoints {
         db: db.clone(),
         keys: Keys::new(&db, &known, settings.key_file),
         definitions: known,
         has_state_dir,
-        has_data_path: data_path.is_some(),
+        has_data_path,
         socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
     };
@@ -130,19 +139,21 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
     let path = data_path.as_mut().map(for_containers);
     let (mut parts, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
     let joining = (join.clone(), settings.networks, attached);
-    parts.spawn(join_and_serve(host.clone(), joining, path, started));
+    let serving = join_and_serve(host.clone(), joining, path, started);
+    parts.spawn(named("start", serving));
     let source = data_path.as_ref().map(RunningDataPath::source);
-    parts.spawn(firewall::run(host.clone(), source.clone()));
+    let firewall = firewall::run(host.clone(), source.clone());
+    parts.spawn(named("firewall", firewall));
     let encryption = encryption::run(host.clone(), source.clone(), settings.encrypted);
-    parts.spawn(encryption);
+    parts.spawn(named("encryption", encryption));
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let monitor = Monitor::start(&host, join, source.clone(), address.state());
     let survey = Survey::start(&host, &monitor, source.clone(), &mut parts);
     let extras = routes::all(&info, &monitor, &host, &survey, source);
-    let has_path = data_path.is_some();
+    let diagnostics = DiagnosticServer::start(db.clone(), extras, has_data_path, socket, server);
     let mut agent = Agent {
-        diagnostics: DiagnosticServer::start(db.clone(), extras, has_path, socket, server),
+        diagnostics,
         data_path,
         monitor,
         parts,
@@ -182,9 +193,6 @@ impl Agent {
                     SignalAction::Stop => break Ok(End::Stopped),
                 },
                 watched = &mut outdated => break watched.map(|()| End::Moved),
-                Some(Err(error)) = self.parts.join_next() => {
-                    break Err(error).context("a part of the agent has failed");
-                }
                 reason = self.db.stopped() => {
                     self.stop_data_path().await;
                     self.diagnostics.stop().await;
@@ -292,7 +300,7 @@ async fn join_and_serve(
     path: Option<(DataPath, Option<HeldByShim>)>,
     started: watch::Sender<Started>,
 ) {
-    let mut joined = tokio::spawn(report_join(host.db.clone(), members));
+    let mut joined = tasks::spawn("join", report_join(host.db.clone(), members));
     // Attach even if no member has responded yet; joining continues in the background.
     drop(timeout(JOIN_WAIT, &mut joined).await);
     let attach = async {
@@ -304,7 +312,8 @@ async fn join_and_serve(
             started.send_modify(|it| it.fault = Some(not_started(&error, "restart the agent")));
         }
     };
-    tokio::join!(host.definitions.clone().maintain(), serve, attach);
+    let definitions = named("definitions", host.definitions.clone().maintain());
+    tokio::join!(definitions, serve, attach);
 }
 
 /// Starts addresses, controller and engines, and runs the engines.
@@ -340,7 +349,8 @@ async fn serve_containers(
         Arc::new(Bridge::default()),
     ];
     let controller = Controller::start(db, drivers, shim).await?;
-    tokio::spawn(
+    tasks::spawn(
+        "mtus",
         controller
             .clone()
             .follow_mtus(definitions.clone(), path.clone()),
@@ -366,10 +376,10 @@ async fn serve_containers(
     // It fails only when the node has stopped.
     let services = async { services.await.unwrap_or_default() };
     tokio::join!(
-        engines,
-        plugged.run(),
-        services,
-        find_plugins(db, &controller, started)
+        named("docker", engines),
+        named("plugins", plugged.run()),
+        named("services", services),
+        named("drivers", find_plugins(db, &controller, started))
     );
     Ok(())
 }

@@ -10,6 +10,7 @@ use libnetwork::cluster::Definitions;
 use libnetwork::controller::HeldByShim;
 use networkdb::NetworkId;
 use networkdb::internal::NetworkDb;
+use networkdb::internal::tasks;
 use overlay_sync::driver::{Balancing, DataPathThread, KernelAccess};
 use overlay_sync::kernel::balancer::{Balancer, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::check::check;
@@ -277,8 +278,14 @@ impl RunningDataPath {
     /// Passes the cluster's services and the layouts of its networks to the data path, now and after each change.
     pub(crate) fn follow(&self, definitions: &Definitions) {
         let (path, definitions) = (self.source.path.clone(), definitions.clone());
-        tokio::spawn(definitions.clone().serve_balancer(path.clone()));
-        tokio::spawn(definitions.serve_data_path(path, self.source.port));
+        tasks::spawn(
+            "service-definitions",
+            definitions.clone().serve_balancer(path.clone()),
+        );
+        tasks::spawn(
+            "network-layouts",
+            definitions.serve_data_path(path, self.source.port),
+        );
     }
 
     /// Applies the network layouts of a reload. Returns an error if one of them is refused; the others are applied.

@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use diagnostic::Families;
 use libnetwork::dns::NameServer;
+use networkdb::internal::tasks;
 use overlay_sync::shim::Shim;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::warn;
 
@@ -102,7 +103,7 @@ impl Supervisor {
     /// Starts the task.
     pub(crate) fn start(shim: Shim) -> Self {
         let (sender, health) = watch::channel(Health::default());
-        let task = tokio::spawn(supervise(shim, sender)).abort_handle();
+        let task = tasks::spawn("shim-probes", supervise(shim, sender)).abort_handle();
         Self { health, task }
     }
 
@@ -274,12 +275,7 @@ async fn activate(socket: &Path) -> io::Result<()> {
 /// Calls the shim on a thread that may wait.
 async fn blocking<T: Send + 'static>(shim: &Shim, call: fn(&Shim) -> T) -> T {
     let shim = shim.clone();
-    match spawn_blocking(move || call(&shim)).await {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The agent stops.
-        Err(_) => std::future::pending().await,
-    }
+    tasks::blocking(move || call(&shim)).await
 }
 
 #[expect(

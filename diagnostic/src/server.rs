@@ -193,7 +193,8 @@ impl<A: Clone> Server<A> {
             is_closing: Arc::default(),
         };
         let (release, released) = oneshot::channel();
-        let task = tokio::spawn(run(self.listener, site, Arc::clone(&tls), stopped, release));
+        let serving = run(self.listener, site, Arc::clone(&tls), stopped, release);
+        let task = networkdb::internal::tasks::spawn("api", serving);
         Running {
             addr: self.addr,
             access,

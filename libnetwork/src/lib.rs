@@ -18,6 +18,8 @@
 //! * [`pool`]: how a host gives out the addresses of its blocks, and when it needs or releases one.
 //! * [`overlaps`]: what a host does when others have got its addresses, as during a partition.
 //! * [`resolvconf`]: the name servers of a host, and the `resolv.conf` of a container.
+//!
+//! Controllers and drivers start tasks. A program should wait for [`task_failed`] as well, and end if one of them has panicked.
 
 pub mod addresses;
 mod allocation;
@@ -50,6 +52,7 @@ pub use controller::Controller;
 pub use definitions::{Name, NetworkDefinition, Networks};
 pub use fault::{Fault, Subject};
 pub use leases::Lease;
+pub use networkdb::internal::tasks::{TaskFailure, failed as task_failed};
 pub use pool::Pool;
 pub use sandbox::Sandbox;
 pub use services::ServiceDefinition;

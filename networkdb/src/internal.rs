@@ -4,6 +4,7 @@
 //! * `engine` is the protocol without I/O: plain inputs and outputs, with the time as an argument.
 //! * `wire` converts between bytes and checked types, and encrypts datagrams and streams.
 //! * `id` has names and versions, `identity` the keys of nodes, `config` the settings, `stats` and `histogram` the metrics.
+//! * `tasks` starts lasting tasks and threads, and reports their panics.
 //! * `input` reads the files of users, and shows their texts safely.
 
 pub use crate::config::{CheckedConfig, Config, ConfigError};
@@ -41,6 +42,10 @@ pub mod node {
 }
 pub mod stats {
     pub use crate::stats::*;
+}
+#[cfg(feature = "node")]
+pub mod tasks {
+    pub use crate::tasks::*;
 }
 pub mod wire {
     pub use crate::wire::*;

@@ -78,6 +78,8 @@ mod record;
 #[cfg(doc)]
 mod stats;
 mod sync;
+#[cfg(feature = "node")]
+mod tasks;
 #[cfg(doc)]
 mod wire;
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use libnetwork::controller::Endpoint;
+use networkdb::internal::tasks;
 use overlay_sync::driver::Balancing;
 use overlay_sync::kernel::RowKey;
 use overlay_sync::kernel::container::Namespace;
@@ -284,7 +285,7 @@ impl Prober {
             side.socket = Some(sockets.port()?);
             ensure!(open.lock().len() < OPEN_MAX, "too many checks run at once");
             open.lock().insert(mark, sockets);
-            tokio::spawn(async move {
+            tasks::spawn_request(async move {
                 sleep(OPEN_TIME).await;
                 open.lock().remove(&mark);
             });

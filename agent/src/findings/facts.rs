@@ -14,6 +14,7 @@ use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{
     Closed, JoinProgress, MemberState, MemberStatus, NetworkDb, NodeStatus,
 };
+use networkdb::internal::tasks;
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::DataPath;
 use overlay_sync::driver::{Balancing, Ended};
@@ -368,10 +369,7 @@ impl Reader {
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
         let walk = move || tables::walk(&db, (&members, &hosts), &running);
-        if let Ok(tables) = tokio::task::spawn_blocking(walk).await {
-            self.tables = tables;
-            self.walked = walked;
-        }
+        (self.tables, self.walked) = (tasks::blocking(walk).await, walked);
         self.walk_due = next_check(start);
         Ok(())
     }

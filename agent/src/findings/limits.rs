@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use agent::api::Kind;
 use libnetwork::controller::Endpoint;
 use networkdb::NetworkId;
+use networkdb::internal::tasks;
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
-use tokio::task::spawn_blocking;
 
 use super::facts::{DataPathSource, next_check};
 use super::history::History;
@@ -57,7 +57,7 @@ impl Inspector {
                 let all = all.filter_map(|(name, read)| Some((name, read.ok()?)));
                 all.filter(|(_, it)| it.is_full()).collect()
             };
-            self.full = spawn_blocking(read).await.unwrap_or_default();
+            self.full = tasks::blocking(read).await;
             self.due = next_check(start).max(Some(start + PERIOD));
         }
         let mut causes = Vec::from_iter(self.full.first().map(full_connections));

@@ -33,6 +33,7 @@ use agent::api::{Kind, Status};
 use clap::ValueEnum as _;
 use diagnostic::Families;
 use networkdb::internal::node::Closed;
+use networkdb::internal::tasks;
 use overlay_sync::pace::calm_factor;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -222,7 +223,7 @@ impl Monitor {
             host: Some(host.clone()),
             ..Watcher::new(Reader::new(host.db.clone(), join, data_path).with_address(address))
         };
-        let task = tokio::spawn(watcher.run(received, sender)).abort_handle();
+        let task = tasks::spawn("findings", watcher.run(received, sender)).abort_handle();
         Self {
             requests,
             latest,

@@ -51,7 +51,7 @@ impl TcpProbes {
     /// Calls all members that do not answer, and one of the others in turn. Returns the last answers.
     pub(super) fn update(&mut self, others: &[&MemberStatus]) -> BTreeMap<SocketAddr, TcpAnswer> {
         while let Some(ended) = self.running.try_join_next() {
-            let Ok((addr, answer)) = ended else { continue };
+            let (addr, answer) = ended.expect("a call is not aborted and does not panic");
             self.calling.remove(&addr);
             self.answers.insert(addr, answer);
         }

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
+use networkdb::internal::tasks;
 use sd_notify::{NotifyState, notify, watchdog_enabled};
 use tokio::time::{Sleep, sleep};
 
@@ -51,7 +52,7 @@ impl Loading {
 impl Loaded {
     /// Reports the start in a task, and then feeds the watchdog.
     pub(crate) fn report(self, ready: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(async move {
+        tasks::spawn("watchdog", async move {
             tokio::select! {
                 () = ready => {}
                 () = self.0 => {}

@@ -5,6 +5,7 @@ use agent::api::networks::NetworkDetails;
 use axum::extract::State;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
+use networkdb::internal::tasks;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
@@ -138,6 +139,6 @@ async fn rotate(
     State(Parts { host, survey, .. }): State<Parts>,
     JsonBody(request): JsonBody<RotationRequest>,
 ) -> Result<Json<Rotation>, Problem> {
-    let rotation = tokio::spawn(async move { keys::rotate(&host, &survey, request).await });
+    let rotation = tasks::spawn_request(async move { keys::rotate(&host, &survey, request).await });
     Ok(Json(rotation.await.map_err(Problem::closed)??))
 }

@@ -18,6 +18,7 @@ use libnetwork::hosts::Host;
 use networkdb::NodeId;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{ChannelRequest, Closed, Peer};
+use networkdb::internal::tasks;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -75,12 +76,12 @@ pub(crate) struct Depth {
 }
 
 impl Survey {
-    /// Adds the task that answers other hosts to `tasks`.
+    /// Adds the task that answers other hosts to `parts`.
     pub(crate) fn start(
         host: &HostEndpoints,
         monitor: &Monitor,
         source: Option<DataPathSource>,
-        tasks: &mut JoinSet<()>,
+        parts: &mut JoinSet<()>,
     ) -> Self {
         let survey = Self {
             host: host.clone(),
@@ -88,7 +89,7 @@ impl Survey {
             prober: Prober::new(host, source),
             reports: Reports::default(),
         };
-        tasks.spawn(survey.clone().serve());
+        parts.spawn(tasks::named("host-requests", survey.clone().serve()));
         survey
     }
 
@@ -102,7 +103,7 @@ impl Survey {
             && let Ok(slot) = Arc::clone(&slots).acquire_owned().await
         {
             let survey = self.clone();
-            tokio::spawn(async move {
+            tasks::spawn_request(async move {
                 survey.respond(request).await;
                 drop(slot);
             });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::node::{Channel, NetworkDb, Peer};
+use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,7 +43,7 @@ impl Reports {
         let (done, is_done) = tokio::sync::oneshot::channel();
         let (reports, db, own, since) = (self.clone(), db.clone(), Arc::clone(&slot), now());
         // The request continues after the wait, for the next call.
-        tokio::spawn(async move {
+        tasks::spawn_request(async move {
             let started = own.refresh(&db, &peer, limit, since).await;
             drop((done, db));
             sleep(KEEP).await;

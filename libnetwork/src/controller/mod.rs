@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use networkdb::internal::NetworkDb;
+use networkdb::internal::tasks;
 use networkdb::{Codec, Db, Key, NetworkId, Table};
 use parking_lot::{Mutex, RwLock};
 use sha2::{Digest as _, Sha256};
@@ -155,7 +156,7 @@ impl Controller {
             network_locks: Locks::default(),
             name_locks: Locks::default(),
         });
-        tokio::spawn(ended::watch(Arc::clone(&host)));
+        tasks::spawn("ended", ended::watch(Arc::clone(&host)));
         let controller = Self(host);
         for driver in drivers {
             controller.add_driver(driver);
@@ -166,7 +167,7 @@ impl Controller {
     /// Adds a driver, whose networks and endpoints are looked after from now on.
     pub fn add_driver(&self, driver: Arc<dyn Driver>) {
         self.0.drivers.write().push(Arc::clone(&driver));
-        tokio::spawn(upkeep::run(Arc::clone(&self.0), driver));
+        tasks::spawn("endpoints", upkeep::run(Arc::clone(&self.0), driver));
     }
 
     /// Returns true if this host has a driver.
@@ -277,8 +278,7 @@ impl Controller {
 
 /// Runs a change to its end, also if the caller gives up.
 async fn run_to_end<T: Send + 'static>(change: impl Future<Output = T> + Send + 'static) -> T {
-    let done = tokio::spawn(change).await;
-    done.expect("the change does not panic")
+    tasks::joined(tasks::spawn_request(change).await).await
 }
 
 impl Host {

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use networkdb::internal::tasks;
 use networkdb::{BoxError, Codec, Key, Mirror, NetworkId};
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::netns::NamespaceId;
@@ -235,7 +236,7 @@ impl Host {
             let known = followed.entry(network.id.clone()).or_insert_with(|| {
                 let (sender, known) = watch::channel(false);
                 let (host, network) = (Arc::clone(self), network.clone());
-                tokio::spawn(follow(host, network, Arc::clone(driver), sender));
+                tasks::spawn("names", follow(host, network, Arc::clone(driver), sender));
                 known
             });
             known.clone()

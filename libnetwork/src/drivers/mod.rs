@@ -25,6 +25,7 @@ use std::path::Path;
 
 use async_trait::async_trait;
 use ipnet::IpNet;
+pub(crate) use networkdb::internal::tasks::blocking;
 use networkdb::{Key, Mirror, NetworkId};
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::container::Namespace;
@@ -253,10 +254,4 @@ fn built_in(name: &str, driver: &str, id_or_name: &str) -> Option<Network> {
 pub(crate) fn is_running(endpoint: &Endpoint) -> bool {
     let found = || NamespaceId::of(&endpoint.namespace).ok();
     endpoint.is_of_engine || endpoint.phase(found()) != Phase::Ended
-}
-
-/// Runs calls of the kernel on a thread for them.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.expect("calls of the kernel do not panic")
 }

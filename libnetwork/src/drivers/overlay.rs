@@ -8,6 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
+use networkdb::internal::tasks;
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch};
 use overlay_sync::driver::{Balancing, DataPathError, RegisterError};
 use overlay_sync::kernel::bridge_name;
@@ -62,7 +63,10 @@ impl Overlay {
         path: &DataPath,
     ) -> Result<Self, Closed> {
         let lost = addresses.watch_disconnected().await?;
-        tokio::spawn(addresses.clone().serve_balancer(path.clone()));
+        tasks::spawn(
+            "balancer-addresses",
+            addresses.clone().serve_balancer(path.clone()),
+        );
         Ok(Self {
             joined: db.typed_table(&disk::network_of(db.id()), &disk::table("joined")),
             db: db.clone(),

@@ -62,7 +62,7 @@ impl<T: Send + Sync + 'static> Mirror<T> {
             }
         }
         let (sender, entries) = channel(Arc::new(entries));
-        tokio::spawn(follow(watch, sender));
+        crate::tasks::spawn("mirror", follow(watch, sender));
         Ok(Self { entries })
     }
 }

@@ -30,6 +30,7 @@ use crate::engine::Engine;
 use crate::engine::{Identity, Persistent, Store, Unsaved, WriteError};
 use crate::id::{NodeId, NodeName};
 use crate::sync::Mutex;
+use crate::tasks::run_thread;
 
 /// Time for which changes are collected. A crash of the machine loses the writes of this time if no other node has them.
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
@@ -225,7 +226,7 @@ impl Disk {
             Err(error) => writer.report(Err(error.to_string())),
         }
         // Until the thread ends, no other process may use the directory.
-        disk.writer = Some(spawn_blocking(move || writer.run()));
+        disk.writer = Some(spawn_blocking(move || run_thread("disk", || writer.run())));
         Ok(disk)
     }
 

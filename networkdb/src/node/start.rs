@@ -25,6 +25,7 @@ use crate::id::{NameError, NodeName};
 use crate::identity::NodeKey;
 use crate::keyring::Keyring;
 use crate::sync::{Mutex, RwLock};
+use crate::tasks::{self, named};
 use crate::wire::frame::DatagramSeal;
 
 /// Failure to start a node. Sockets and locks are released.
@@ -219,7 +220,7 @@ impl NetworkDb {
         let (commands, commands_waiting) = mpsc::channel(driver::COMMAND_CAPACITY);
         let (seeds, seeds_receiver) = watch::channel(config.join.clone());
         let id = engine.lock().id().clone();
-        tokio::spawn(seeds::keep_resolved(
+        let resolving = seeds::keep_resolved(
             seeds_receiver,
             commands.downgrade(),
             Arc::clone(&roster),
@@ -228,7 +229,8 @@ impl NetworkDb {
                 config.bind.port(),
                 id.clone(),
             ),
-        ));
+        );
+        tasks::spawn("seeds", resolving);
         let keyring = watch::Sender::new(config.keyring.clone());
         let db = Self {
             id,
@@ -295,15 +297,17 @@ fn spawn(
         requests: RwLock::new(None),
     });
     let mut socket_tasks = JoinSet::new();
-    socket_tasks.spawn(Arc::clone(&socket).receive(events));
+    socket_tasks.spawn(named("gossip-udp", Arc::clone(&socket).receive(events)));
     match listener {
-        StreamListener::Tcp(listener) => {
-            socket_tasks.spawn(tcp::accept(listener, Arc::clone(&context)))
-        }
+        StreamListener::Tcp(listener) => socket_tasks.spawn(named(
+            "gossip-tcp",
+            tcp::accept(listener, Arc::clone(&context)),
+        )),
         #[cfg(feature = "test-util")]
-        StreamListener::Memory(connections) => {
-            socket_tasks.spawn(tcp::accept(connections, Arc::clone(&context)))
-        }
+        StreamListener::Memory(connections) => socket_tasks.spawn(named(
+            "gossip-tcp",
+            tcp::accept(connections, Arc::clone(&context)),
+        )),
     };
     let driver = Driver {
         engine,
@@ -325,5 +329,5 @@ fn spawn(
         history,
         state: DriverState::default(),
     };
-    tokio::spawn(driver.run())
+    tasks::spawn("gossip", driver.run())
 }

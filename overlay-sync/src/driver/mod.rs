@@ -19,6 +19,7 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use networkdb::internal::NetworkDb;
+use networkdb::internal::tasks::spawn_thread;
 use networkdb::{NetworkId, NodeId, NodeName, Raw, Table, TableName};
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -200,8 +201,7 @@ impl DataPath {
         let targets = SharedTargets::clone(&path.targets);
         let db = db.clone();
         let runtime = Builder::new_current_thread().enable_time().build()?;
-        let thread = std::thread::Builder::new().name("data-path".to_owned());
-        let thread = thread.spawn(move || {
+        let thread = spawn_thread("data-path", move || {
             let mut reconciler = Reconciler::new(kernel, settings, clock());
             reconciler.set_balancer(balancer, balancing);
             let detection = reconciler.settings().timing.detection;

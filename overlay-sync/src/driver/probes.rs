@@ -9,11 +9,11 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Closed;
+use networkdb::internal::tasks::spawn_thread;
 use networkdb::{NetworkId, NodeId};
 use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
@@ -154,12 +154,10 @@ pub(super) fn start(
         rng: StdRng::try_from_rng(&mut SysRng).map_err(io::Error::other)?,
         has_warned: false,
     };
-    thread::Builder::new()
-        .name("probes".to_owned())
-        .spawn(move || match prober.run() {
-            Ok(()) => {}
-            Err(Closed) => debug!("node stopped, probes ended"),
-        })?;
+    spawn_thread("probes", move || match prober.run() {
+        Ok(()) => {}
+        Err(Closed) => debug!("node stopped, probes ended"),
+    })?;
     Ok(reports)
 }
 

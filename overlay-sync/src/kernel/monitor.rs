@@ -13,10 +13,11 @@ use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc as std_mpsc;
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use networkdb::NetworkId;
+use networkdb::internal::tasks::spawn_thread;
 use rustix::buffer::spare_capacity;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
 use rustix::io::Errno;
@@ -151,9 +152,8 @@ impl Monitor {
             mounts: File::open(MOUNTS)?,
             buffer: vec![0; RECEIVE_BYTES],
         };
-        let thread = thread::Builder::new().name("netlink-watch".to_owned());
         // The thread ends only when a channel is closed.
-        let thread = thread.spawn(move || drop(watcher.run()))?;
+        let thread = spawn_thread("netlink-watch", move || drop(watcher.run()))?;
         Ok(Self {
             commands: Some(sender),
             wake,

@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
+use networkdb::internal::tasks::spawn_thread;
 use parking_lot::Mutex;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{Shutdown, shutdown};
@@ -97,8 +98,7 @@ impl Shim {
 
     fn follow(&self, connection: Option<Arc<Connection>>) -> io::Result<()> {
         let shared = Arc::downgrade(&self.0);
-        let thread = thread::Builder::new().name("shim".to_owned());
-        thread.spawn(move || follow(&shared, connection)).map(drop)
+        spawn_thread("shim", move || follow(&shared, connection)).map(drop)
     }
 
     /// Adds an entry, or replaces the one with the same key. Does not wait for the shim.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use networkdb::internal::input::shorten;
+use networkdb::internal::tasks;
 use overlay_sync::shim::Entry;
 use rustix::fs::{Mode, OFlags, open};
 use serde::Serialize;
@@ -40,14 +41,14 @@ pub(super) fn serve(docker: Docker) -> io::Result<(Entry, AbortHandle)> {
     let file = file?;
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     fs::set_permissions(path, Permissions::from_mode(0o666))?;
-    let task = tokio::spawn(async move {
+    let task = tasks::spawn("docker-calls", async move {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
                 sleep(PAUSE).await;
                 continue;
             };
             let docker = docker.clone();
-            tokio::spawn(async move {
+            tasks::spawn_request(async move {
                 // An error means that the shim has closed the connection.
                 drop(answer(&docker, stream).await);
             });

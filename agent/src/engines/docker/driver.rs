@@ -13,6 +13,7 @@ use libnetwork::engine::{Engine as _, NetworkRequest};
 use libnetwork::plugin::{
     CreateEndpoint, CreateNetwork, CreatedEndpoint, EndpointInterface, InterfaceName, Join, Joined,
 };
+use networkdb::internal::tasks;
 use overlay_sync::kernel::container::Namespace;
 use tokio::join;
 use tokio::time::sleep;
@@ -133,7 +134,7 @@ impl Docker {
             dst_prefix: "eth".to_owned(),
         });
         let docker = self.clone();
-        tokio::spawn(async move {
+        tasks::spawn_request(async move {
             if let Err(error) = docker.enter(&endpoint, &request).await {
                 debug!(%error, "a container gets its names after its start");
             }

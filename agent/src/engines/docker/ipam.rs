@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use libnetwork::Name;
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::Engine as _;
+use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
@@ -131,7 +132,7 @@ impl Docker {
             },
         );
         let new = Arc::clone(&self.ipam.new);
-        tokio::spawn(async move {
+        tasks::spawn_request(async move {
             // Docker may end in between.
             sleep(CREATION_MAX).await;
             new.lock().retain(|_, pool| pool.number != number);
@@ -265,7 +266,7 @@ impl Ipam {
             endpoint,
             _pair: pair.ok(),
         });
-        tokio::spawn(async move {
+        tasks::spawn_request(async move {
             sleep(PAIR_MAX).await;
             ipam.end_pair(&expected);
         });

@@ -14,6 +14,7 @@ use bollard::models::{EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use futures_util::StreamExt as _;
 use libnetwork::engine::{Container, Health, Network, Snapshot};
+use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -115,7 +116,7 @@ impl Observer {
             process,
             changed,
         });
-        tokio::spawn(Arc::clone(&observer).follow(unix_time()));
+        tasks::spawn("docker-events", Arc::clone(&observer).follow(unix_time()));
         observer
     }
 
@@ -213,7 +214,7 @@ impl Observer {
         let known = state.containers.entry(id.clone()).or_default();
         known.changed = now;
         if !std::mem::replace(&mut known.is_inspecting, true) {
-            tokio::spawn(Arc::clone(self).run_inspection(id));
+            tasks::spawn("docker-inspection", Arc::clone(self).run_inspection(id));
         }
     }
 
@@ -302,7 +303,7 @@ impl Observer {
             self.list_networks().await?;
         } else if refresh {
             let this = Arc::clone(self);
-            let listed = tokio::spawn(async move { this.list_networks().await });
+            let listed = tasks::spawn("docker-networks", async move { this.list_networks().await });
             if let Ok(Ok(listed)) = timeout(SWARM_LIST_MAX, listed).await {
                 listed?;
             }

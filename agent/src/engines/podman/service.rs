@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use diagnostic::{Client, ClientError, Method, ServerAddr};
 use libnetwork::engine::EngineError;
+use networkdb::internal::tasks;
 use overlay_sync::kernel::netns::NamespaceId;
 use rustix::process::geteuid;
 use serde::Deserialize;
@@ -142,7 +143,7 @@ pub(super) async fn send(
             }
         }
         // Collects its exit status.
-        tokio::spawn(async move { service.wait().await });
+        tasks::spawn_request(async move { service.wait().await });
     }
     let answer = answer.map_err(|error| EngineError::NoAnswer(error.to_string()))?;
     match answer.status {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use networkdb::internal::NetworkDb;
+use networkdb::internal::tasks;
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::{Obstacle, OtherRules, Refused, generation};
 use overlay_sync::probe::report::TunnelState;
@@ -124,17 +125,17 @@ impl Inspector {
         let unreported = self.read.0.is_none().then(|| now() + PERIOD);
         self.due = next_check(*start).max(unreported);
         self.running = None;
-        match done {
-            Ok(Ok((rules, obstacles, files))) => {
+        match tasks::joined(done).await {
+            Ok((rules, obstacles, files)) => {
                 (self.rules, self.has_failed) = (Some(rules), false);
                 (self.facts.obstacles, self.facts.files) = (obstacles, files);
             }
-            Ok(Err(error)) if !self.has_failed => {
+            Err(error) if !self.has_failed => {
                 warn!(%error, "cannot check the firewall of this host");
                 self.has_failed = true;
                 self.facts.obstacles.clear();
             }
-            Ok(Err(_)) | Err(_) => {}
+            Err(_) => {}
         }
     }
 
@@ -151,8 +152,8 @@ impl Inspector {
         if is_full || self.refused_due.is_none_or(|due| due <= now()) {
             let firewall = source.firewall.clone();
             // If it cannot be read, the finding about the tunnel stands alone.
-            let refused = spawn_blocking(move || firewall.refused().ok()).await;
-            self.facts.refused = refused.ok().flatten().map(|refused| (host, refused));
+            let refused = tasks::blocking(move || firewall.refused().ok()).await;
+            self.facts.refused = refused.map(|refused| (host, refused));
             self.refused_due = Some(now() + PERIOD);
         }
     }

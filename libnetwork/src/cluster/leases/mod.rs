@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
+use networkdb::internal::tasks;
 use networkdb::{
     Closed, Key, NetworkError, NetworkId, NodeName, Raw, Table, TableName, TableOptions, Watch,
     WriteError,
@@ -96,7 +97,7 @@ impl Addresses {
         host.resume().await?;
         let (changed, changes) = mpsc::channel(CHANGED_MAX);
         let host = Arc::new(host);
-        tokio::spawn(Upkeep::new(Arc::clone(&host), changes).run());
+        tasks::spawn("leases", Upkeep::new(Arc::clone(&host), changes).run());
         Ok(Self { host, changed })
     }
 

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use networkdb::internal::engine::Digest;
+use networkdb::internal::tasks;
 use networkdb::{BoxError, Closed, Key, NetworkId};
 use overlay_sync::DataPath;
 use overlay_sync::driver::Balancing;
@@ -193,9 +194,10 @@ impl Keeper {
                 let is_same = before.get(&endpoint.id).is_some_and(|it| it.0 == backend);
                 let kept = is_same.then(|| before.remove(&endpoint.id)).flatten();
                 let running = kept.unwrap_or_else(|| {
-                    let task = self
-                        .tasks
-                        .spawn(backend.clone().run(self.controller.clone()));
+                    let task = self.tasks.spawn(tasks::named(
+                        "backend",
+                        backend.clone().run(self.controller.clone()),
+                    ));
                     (backend, task)
                 });
                 self.backends.insert(endpoint.id.clone(), running);

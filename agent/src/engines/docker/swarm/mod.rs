@@ -14,6 +14,7 @@ use bollard::errors::Error;
 use bollard::models::{LocalNodeState, Node, NodeState};
 use libnetwork::NetworkDefinition;
 use libnetwork::engine::{EngineError, Role, Swarm, SwarmChange};
+use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -75,7 +76,7 @@ impl Follower {
             return;
         }
         let this = Arc::clone(self);
-        tokio::spawn(async move {
+        tasks::spawn("docker-swarm", async move {
             let _alone = this.reading.lock().await;
             this.is_queued.store(false, Ordering::Relaxed);
             let plugin = this.read_plugin().await;

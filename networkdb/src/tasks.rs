@@ -1,0 +1,122 @@
+//! Lasting tasks and threads. Each has a name, and its panic reaches the program that owns them through [`failed`].
+//!
+//! The runtime would otherwise discard the panic, and the program would go on without that part.
+//!
+//! A debug build panics at the start of the task that `NETWORKDB_PANIC_IN` names, for tests.
+
+use std::any::Any;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::LazyLock;
+use std::{io, thread};
+
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle};
+use tracing::trace;
+
+/// The first failure of this process.
+static FAILURE: LazyLock<watch::Sender<Option<TaskFailure>>> =
+    LazyLock::new(watch::Sender::default);
+
+/// A lasting task has panicked. The work that it did is no longer done.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+#[error("task {name} has panicked: {message}")]
+#[non_exhaustive]
+pub struct TaskFailure {
+    /// Name of the task.
+    pub name: &'static str,
+    /// Message of the panic.
+    pub message: String,
+}
+
+/// Waits until a lasting task of this process has panicked, and returns the first one. A program should then end.
+pub async fn failed() -> TaskFailure {
+    let mut failure = FAILURE.subscribe();
+    let found = failure.wait_for(Option::is_some).await;
+    let found = found.ok().and_then(|it| it.clone());
+    found.expect("the sender is static")
+}
+
+/// Starts a lasting task.
+pub fn spawn<T: Send + 'static>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::spawn(named(name, task))
+}
+
+/// Starts a task that serves one request. Its panic ends only that request.
+pub fn spawn_request<T: Send + 'static>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::spawn(task)
+}
+
+/// Makes a future a lasting task, for callers that spawn or join it themselves.
+pub fn named<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
+    let (mut task, mut has_started) = (Box::pin(task), false);
+    poll_fn(move |context| {
+        let is_start = !std::mem::replace(&mut has_started, true);
+        guard(name, is_start, || task.as_mut().poll(context))
+    })
+}
+
+/// Starts a lasting thread.
+pub fn spawn_thread<T: Send + 'static>(
+    name: &'static str,
+    run: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<thread::JoinHandle<T>> {
+    let builder = thread::Builder::new().name(name.to_owned());
+    builder.spawn(move || run_thread(name, run))
+}
+
+/// Makes a call that blocks a lasting task.
+pub(crate) fn run_thread<T>(name: &'static str, run: impl FnOnce() -> T) -> T {
+    guard(name, true, run)
+}
+
+/// Runs work that blocks on a thread for that. Its panic becomes that of the caller.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    joined(tokio::task::spawn_blocking(work).await).await
+}
+
+/// Returns the result of a task that is never aborted. Its panic becomes that of the caller.
+pub async fn joined<T>(result: Result<T, JoinError>) -> T {
+    match result.map_err(JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => resume_unwind(panic),
+        // The runtime stops.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+/// Runs a part of a task, and records its panic.
+fn guard<T>(name: &'static str, is_start: bool, run: impl FnOnce() -> T) -> T {
+    let run = AssertUnwindSafe(|| {
+        if is_start {
+            start(name);
+        }
+        run()
+    });
+    catch_unwind(run).unwrap_or_else(|panic| {
+        record(name, &*panic);
+        resume_unwind(panic)
+    })
+}
+
+fn start(name: &str) {
+    trace!(task = name, "task started");
+    #[cfg(debug_assertions)]
+    if std::env::var_os("NETWORKDB_PANIC_IN").is_some_and(|wanted| wanted == name) {
+        panic!("NETWORKDB_PANIC_IN names it");
+    }
+}
+
+fn record(name: &'static str, panic: &(dyn Any + Send)) {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| panic.downcast_ref().copied());
+    let message = text.unwrap_or("no message").to_owned();
+    FAILURE.send_modify(|first| {
+        first.get_or_insert(TaskFailure { name, message });
+    });
+}
