@@ -2,7 +2,7 @@
 
 pub mod api;
 #[doc(hidden)]
-pub mod overlays;
+pub mod swarm_overlays;
 
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use agent::overlays::nodes::{self, Comparison};
-use agent::overlays::{self, Overlay, Report};
+use agent::swarm_overlays::nodes::{self, Comparison};
+use agent::swarm_overlays::{self, Overlay, Report};
 use anyhow::{Context as _, Result, bail};
 use bollard::Docker;
 use networkdb::internal::input::one_line;
@@ -26,8 +26,10 @@ pub(crate) struct Selected {
 
 /// Finds an overlay by name or id, or all of them.
 pub(crate) async fn select(network: Option<&str>) -> Result<Selected> {
-    let docker = overlays::connect()?;
-    let mut networks = overlays::list(&docker).await.context(overlays::SOCKET)?;
+    let docker = swarm_overlays::connect()?;
+    let mut networks = swarm_overlays::list(&docker)
+        .await
+        .context(swarm_overlays::SOCKET)?;
     if let Some(text) = network {
         let named = networks.iter().find(|it| it.name == text);
         let with_id = || {
@@ -47,7 +49,7 @@ pub(crate) async fn select(network: Option<&str>) -> Result<Selected> {
 
 /// Prints the view of this node, as a task of `gossip-consistency`.
 pub(crate) async fn answer(network: &str, node: &str) -> Result<Verdict> {
-    let lines = nodes::own_lines(&overlays::connect()?, network, node).await?;
+    let lines = nodes::own_lines(&swarm_overlays::connect()?, network, node).await?;
     lines.iter().for_each(|line| print_line(&one_line(line)));
     Ok(Verdict::Equal)
 }
@@ -68,7 +70,7 @@ impl Selected {
                 (verdict, comparison(&found), json!(found))
             }
             None => {
-                let found = overlays::check(&self.docker, &self.networks).await?;
+                let found = swarm_overlays::check(&self.docker, &self.networks).await?;
                 let differs = found.iter().any(|it| !it.differences.is_empty());
                 let verdict = verdict(differs, found.iter().any(|it| !it.unchecked.is_empty()));
                 (

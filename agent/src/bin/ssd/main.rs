@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use agent::api::definitions::NetworkDefinition;
 use agent::api::{Services, Status, balanced, repair_services};
-use agent::{SHARED_SOCKET, overlays};
+use agent::{SHARED_SOCKET, swarm_overlays};
 use anyhow::{Context as _, Result, anyhow, bail};
 use diagnostic::api::{Consistency, Node};
 use diagnostic::{Client, ClientError, ServerAddr};
@@ -75,7 +75,7 @@ async fn main() -> ExitCode {
 
 /// Queries the agent, unless the network is an overlay of Docker.
 async fn dispatch(mut args: Args) -> Result<Verdict> {
-    if let (Ok(node), Some(network)) = (std::env::var(overlays::nodes::NODE), &args.network) {
+    if let (Ok(node), Some(network)) = (std::env::var(swarm_overlays::nodes::NODE), &args.network) {
         return docker::answer(network, &node).await;
     }
     let (is_given, mut agent) = (args.server.agent.is_some(), args.server.client()?);
@@ -90,7 +90,7 @@ async fn dispatch(mut args: Args) -> Result<Verdict> {
     if !is_given && has_network().await != Ok(true) {
         match docker::select(args.network.as_deref()).await {
             Ok(selected) => {
-                print_error(&format!("asking Docker at {}", overlays::SOCKET));
+                print_error(&format!("asking Docker at {}", swarm_overlays::SOCKET));
                 return selected.run(&args).await;
             }
             Err(error) => of_docker = format!("\nssd: Docker: {error:#}"),

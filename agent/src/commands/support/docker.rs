@@ -4,7 +4,7 @@
 
 use std::os::unix::net::UnixStream;
 
-use agent::overlays::{self, SOCKET};
+use agent::swarm_overlays::{self, SOCKET};
 use anyhow::Result;
 use diagnostic::{Client, ServerAddr, UNRESERVED};
 use percent_encoding::utf8_percent_encode;
@@ -72,9 +72,9 @@ async fn store(
 }
 
 async fn check_overlays(archive: &mut Archive, facts: &mut Facts, redact: bool) -> Result<()> {
-    let docker = overlays::connect()?;
-    let networks = overlays::list(&docker).await?;
-    for report in overlays::check(&docker, &networks).await? {
+    let docker = swarm_overlays::connect()?;
+    let networks = swarm_overlays::list(&docker).await?;
+    for report in swarm_overlays::check(&docker, &networks).await? {
         let findings = &mut facts.of_docker;
         let subject = format!("overlay {} of Docker", names::shown(&report.network));
         facts.cut.extend(
