@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::containers::HostEndpoints;
 use crate::findings::DataPathSource;
-use crate::process::until_beat;
+use crate::process::until_tick;
 
 /// Interval between two looks at the live members, besides those after an event. No event reports a new address.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -71,7 +71,7 @@ async fn follow(
             source.firewall.set_members(members.clone());
         }
         tokio::select! {
-            () = sleep(until_beat(PERIOD)) => looks = looks.wrapping_add(1),
+            () = sleep(until_tick(PERIOD)) => looks = looks.wrapping_add(1),
             event = events.next() => drop(event.ok_or(Closed)?),
             changed = networks.changed() => {
                 changed?;

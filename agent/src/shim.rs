@@ -192,7 +192,7 @@ async fn supervise(shim: Shim, sender: watch::Sender<Health>) {
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        tick.reset_after(crate::process::until_beat(PERIOD));
+        tick.reset_after(crate::process::until_tick(PERIOD));
         let start = now();
         let probed = probe(&shim, &mut health).await;
         let probed = probed.map(|()| now().saturating_duration_since(start));

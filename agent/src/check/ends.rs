@@ -35,7 +35,7 @@ struct Named {
     host: Option<String>,
 }
 
-/// Why there is no way to follow.
+/// Why there is no flow to follow.
 #[derive(Debug)]
 pub(super) enum Unresolved {
     Failed(CheckStep),
@@ -45,7 +45,7 @@ pub(super) enum Unresolved {
 
 /// The ends of a check in one network.
 #[derive(Clone, Debug)]
-pub(super) struct Way<'a> {
+pub(super) struct Flow<'a> {
     pub(super) from: &'a ClusterContainer,
     /// Empty only for a service.
     pub(super) to: Vec<&'a ClusterContainer>,
@@ -114,8 +114,11 @@ fn named(text: &str) -> Result<Named, String> {
     Ok(Named { name, host })
 }
 
-/// Returns the ways of a request, one for each network that both ends are in.
-pub(super) fn ways<'a>(cluster: &'a Cluster, wanted: &Wanted) -> Result<Vec<Way<'a>>, Unresolved> {
+/// Returns the flows of a request, one for each network that both ends are in.
+pub(super) fn flows<'a>(
+    cluster: &'a Cluster,
+    wanted: &Wanted,
+) -> Result<Vec<Flow<'a>>, Unresolved> {
     let sources = sources(cluster, &wanted.from)?;
     let nodes = nodes(cluster, &wanted.to)?;
     let mut networks: Vec<&str> = cluster.networks.iter().map(|it| it.id.as_str()).collect();
@@ -128,7 +131,7 @@ pub(super) fn ways<'a>(cluster: &'a Cluster, wanted: &Wanted) -> Result<Vec<Way<
             )));
         }
     }
-    let (address, mut ways, mut elsewhere) = (
+    let (address, mut flows, mut elsewhere) = (
         wanted.to.name.parse::<IpAddr>().ok(),
         Vec::new(),
         Vec::new(),
@@ -148,7 +151,7 @@ pub(super) fn ways<'a>(cluster: &'a Cluster, wanted: &Wanted) -> Result<Vec<Way<
             false => name.clone(),
         };
         let known = address.or(service.and_then(|it| it.vip));
-        ways.push(Way {
+        flows.push(Flow {
             is_v6: known.unwrap_or(from.addresses[0]).is_ipv6(),
             query: address.is_none().then_some(query),
             port: wanted.port,
@@ -157,8 +160,8 @@ pub(super) fn ways<'a>(cluster: &'a Cluster, wanted: &Wanted) -> Result<Vec<Way<
             service,
         });
     }
-    match (ways.is_empty(), elsewhere.is_empty()) {
-        (false, _) => Ok(ways),
+    match (flows.is_empty(), elsewhere.is_empty()) {
+        (false, _) => Ok(flows),
         (true, true) => Err(unknown(cluster, &wanted.to, "container or service")),
         (true, false) => Err(apart(cluster, &sources, &wanted.to.name, &elsewhere)),
     }
@@ -373,12 +376,12 @@ fn apart(cluster: &Cluster, from: &[&ClusterContainer], to: &str, networks: &[&s
     Unresolved::Failed(failed(Step::Network, text, Some(host), &remedy))
 }
 
-impl<'a> Way<'a> {
+impl<'a> Flow<'a> {
     pub(super) fn vip(&self) -> Option<IpAddr> {
         self.service?.vip
     }
 
-    /// Returns the address of a container that this way uses.
+    /// Returns the address of a container that this flow uses.
     pub(super) fn address(&self, container: &ClusterContainer) -> IpAddr {
         let mut addresses = container.addresses.iter().copied();
         let found = addresses.find(|ip| ip.is_ipv6() == self.is_v6);
@@ -399,7 +402,7 @@ impl<'a> Way<'a> {
         ready.copied().collect()
     }
 
-    /// Returns the containers whose way is followed: those that get requests if there are any, on as many hosts as possible.
+    /// Returns the containers whose path is followed: those that get requests if there are any, on as many hosts as possible.
     pub(super) fn sample(&self, count: usize) -> Vec<&'a ClusterContainer> {
         let ready = Some(self.ready()).filter(|all| self.service.is_some() && !all.is_empty());
         let (mut all, mut hosts) = (ready.unwrap_or_else(|| self.to.clone()), BTreeSet::new());

@@ -1,10 +1,10 @@
 //! Turns the observations of a check into its steps. Does no I/O.
 
+mod path;
 mod port;
 pub(super) mod remedy;
 #[cfg(test)]
 mod tests;
-mod way;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use agent::api::check::{CheckStep, Outcome, Step};
 use agent::api::cluster::{Cluster, ClusterContainer, Health};
 use overlay_sync::record::Protocol;
 
-use super::ends::Way;
+use super::ends::Flow;
 use super::packets::Received;
 use super::probe::{Connected, Frontend, Resolved, Side};
 use crate::findings::Located;
@@ -26,7 +26,7 @@ const LISTED_MAX: usize = 8;
 #[derive(Clone, Debug)]
 pub(super) struct Observed<'a> {
     pub(super) cluster: &'a Cluster,
-    pub(super) way: Way<'a>,
+    pub(super) flow: Flow<'a>,
     pub(super) resolved: Option<Result<Resolved, String>>,
     pub(super) paths: Vec<Path<'a>>,
     pub(super) balancer: Option<Result<Frontend, String>>,
@@ -35,7 +35,7 @@ pub(super) struct Observed<'a> {
     pub(super) findings: Vec<(&'a str, Located)>,
 }
 
-/// The way to one container. Each array has the source first.
+/// The path to one container. Each array has the source first.
 #[derive(Clone, Debug)]
 pub(super) struct Path<'a> {
     pub(super) to: &'a ClusterContainer,
@@ -107,7 +107,7 @@ impl<'a> Observed<'a> {
             it.result == Outcome::Failed && ![Step::Address, Step::Port].contains(&it.step)
         };
         let is_needed = self.steps().last().is_some_and(is_of_hosts);
-        let ends = self.paths.iter().map(|it| it.to).chain([self.way.from]);
+        let ends = self.paths.iter().map(|it| it.to).chain([self.flow.from]);
         ends.map(|it| it.node.as_str())
             .filter(|_| is_needed)
             .collect()
@@ -128,7 +128,7 @@ impl<'a> Observed<'a> {
     }
 
     fn network_name(&self) -> &'a str {
-        self.cluster.network_name(&self.way.from.network)
+        self.cluster.network_name(&self.flow.from.network)
     }
 
     /// Ends the check with a cause on the host of a container.
@@ -173,7 +173,7 @@ impl<'a> Observed<'a> {
         own.map(|(_, found)| found).find(|found| is_cause(found))
     }
 
-    /// Judges a step on the way to each container.
+    /// Judges a step on the path to each container.
     fn each_path(&self, step: Step, judge: fn(&Self, &Path<'a>) -> Judged) -> Judged {
         let all = self.paths.iter().map(|path| judge(self, path));
         let all = all.collect::<Result<Vec<_>, _>>()?;
@@ -192,9 +192,9 @@ impl<'a> Observed<'a> {
     }
 
     fn network(&self) -> Judged {
-        let Way {
+        let Flow {
             from, to, service, ..
-        } = &self.way;
+        } = &self.flow;
         let on = |it: &&'a ClusterContainer| format!("{} on {}", it.name, self.host(it));
         let to = match service {
             Some(service) => format!("service {}", service.name),
@@ -211,11 +211,11 @@ impl<'a> Observed<'a> {
     }
 
     fn name(&self) -> Judged {
-        let (from, step) = (self.way.from, Step::Name);
-        let (Some(name), Some(resolved)) = (&self.way.query, &self.resolved) else {
+        let (from, step) = (self.flow.from, Step::Name);
+        let (Some(name), Some(resolved)) = (&self.flow.query, &self.resolved) else {
             return skipped(step, "an address was given");
         };
-        let (expected, host) = (self.way.expected(), shown(self.host(from)));
+        let (expected, host) = (self.flow.expected(), shown(self.host(from)));
         let addresses = |all: &[IpAddr]| listed(all.iter().map(IpAddr::to_string));
         let status = format!("on {host} run: networkdb status");
         let (text, remedy) = match self.made(step, from, resolved)? {
@@ -224,7 +224,7 @@ impl<'a> Observed<'a> {
                 return ok(step, &format!("{name} is {}", addresses(found)));
             }
             // Without a virtual IP, the name has the addresses of the containers that are ready.
-            _ if self.needs_ready(name) && self.way.ready().is_empty() => {
+            _ if self.needs_ready(name) && self.flow.ready().is_empty() => {
                 return self.none_ready(step);
             }
             Resolved::Addresses(found) if found.is_empty() => (
@@ -263,16 +263,16 @@ impl<'a> Observed<'a> {
     /// Returns true if a name is one of a service, and has the addresses of its containers.
     fn needs_ready(&self, name: &str) -> bool {
         let is_tasks =
-            name.starts_with("tasks.") && self.way.to.iter().all(|it| it.service.is_some());
-        self.way.vip().is_none() && (self.way.service.is_some() || is_tasks)
+            name.starts_with("tasks.") && self.flow.to.iter().all(|it| it.service.is_some());
+        self.flow.vip().is_none() && (self.flow.service.is_some() || is_tasks)
     }
 
     fn balancer(&self) -> Judged {
-        let (from, step) = (self.way.from, Step::Balancer);
-        let (Some(vip), Some(balancer)) = (self.way.vip(), &self.balancer) else {
+        let (from, step) = (self.flow.from, Step::Balancer);
+        let (Some(vip), Some(balancer)) = (self.flow.vip(), &self.balancer) else {
             return skipped(step, "no virtual IP is on the way");
         };
-        let (host, ready) = (self.host(from), self.way.ready());
+        let (host, ready) = (self.host(from), self.flow.ready());
         let repair = format!(
             "on {} run: ssd --repair {}",
             shown(host),
@@ -321,7 +321,7 @@ impl<'a> Observed<'a> {
             &format!(
                 "{vip} leads to {} of {} containers: {names}",
                 ready.len(),
-                self.way.to.len()
+                self.flow.to.len()
             ),
         )
     }
@@ -333,11 +333,11 @@ impl<'a> Observed<'a> {
         targets: &[IpAddr],
         repair: &str,
     ) -> Result<(), Box<CheckStep>> {
-        let (step, from, ready) = (Step::Balancer, self.way.from, self.way.ready());
+        let (step, from, ready) = (Step::Balancer, self.flow.from, self.flow.ready());
         let host = self.host(from);
         if let Some(lost) = ready
             .iter()
-            .find(|it| !targets.contains(&self.way.address(it)))
+            .find(|it| !targets.contains(&self.flow.address(it)))
         {
             let text = format!(
                 "the kernel of {host} does not lead {vip} to {}, which is ready",
@@ -345,7 +345,7 @@ impl<'a> Observed<'a> {
             );
             return self.fail(step, from, text, repair);
         }
-        let is_known = |ip: &&IpAddr| self.way.to.iter().any(|it| it.addresses.contains(ip));
+        let is_known = |ip: &&IpAddr| self.flow.to.iter().any(|it| it.addresses.contains(ip));
         if let Some(ip) = targets.iter().find(|ip| !is_known(ip)) {
             let text = format!("the kernel of {host} also leads {vip} to {ip}");
             let Some(silent) = self.cluster.hosts.iter().find(|it| it.reason.is_some()) else {
@@ -374,8 +374,8 @@ impl<'a> Observed<'a> {
 
     /// Explains a service whose containers get no requests.
     fn none_ready(&self, step: Step) -> Judged {
-        let name = self.way.service.map(|it| &it.name).or(self
-            .way
+        let name = self.flow.service.map(|it| &it.name).or(self
+            .flow
             .to
             .first()
             .and_then(|it| it.service.as_ref()));

@@ -1,4 +1,4 @@
-//! Follows the way from a container to another one, or to a service, with real packets.
+//! Follows the path from a container to another one, or to a service, with real packets.
 //!
 //! `ends` finds both ends in the cluster. The agents of their hosts make the observations (`probe`, `packets`), and `judge`
 //! turns those into steps. Only these two decide, and neither does I/O.
@@ -19,24 +19,24 @@ use rand::TryRng as _;
 use rand::rngs::SysRng;
 use serde::de::DeserializeOwned;
 
-use self::ends::{Unresolved, Way};
+use self::ends::{Flow, Unresolved};
 use self::judge::{Observed, Path};
 use self::probe::{Connected, End, Resolved, Side};
 pub(crate) use self::probe::{Probe, Prober};
 use crate::survey::{Depth, Report, Request, Survey};
 
-/// Largest number of containers of a service whose way is followed.
+/// Largest number of containers of a service whose path is followed.
 const PATHS_MAX: usize = 16;
 
-/// Number of ways that are followed at once. Each needs three channels, and a host accepts 16 streams of one address.
+/// Number of paths that are followed at once. Each needs three channels, and a host accepts 16 streams of one address.
 const PATHS_AT_ONCE: usize = 3;
 
 /// Makes a check.
 pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<CheckReport, Problem> {
     let wanted = ends::parse(request).map_err(Problem::bad_request)?;
     let cluster = survey.cluster(Depth::default()).await?;
-    let steps = match ends::ways(&cluster, &wanted) {
-        Ok(ways) => follow(survey, &cluster, ways).await,
+    let steps = match ends::flows(&cluster, &wanted) {
+        Ok(flows) => follow(survey, &cluster, flows).await,
         Err(Unresolved::Failed(step)) => vec![step],
         Err(Unresolved::Ambiguous(text)) => return Err(Problem::bad_request(text)),
     };
@@ -45,33 +45,33 @@ pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<Check
     Ok(report)
 }
 
-/// Follows the way that the container's name server selects.
-async fn follow(survey: &Survey, cluster: &Cluster, mut ways: Vec<Way<'_>>) -> Vec<CheckStep> {
-    let resolved = ways[0].query.clone().map(|name| {
-        let (end, is_v6) = (end(ways[0].from), ways[0].is_v6);
-        ask::<Resolved>(survey, ways[0].from, Probe::Resolve { end, name, is_v6 })
+/// Follows the flow that the container's name server selects.
+async fn follow(survey: &Survey, cluster: &Cluster, mut flows: Vec<Flow<'_>>) -> Vec<CheckStep> {
+    let resolved = flows[0].query.clone().map(|name| {
+        let (end, is_v6) = (end(flows[0].from), flows[0].is_v6);
+        ask::<Resolved>(survey, flows[0].from, Probe::Resolve { end, name, is_v6 })
     });
     let resolved = OptionFuture::from(resolved).await;
-    let is_resolved = |way: &Way<'_>| match &resolved {
-        Some(Ok(Resolved::Addresses(found))) => way.expected().iter().any(|it| found.contains(it)),
+    let is_resolved = |flow: &Flow<'_>| match &resolved {
+        Some(Ok(Resolved::Addresses(found))) => flow.expected().iter().any(|it| found.contains(it)),
         Some(_) | None => false,
     };
-    let way = ways.swap_remove(ways.iter().position(is_resolved).unwrap_or_default());
+    let flow = flows.swap_remove(flows.iter().position(is_resolved).unwrap_or_default());
     let mut paths = Vec::new();
-    for some in way.sample(PATHS_MAX).chunks(PATHS_AT_ONCE) {
-        paths.extend(join_all(some.iter().map(|to| path(survey, &way, to))).await);
+    for some in flow.sample(PATHS_MAX).chunks(PATHS_AT_ONCE) {
+        paths.extend(join_all(some.iter().map(|to| path(survey, &flow, to))).await);
     }
     let mut observed = Observed {
         balancer: None,
         through_vip: None,
         findings: Vec::new(),
         cluster,
-        way,
+        flow,
         resolved,
         paths,
     };
-    if let Some(vip) = observed.way.vip() {
-        let (from, end) = (observed.way.from, end(observed.way.from));
+    if let Some(vip) = observed.flow.vip() {
+        let (from, end) = (observed.flow.from, end(observed.flow.from));
         observed.balancer = Some(ask(survey, from, Probe::Balancer { end, vip }).await);
         if let Some(port) = observed.common_port() {
             observed.through_vip = Some(connect(survey, from, (vip, port).into()).await);
@@ -87,14 +87,14 @@ async fn follow(survey: &Survey, cluster: &Cluster, mut ways: Vec<Way<'_>>) -> V
     observed.steps()
 }
 
-/// Observes the way to one container.
-async fn path<'a>(survey: &Survey, way: &Way<'a>, to: &'a ClusterContainer) -> Path<'a> {
-    let ends = [way.from, to];
+/// Observes the path to one container.
+async fn path<'a>(survey: &Survey, flow: &Flow<'a>, to: &'a ClusterContainer) -> Path<'a> {
+    let ends = [flow.from, to];
     // Each end knows the packets of this check by a random number.
     let mark = SysRng
         .try_next_u32()
         .expect("the operating system has random bytes");
-    let (addresses, marks) = (ends.map(|it| way.address(it)), [mark, !mark]);
+    let (addresses, marks) = (ends.map(|it| flow.address(it)), [mark, !mark]);
     let open = |at: usize| {
         let (own, peer, mark) = (addresses[at], addresses[1 - at], marks[at]);
         ask::<Side>(
@@ -113,7 +113,7 @@ async fn path<'a>(survey: &Survey, way: &Way<'a>, to: &'a ClusterContainer) -> P
         sides: [source, target],
         received: None,
         connected: None,
-        port: way.port,
+        port: flow.port,
         addresses,
         to,
     };
@@ -121,7 +121,7 @@ async fn path<'a>(survey: &Survey, way: &Way<'a>, to: &'a ClusterContainer) -> P
         return path;
     };
     let sides = [source, target];
-    let port = way.port.or_else(|| way.default_port(target));
+    let port = flow.port.or_else(|| flow.default_port(target));
     let exchange = async |at: usize| {
         let other = sides[1 - at];
         let (peer_port, peer_mtu) = (other.socket?, other.interface.as_ref()?.mtu);
@@ -142,7 +142,7 @@ async fn path<'a>(survey: &Survey, way: &Way<'a>, to: &'a ClusterContainer) -> P
         )
     };
     let tcp = port.filter(|(protocol, _)| *protocol == Protocol::Tcp);
-    let connected = tcp.map(|(_, port)| connect(survey, way.from, (addresses[1], port).into()));
+    let connected = tcp.map(|(_, port)| connect(survey, flow.from, (addresses[1], port).into()));
     let (back, forth, connected) =
         tokio::join!(exchange(0), exchange(1), OptionFuture::from(connected));
     path.received = back.zip(forth).map(<[_; 2]>::from);

@@ -1,4 +1,4 @@
-//! Observes one end of a way, in a container of this host. Decides nothing.
+//! Observes one end of a path, in a container of this host. Decides nothing.
 //!
 //! Packets go only to the name server of the container, and to addresses in the subnets of its network.
 

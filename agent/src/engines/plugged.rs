@@ -22,7 +22,7 @@ use tracing::{debug, info};
 
 use super::podman::Podman;
 use crate::plugin::{self, cni};
-use crate::process::until_beat;
+use crate::process::until_tick;
 
 /// Directory of the notes.
 const NOTES: &str = "/run/networkdb/unplugged";
@@ -92,7 +92,7 @@ impl Plugged {
         let notes = async {
             loop {
                 self.read_notes().await;
-                sleep(until_beat(PERIOD)).await;
+                sleep(until_tick(PERIOD)).await;
             }
         };
         if self.is_reached {

@@ -49,7 +49,7 @@ use crate::address::AddressState;
 use crate::containers::HostEndpoints;
 use crate::directory;
 use crate::process::heap::Heap;
-use crate::process::until_beat;
+use crate::process::until_tick;
 
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -198,7 +198,7 @@ impl Watcher {
                 return;
             };
             if request.is_none() || self.pause == PERIOD && is_slow {
-                tick.reset_after(self.pause - PERIOD + until_beat(PERIOD));
+                tick.reset_after(self.pause - PERIOD + until_tick(PERIOD));
             }
             latest.send_replace(self.tracker.located());
             if let Some(request) = request {

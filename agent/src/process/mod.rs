@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
     clippy::disallowed_methods,
     reason = "any clock will do that all tasks share"
 )]
-pub(crate) fn until_beat(period: Duration) -> Duration {
+pub(crate) fn until_tick(period: Duration) -> Duration {
     let unix = SystemTime::now().duration_since(UNIX_EPOCH);
     overlay_sync::pace::until_beat(unix.unwrap_or_default(), period)
 }

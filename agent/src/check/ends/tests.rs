@@ -43,8 +43,8 @@ pub(in crate::check) fn wanted(from: &str, to: &str) -> Result<Wanted, String> {
 }
 
 fn found(cluster: &Cluster, from: &str, to: &str) -> String {
-    match ways(cluster, &wanted(from, to).unwrap()) {
-        Ok(ways) => format!("{:?}", ways[0].expected()),
+    match flows(cluster, &wanted(from, to).unwrap()) {
+        Ok(flows) => format!("{:?}", flows[0].expected()),
         Err(Unresolved::Ambiguous(text)) => text,
         Err(Unresolved::Failed(it)) => format!(
             "{} {}: {}; {}",

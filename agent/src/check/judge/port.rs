@@ -1,4 +1,4 @@
-//! Judges the server at the end of the way.
+//! Judges the server at the end of the path.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -40,7 +40,7 @@ impl<'a> Observed<'a> {
         );
         let start = remedy::by_engine(to, &host, "start the server", &format!("logs {name}"));
         let Some((protocol, port)) = path.port else {
-            return match self.way.service {
+            return match self.flow.service {
                 Some(_) => self.fail(step, to, format!("{name} listens on no port"), &start),
                 None => skipped(step, &format!("no port of {name} was given; {open}")),
             };
@@ -48,7 +48,7 @@ impl<'a> Observed<'a> {
         let connected = path
             .connected
             .as_ref()
-            .map(|it| self.made(step, self.way.from, it));
+            .map(|it| self.made(step, self.flow.from, it));
         let (connected, target) = (
             connected.transpose()?,
             format!("{port}/{}", protocol.name()),
@@ -104,7 +104,7 @@ impl<'a> Observed<'a> {
                 )
             }
         };
-        let from = &self.way.from.name;
+        let from = &self.flow.from.name;
         (
             format!("{name} listens on {target}, but a connection {observed}"),
             format!(
@@ -115,7 +115,7 @@ impl<'a> Observed<'a> {
 
     /// Returns cause and remedy if a port is the published one, and the container has another.
     fn published(&self, name: &str, port: u16) -> Option<(String, String)> {
-        let mut ports = self.way.published();
+        let mut ports = self.flow.published();
         let (_, (_, inner)) = ports.find(|(outer, (_, inner))| *outer == port && *inner != port)?;
         let text =
             format!("{port} is the published port of the hosts, and {name} does not listen on it");

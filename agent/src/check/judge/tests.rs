@@ -3,8 +3,8 @@
 use overlay_sync::reconcile::rows::RowReport;
 
 use super::*;
+use crate::check::ends::flows;
 use crate::check::ends::tests::{cluster, wanted};
-use crate::check::ends::ways;
 use crate::check::probe::Interface;
 
 type Change = fn(&mut Observed<'_>);
@@ -12,10 +12,10 @@ type Change = fn(&mut Observed<'_>);
 /// Returns the last step of `client` to `web:80`, after a change to healthy observations.
 fn last_step(change: Change) -> String {
     let cluster = cluster();
-    let way = ways(&cluster, &wanted("client", "web:80").unwrap())
+    let flow = flows(&cluster, &wanted("client", "web:80").unwrap())
         .unwrap()
         .remove(0);
-    let (to, value) = (way.to[0], Some("mac".to_owned()));
+    let (to, value) = (flow.to[0], Some("mac".to_owned()));
     let row = Some(RowReport {
         table: String::new(),
         vni: 1,
@@ -47,19 +47,19 @@ fn last_step(change: Change) -> String {
     });
     let mut observed = Observed {
         paths: vec![Path {
-            addresses: [way.from.addresses[0], to.addresses[0]],
+            addresses: [flow.from.addresses[0], to.addresses[0]],
             sides: [side.clone(), side],
             received: Some([received.clone(), received]),
-            port: way.port,
+            port: flow.port,
             connected: Some(Ok(Connected::Yes)),
             to,
         }],
         cluster: &cluster,
-        resolved: Some(Ok(Resolved::Addresses(way.expected()))),
+        resolved: Some(Ok(Resolved::Addresses(flow.expected()))),
         balancer: Some(Ok(Frontend::Targets(to.addresses.clone()))),
         through_vip: Some(Ok(Connected::Yes)),
         findings: Vec::new(),
-        way,
+        flow,
     };
     change(&mut observed);
     let last = observed.steps().pop().unwrap();

@@ -186,7 +186,7 @@ impl Docker {
         }
         if self.shim.text(plugin::SOCKET).is_none() {
             while !process::runs_here() {
-                sleep(crate::process::until_beat(PERIOD)).await;
+                sleep(crate::process::until_tick(PERIOD)).await;
             }
             self.shim.put(listen()?);
         }

@@ -1,4 +1,4 @@
-//! Judges the way of packets between two containers.
+//! Judges the path of packets between two containers.
 
 use agent::api::Kind;
 use agent::api::check::{CheckStep, Step};
@@ -18,7 +18,7 @@ const MTU_MIN: [u32; 2] = [576, 1_280];
 
 impl<'a> Observed<'a> {
     fn ends(&self, path: &Path<'a>) -> [&'a ClusterContainer; 2] {
-        [self.way.from, path.to]
+        [self.flow.from, path.to]
     }
 
     pub(super) fn sides<'p>(
