@@ -35,12 +35,12 @@ use crate::findings::Monitor;
 use crate::keys::Keys;
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
-use crate::process::{duplicate, systemd};
+use crate::process::{duplicate, print_line, systemd};
 use crate::routes::info::AgentInfo;
 use crate::routes::server::DiagnosticServer;
 use crate::settings::Settings;
 use crate::survey::Survey;
-use crate::{encryption, firewall, print_line, routes};
+use crate::{encryption, firewall, routes};
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -45,15 +45,12 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{CommandFactory as _, Parser};
 use clap_complete::Shell;
-use networkdb::GossipKey;
-use rand::SeedableRng;
-use rand::rngs::{StdRng, SysRng};
 
 use crate::commands::args::{Args, Command, NodeAction};
 use crate::commands::{
     attach, cluster, demo, engine, host, leave, network, service, status, support,
 };
-use crate::process::duplicate;
+use crate::process::{block_on, duplicate, print_error};
 
 fn main() -> ExitCode {
     // A start through /proc/self/exe names the process "exe". An error only concerns the output of `ps`.
@@ -113,18 +110,6 @@ fn dispatch(args: Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs a future to completion, without waiting for tasks that are still running afterwards.
-fn block_on<T>(main: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the runtime")?;
-    let result = runtime.block_on(main);
-    // A pending name lookup would delay a normal shutdown by seconds.
-    runtime.shutdown_background();
-    result
-}
-
 /// Writes man pages and shell completions.
 fn write_manual(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir)?;
@@ -138,7 +123,7 @@ fn write_manual(dir: &Path) -> Result<()> {
 
 /// Prints a key file.
 fn keygen() -> Result<()> {
-    let key = fresh_key()?.to_base64();
+    let key = keys::fresh_key()?.to_base64();
     let text = format!(
         "# Gossip key of a cluster, from `networkdb keygen`: copy it to every node and keep it secret.\n{key}\n"
     );
@@ -147,30 +132,4 @@ fn keygen() -> Result<()> {
         .write_all(text.as_bytes())
         .and_then(|()| stdout.flush())
         .context("cannot write the key to stdout")
-}
-
-/// Generates a key with the random number generator of the operating system.
-fn fresh_key() -> Result<GossipKey> {
-    let mut rng =
-        StdRng::try_from_rng(&mut SysRng).context("cannot read random numbers from the system")?;
-    Ok(GossipKey::generate_from(&mut rng))
-}
-
-/// Prints a line on stderr.
-fn print_error(line: &str) {
-    // The agent advises users of curl. Where it demands its socket, sudo alone does not help.
-    let line = match line.split_once("\n  sudo curl") {
-        Some((reason, rest)) if !rest.starts_with(" --unix-socket") => {
-            &format!("{reason}; run the command with sudo")
-        }
-        Some(_) | None => line,
-    };
-    // If stderr is closed, the exit code still reports the result.
-    drop(writeln!(std::io::stderr(), "networkdb: {line}"));
-}
-
-/// Prints a line on stdout.
-fn print_line(line: &str) {
-    // A node keeps running if stdout is closed.
-    drop(writeln!(std::io::stdout(), "{line}"));
 }

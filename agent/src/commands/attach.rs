@@ -20,8 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::args::{Args, AttachArgs, DetachArgs, EndpointArgs, OutputFormat, RunArgs};
 use crate::commands::user::Account;
-use crate::process::log;
-use crate::{print_error, print_line};
+use crate::process::{log, print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;

@@ -10,7 +10,7 @@ use super::args::{CheckArgs, OutputFormat};
 use super::cluster::too_old;
 use super::report::print_json;
 use crate::names::line;
-use crate::{print_error, print_line};
+use crate::process::{print_error, print_line};
 
 const EXIT_USAGE: u8 = 2;
 const EXIT_NOT_CHECKED: u8 = 3;

@@ -10,8 +10,9 @@ use serde::Serialize;
 
 use super::args::{ListArgs, OutputFormat, PsArgs};
 use super::report::{Refused, exit_code, print_json, print_table};
+use crate::directory;
 use crate::names::{line, shown};
-use crate::{directory, print_error, print_line};
+use crate::process::{print_error, print_line};
 
 /// A container with the names of its host and network.
 #[derive(Debug, Serialize)]

@@ -18,7 +18,8 @@ use overlay_sync::shim::Shim;
 use serde_json::{Value, json};
 
 use crate::commands::args::{CleanupArgs, DatapathAction, RequestArgs};
-use crate::{directory, print_line};
+use crate::directory;
+use crate::process::print_line;
 
 /// Exit code if the agent or a network could not be queried.
 const EXIT_NO_ANSWER: u8 = 3;
@@ -58,7 +59,7 @@ async fn request(args: &RequestArgs, request: Request) -> Result<ExitCode> {
         anyhow::Ok(())
     };
     if let Err(error) = asked.await {
-        crate::print_error(&agent::describe(&client, &error));
+        crate::process::print_error(&agent::describe(&client, &error));
         return Ok(ExitCode::from(EXIT_NO_ANSWER));
     }
     if args.json {
@@ -223,13 +224,13 @@ async fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
         }
         // Remove its state on the host first, for example rules for published ports.
         if let Err(error) = balancer.clear(&network) {
-            crate::print_error(&format!("network {network}: {error}"));
+            crate::process::print_error(&format!("network {network}: {error}"));
             code = ExitCode::FAILURE;
         }
         match kernel.apply(&network, &[Op::RemoveNamespace]).pop() {
             None => print_line(&format!("network {network}: removed")),
             Some(failure) => {
-                crate::print_error(&format!("network {network}: {}", failure.error));
+                crate::process::print_error(&format!("network {network}: {}", failure.error));
                 code = ExitCode::FAILURE;
             }
         }
@@ -242,7 +243,7 @@ async fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
             .and(firewall::clear())
             .and(kernel.wireguard().remove())
     {
-        crate::print_error(&error.to_string());
+        crate::process::print_error(&error.to_string());
         code = ExitCode::FAILURE;
     }
     Ok(code)

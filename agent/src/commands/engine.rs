@@ -13,7 +13,7 @@ use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
 use crate::engines::podman::service::{is_own_host, program};
 use crate::plugin::cni::config;
 use crate::plugin::{SOCKET, links};
-use crate::{print_error, print_line};
+use crate::process::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;

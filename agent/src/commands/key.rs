@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::args::{KeyAction, OutputFormat};
 use super::report::{exit_code, print_json, print_table};
-use crate::print_line;
+use crate::process::print_line;
 
 /// Runs the command.
 pub(crate) async fn run(KeyAction::Rotate(args): &KeyAction) -> Result<ExitCode> {

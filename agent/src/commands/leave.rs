@@ -8,7 +8,7 @@ use diagnostic::ClientError;
 
 use crate::commands::args::LeaveArgs;
 use crate::commands::host;
-use crate::print_line;
+use crate::process::print_line;
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;
@@ -36,7 +36,7 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
         }
         Err(ClientError::Refused(problem)) => bail!("{problem}"),
         Err(error) => {
-            crate::print_error(&agent::describe(&client, &error.into()));
+            crate::process::print_error(&agent::describe(&client, &error.into()));
             Ok(ExitCode::from(EXIT_NO_ANSWER))
         }
     }

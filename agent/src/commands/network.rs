@@ -17,7 +17,7 @@ use crate::commands::args::{
     Args, CreateNetworkArgs, NetworkAction, OutputFormat, UpdateNetworkArgs,
 };
 use crate::names::line;
-use crate::{print_error, print_line};
+use crate::process::{print_error, print_line};
 
 /// A network with its containers on all hosts.
 #[derive(Debug, Serialize)]

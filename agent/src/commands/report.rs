@@ -8,7 +8,7 @@ use diagnostic::{Client, ClientError};
 use serde::Serialize;
 
 use crate::names::line;
-use crate::{print_error, print_line};
+use crate::process::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;

@@ -20,8 +20,9 @@ use super::args::{
 };
 use super::cluster;
 use super::report::{Refused, exit_code, print_json, print_table};
+use crate::directory;
 use crate::names::{line, shown};
-use crate::{directory, print_error, print_line};
+use crate::process::{print_error, print_line};
 
 /// The services in a scope.
 struct Found {

@@ -12,8 +12,9 @@ use tokio::time::timeout;
 use super::cluster;
 use super::report::print_json;
 use crate::commands::args::{OutputFormat, StatusArgs};
+use crate::directory;
 use crate::names::line;
-use crate::{directory, print_error, print_line};
+use crate::process::{print_error, print_line};
 
 /// Time after which an agent counts as one that does not answer.
 const TIMEOUT: Duration = Duration::from_secs(20);

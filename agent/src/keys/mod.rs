@@ -16,6 +16,8 @@ use networkdb::internal::NetworkDb;
 use networkdb::internal::NodeTag;
 use networkdb::internal::keyring::KeyId;
 use networkdb::{GossipKey, Keyring};
+use rand::SeedableRng as _;
+use rand::rngs::{StdRng, SysRng};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -168,6 +170,13 @@ impl Keys {
 pub(crate) fn read(path: &Path) -> Result<Ring> {
     let name = format!("key file {}", path.display());
     Ring::parse(&read_secret(&name, path)?).context(name)
+}
+
+/// Generates a key with the random number generator of the operating system.
+pub(crate) fn fresh_key() -> Result<GossipKey> {
+    let mut rng =
+        StdRng::try_from_rng(&mut SysRng).context("cannot read random numbers from the system")?;
+    Ok(GossipKey::generate_from(&mut rng))
 }
 
 #[cfg(test)]

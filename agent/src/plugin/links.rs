@@ -37,7 +37,7 @@ pub(crate) fn remove_for_podman() -> Result<()> {
 pub(super) fn add_for_cni() -> Result<()> {
     for dir in CNI[1..].iter().map(Path::new).filter(|it| it.exists()) {
         // Some systems have a read-only /usr.
-        add(dir).unwrap_or_else(|error| crate::print_error(&format!("{error:#}")));
+        add(dir).unwrap_or_else(|error| crate::process::print_error(&format!("{error:#}")));
     }
     add(CNI[0].as_ref())
 }

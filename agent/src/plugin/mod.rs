@@ -70,7 +70,7 @@ pub(crate) fn run() -> Option<ExitCode> {
     };
     let (Ok(json) | Err(json)) = &answer;
     if !json.is_null() {
-        crate::print_line(&json.to_string());
+        crate::process::print_line(&json.to_string());
     }
     Some(answer.map_or(ExitCode::FAILURE, |_| ExitCode::SUCCESS))
 }

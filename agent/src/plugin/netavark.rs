@@ -132,7 +132,7 @@ async fn define(
     created
         .warnings
         .iter()
-        .for_each(|it| crate::print_error(it));
+        .for_each(|it| crate::process::print_error(it));
     (options.ranges, options.gateways, options.encrypted) =
         (created.ip_ranges, created.gateways, created.encrypted);
     let defined = created.definition;

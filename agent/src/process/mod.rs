@@ -1,4 +1,4 @@
-//! Log, signals and service manager of this process.
+//! Output, log, runtime, signals and service manager of this process.
 
 pub(crate) mod duplicate;
 pub(crate) mod heap;
@@ -7,7 +7,10 @@ pub(crate) mod recent;
 pub(crate) mod signals;
 pub(crate) mod systemd;
 
+use std::io::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result};
 
 /// Returns the time for which a periodic task waits, so that all of them wake together.
 #[expect(
@@ -17,4 +20,35 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub(crate) fn until_tick(period: Duration) -> Duration {
     let unix = SystemTime::now().duration_since(UNIX_EPOCH);
     overlay_sync::pace::until_beat(unix.unwrap_or_default(), period)
+}
+
+/// Runs a future to completion, without waiting for tasks that are still running afterwards.
+pub(crate) fn block_on<T>(main: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    let result = runtime.block_on(main);
+    // A pending name lookup would delay a normal shutdown by seconds.
+    runtime.shutdown_background();
+    result
+}
+
+/// Prints a line on stderr.
+pub(crate) fn print_error(line: &str) {
+    // The agent advises users of curl. Where it demands its socket, sudo alone does not help.
+    let line = match line.split_once("\n  sudo curl") {
+        Some((reason, rest)) if !rest.starts_with(" --unix-socket") => {
+            &format!("{reason}; run the command with sudo")
+        }
+        Some(_) | None => line,
+    };
+    // If stderr is closed, the exit code still reports the result.
+    drop(writeln!(std::io::stderr(), "networkdb: {line}"));
+}
+
+/// Prints a line on stdout.
+pub(crate) fn print_line(line: &str) {
+    // A node keeps running if stdout is closed.
+    drop(writeln!(std::io::stdout(), "{line}"));
 }

@@ -10,7 +10,7 @@ use networkdb::internal::node::NetworkDb;
 use tracing::{info, warn};
 
 use crate::commands::args::{AgentArgs, DiagnosticChanges};
-use crate::print_line;
+use crate::process::print_line;
 use crate::settings::secret::read_secret;
 
 /// Address, access rules and TLS settings of a diagnostic server.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::commands::args::HelloArgs;
-use crate::print_line;
+use crate::process::print_line;
 use crate::settings::system_hostname;
 
 /// Port of the server.

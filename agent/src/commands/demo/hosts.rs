@@ -28,8 +28,8 @@ use tokio::time::timeout;
 
 use super::now;
 use crate::commands::args::{DemoArgs, LogFormat, LogLevel};
-use crate::print_line;
 use crate::process::log::Log;
+use crate::process::print_line;
 use crate::process::signals::Signals;
 
 /// Files of the demo. They exist in memory and for its processes only.

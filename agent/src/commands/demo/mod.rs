@@ -25,7 +25,7 @@ use tokio::time::timeout;
 pub(crate) use self::hello::hello;
 use crate::commands::args::{DemoArgs, DemoStage};
 use crate::process::signals::Signals;
-use crate::{block_on, print_error};
+use crate::process::{block_on, print_error};
 
 /// Time limit for the hosts to end.
 const LEAVE_WAIT: Duration = Duration::from_millis(300);

@@ -11,7 +11,7 @@ use diagnostic::api::Node;
 use ipnet::IpNet;
 
 use super::Home;
-use crate::{print_error, print_line};
+use crate::process::{print_error, print_line};
 
 /// Addresses that the Internet does not route: those of RFC 1918, 3927, 4193, 4291 and 6598.
 const PRIVATE: [&str; 8] = [

@@ -15,9 +15,10 @@ use super::token::JoinToken;
 use crate::address::Stored;
 use crate::commands::args::AgentArgs;
 use crate::datapath::WIREGUARD_PORT;
-use crate::keys::{self, Ring};
+use crate::keys::{self, Ring, fresh_key};
 use crate::private_file::{sync_parent, write_private};
-use crate::{fresh_key, print_error, settings};
+use crate::process::print_error;
+use crate::settings;
 
 const HOME: &str = "/var/lib/networkdb";
 

@@ -22,7 +22,7 @@ use self::home::Home;
 pub(crate) use self::service::installed_program;
 use self::token::JoinToken;
 pub(crate) use self::up::up;
-use crate::print_line;
+use crate::process::print_line;
 
 /// Members in a token. One that is up suffices.
 const MEMBERS_MAX: usize = 4;

@@ -16,7 +16,8 @@ use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Home;
-use crate::{print_error, private_file};
+use crate::private_file;
+use crate::process::print_error;
 
 /// Exists while systemd runs.
 const SYSTEMD: &str = "/run/systemd/system";

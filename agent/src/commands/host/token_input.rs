@@ -11,7 +11,7 @@ use rustix::process::geteuid;
 
 use super::token::JoinToken;
 use crate::commands::args::UpArgs;
-use crate::print_error;
+use crate::process::print_error;
 
 /// Limit on the text in which a token is read.
 const INPUT_MAX: u64 = 16 * 1_024;

@@ -22,7 +22,7 @@ use crate::address::{Address, Choice, HostView, Stored, no_address};
 use crate::commands::args::UpArgs;
 use crate::engines::podman;
 use crate::plugin::links;
-use crate::{print_error, print_line};
+use crate::process::{print_error, print_line};
 
 /// Longest wait for the agent to start, and then for another member.
 const START_MAX: Duration = Duration::from_secs(20);

@@ -21,10 +21,11 @@ use networkdb::internal::input::SmallFile;
 use time::OffsetDateTime;
 
 use crate::commands::args::SupportArgs;
+use crate::names;
+use crate::process::print_line;
 use crate::process::signals::Signals;
 use crate::routes::info::PublicSettings;
 use crate::settings::{read_config, system_hostname};
-use crate::{names, print_line};
 use archive::{Archive, Piece};
 use collect::Collector;
 use command::{CommandResult, Outcome, Spec};
