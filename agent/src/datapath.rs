@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::address::OwnAddress;
-use crate::commands::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
 use crate::findings::DataPathSource;
+use crate::settings::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
 use crate::shim::Supervisor;
 
 /// Default UDP port of VXLAN (RFC 7348, section 5).

@@ -1,11 +1,12 @@
-//! Replaces files so that a power cut leaves the old content or the new one, and the new one after a success.
+//! Reads and writes private files. A power cut leaves the old content or the new one, and the new one after a success.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
+use networkdb::internal::input::{SmallFile, shell_word};
 use rustix::process::geteuid;
 
 /// Writes a file that only the owner of its directory can read, as a whole or not at all.
@@ -44,4 +45,24 @@ pub(crate) fn replace(new: &Path, path: &Path) -> io::Result<()> {
 pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+/// Reads a file of keys or tokens; refuses one that other users may access.
+pub(crate) fn read_secret(name: &str, path: &Path) -> Result<String> {
+    let unreadable = || format!("cannot read {name}");
+    let file = SmallFile::open(path).with_context(unreadable)?;
+    let (mode, kind) = (
+        file.metadata().permissions().mode(),
+        file.metadata().file_type(),
+    );
+    let text = file.text_lossy().with_context(unreadable)?;
+    if mode & 0o077 != 0 {
+        let (mode, path) = (mode & 0o777, shell_word(&path.to_string_lossy()));
+        let advice = match kind.is_file() {
+            true => format!("run `chmod 600 {path}`"),
+            false => "use a regular file with the mode 0600".to_owned(),
+        };
+        bail!("{name} is accessible to other users (mode {mode:04o}): {advice}");
+    }
+    Ok(text)
 }

@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::choice::Address;
-use crate::private_file::write_private;
-use crate::settings::secret::read_secret;
+use crate::private_file::{read_secret, write_private};
 
 /// Content of the file.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]

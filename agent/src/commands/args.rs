@@ -1,6 +1,5 @@
 //! Commands and flags, with defaults and units.
 
-mod agent;
 mod cluster;
 mod containers;
 mod host;
@@ -13,9 +12,6 @@ use clap::{Parser, Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use networkdb::{NetworkId, NodeName};
 
-pub(crate) use self::agent::{
-    AgentArgs, Compat, DiagnosticChanges, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
-};
 pub(crate) use self::cluster::{CheckArgs, ListArgs, NodeAction, NodeArgs, PsArgs};
 pub(crate) use self::containers::{
     AttachArgs, CniArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RemoveEngineArgs,
@@ -28,6 +24,7 @@ pub(crate) use self::networks::{
 pub(crate) use self::services::{
     CreateServiceArgs, Mode, Ports, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
 };
+use crate::settings::args::AgentArgs;
 
 /// Connects containers on many hosts, without a server to run. Shows a demo if no command is given.
 #[derive(Debug, Parser)]

@@ -27,8 +27,7 @@ use tracing::info;
 use self::ring::Rank;
 pub(crate) use self::ring::Ring;
 pub(crate) use self::rotation::rotate;
-use crate::private_file::write_private;
-use crate::settings::secret::read_secret;
+use crate::private_file::{read_secret, write_private};
 
 /// Pause between two looks for the proofs of the other hosts, and their number.
 const PAUSE: Duration = Duration::from_millis(20);

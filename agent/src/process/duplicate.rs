@@ -8,7 +8,7 @@ use networkdb::StopReason;
 use networkdb::internal::input::shell_word;
 use networkdb::internal::node::NetworkDb;
 
-use crate::commands::args::AgentArgs;
+use crate::settings::args::AgentArgs;
 use crate::settings::read_config;
 
 /// Replaces an error by the reason for which the node has stopped, if it has.

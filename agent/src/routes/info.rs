@@ -15,10 +15,10 @@ use overlay_sync::NetworkConfig;
 use serde::Serialize;
 
 use crate::address::Wanted;
-use crate::commands::args::{
+use crate::process::recent::Recent;
+use crate::settings::args::{
     AgentArgs, Compat, DiagnosticChanges, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
 };
-use crate::process::recent::Recent;
 use crate::settings::memory::MemoryMax;
 use crate::settings::values::TimeSpan;
 
@@ -196,16 +196,14 @@ impl AgentInfo {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
+    use clap::{Args as _, Command};
 
     use super::*;
-    use crate::commands::args::Args;
 
     #[test]
     fn every_agent_flag_is_shown_under_its_name() {
         let shown = serde_json::to_value(PublicSettings::of(&AgentArgs::default())).unwrap();
-        let mut command = Args::command();
-        let agent = command.find_subcommand_mut("agent").unwrap();
+        let agent = AgentArgs::augment_args(Command::new("agent"));
         for flag in agent.get_arguments().filter_map(|arg| arg.get_long()) {
             // The port is part of the address.
             if !["network-diagnostic-port", "help"].contains(&flag) {

@@ -9,9 +9,9 @@ use diagnostic::{Access, Extras, Running, Server, Tls, TlsFiles, Tokens, UnixSoc
 use networkdb::internal::node::NetworkDb;
 use tracing::{info, warn};
 
-use crate::commands::args::{AgentArgs, DiagnosticChanges};
+use crate::private_file::read_secret;
 use crate::process::print_line;
-use crate::settings::secret::read_secret;
+use crate::settings::args::{AgentArgs, DiagnosticChanges};
 
 /// Address, access rules and TLS settings of a diagnostic server.
 #[derive(Clone, Debug)]

@@ -6,8 +6,8 @@ use clap::{Subcommand, ValueEnum as _};
 use diagnostic::flags::ServerArgs;
 
 use super::OutputFormat;
-use super::agent::DiagnosticChanges;
 use crate::address::Wanted;
+use crate::settings::args::DiagnosticChanges;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct UpArgs {

@@ -13,13 +13,14 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::now;
-use crate::commands::args::{DemoArgs, LogFormat, LogLevel};
+use crate::commands::args::DemoArgs;
 use crate::keys::fresh_key;
 use crate::process::log::Log;
 use crate::process::print_line;
 use crate::process::signals::Signals;
 use crate::routes::server;
 use crate::routes::server::ServerSettings;
+use crate::settings::args::{LogFormat, LogLevel};
 
 /// Longest time to wait until all nodes know each other before the first writes.
 const READY_WAIT: Duration = Duration::from_secs(5);

@@ -27,10 +27,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::now;
-use crate::commands::args::{DemoArgs, LogFormat, LogLevel};
+use crate::commands::args::DemoArgs;
 use crate::process::log::Log;
 use crate::process::print_line;
 use crate::process::signals::Signals;
+use crate::settings::args::{LogFormat, LogLevel};
 
 /// Files of the demo. They exist in memory and for its processes only.
 pub(super) const DIR: &str = "/tmp";

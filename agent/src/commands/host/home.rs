@@ -13,12 +13,12 @@ use serde_json::{Map, Value, json};
 use super::service;
 use super::token::JoinToken;
 use crate::address::Stored;
-use crate::commands::args::AgentArgs;
 use crate::datapath::WIREGUARD_PORT;
 use crate::keys::{self, Ring, fresh_key};
 use crate::private_file::{sync_parent, write_private};
 use crate::process::print_error;
 use crate::settings;
+use crate::settings::args::AgentArgs;
 
 const HOME: &str = "/var/lib/networkdb";
 

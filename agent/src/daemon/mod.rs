@@ -3,6 +3,8 @@
 //! The order is node, data path, definitions, addresses, controller, engines. Routes and findings do not wait for the last three.
 //! If a [lasting task](tasks) panics, the agent ends with its name, so that its service manager starts it again.
 
+mod settings;
+
 use std::os::unix::process::CommandExt as _;
 use std::pin::pin;
 use std::process::Command;
@@ -25,8 +27,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
+use self::settings::Settings;
 use crate::address::OwnAddress;
-use crate::commands::args::AgentArgs;
 use crate::containers::{HostEndpoints, Started};
 use crate::datapath::RunningDataPath;
 use crate::engines::docker::Docker;
@@ -38,7 +40,7 @@ use crate::process::signals::{SignalAction, Signals};
 use crate::process::{duplicate, print_line, systemd};
 use crate::routes::info::AgentInfo;
 use crate::routes::server::DiagnosticServer;
-use crate::settings::Settings;
+use crate::settings::args::AgentArgs;
 use crate::survey::Survey;
 use crate::{encryption, firewall, routes};
 

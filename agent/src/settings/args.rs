@@ -1,6 +1,6 @@
 //! Flags of `networkdb agent`, which are also the keys of its config file.
 //!
-//! A field that was not given is empty; `settings` applies the default.
+//! A field that was not given is empty; its reader applies the default.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,9 +14,9 @@ use overlay_sync::NetworkConfig;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::memory::MemoryMax;
+use super::values::TimeSpan;
 use crate::address::Wanted;
-use crate::settings::memory::MemoryMax;
-use crate::settings::values::TimeSpan;
 
 /// Flags of `networkdb agent`. All except `config` are also keys of its config file.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
