@@ -10,9 +10,9 @@ use diagnostic::{Client, ClientError, ServerAddr};
 
 use super::host::check_root;
 use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
+use crate::engines::plugged::SOCKET;
 use crate::engines::podman::service::{is_own_host, program};
-use crate::plugin::cni::config;
-use crate::plugin::{SOCKET, links};
+use crate::engines::{cni, links};
 use crate::process::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
@@ -85,7 +85,7 @@ async fn remove(client: &Client, args: &RemoveEngineArgs) -> Result<()> {
     let is_for_cni = engine
         .as_ref()
         .is_none_or(|it| it == PluginEngine::Cni.name());
-    if is_for_cni && args.server.agent.is_none() && is_own_host() && config::remove(None)? > 0 {
+    if is_for_cni && args.server.agent.is_none() && is_own_host() && cni::remove(None)? > 0 {
         print_line("The CNI configurations are removed. `networkdb engine cni` writes them again.");
     } else if engine.as_deref() == Some("cni") {
         print_line("No CNI configuration was removed.");
@@ -105,7 +105,7 @@ async fn remove(client: &Client, args: &RemoveEngineArgs) -> Result<()> {
 /// Removes the files that make engines call this program, after the host has left.
 pub(super) fn remove_plugins() -> Result<()> {
     if is_own_host() {
-        config::remove(None)?;
+        cni::remove(None)?;
     }
     links::remove_for_podman()
 }
@@ -113,7 +113,7 @@ pub(super) fn remove_plugins() -> Result<()> {
 async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
     let network = args.network.as_str();
     if args.print {
-        print_line(config::text(network).trim_end());
+        print_line(cni::text(network).trim_end());
         return Ok(());
     }
     check_root(&format!("engine cni {network}"))?;
@@ -126,14 +126,14 @@ async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
             bail!("container {} uses the network", user.endpoint.name);
         }
         ensure!(
-            config::remove(Some(network))? > 0,
+            cni::remove(Some(network))? > 0,
             "there is no CNI configuration of ours for {network}"
         );
         print_line(&format!("The CNI configuration of {network} is removed."));
         return Ok(());
     }
     let found = agent::call(client, &NetworkDetails::get(network)).await?;
-    let (file, is_first) = config::write(found.definition.name.as_str(), args.default)?;
+    let (file, is_first) = cni::write(found.definition.name.as_str(), args.default)?;
     let effect = match is_first {
         true => "It is the default network of containerd and of a kubelet.",
         false => "The default network is unchanged.",

@@ -20,9 +20,15 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::sleep;
 use tracing::{debug, info};
 
+use super::cni;
 use super::podman::Podman;
-use crate::plugin::{self, cni};
 use crate::process::until_tick;
+
+/// Socket of the agent.
+pub(crate) const SOCKET: &str = "/run/networkdb/networkdb.sock";
+
+/// Start of the error without an agent. It shows in the state of a container that could not start.
+pub(crate) const NO_AGENT: &str = "the networkdb agent of this host does not answer";
 
 /// Directory of the notes.
 const NOTES: &str = "/run/networkdb/unplugged";
@@ -78,7 +84,7 @@ impl Plugged {
         definitions: &Definitions,
         socket: Option<&Path>,
     ) -> Self {
-        let is_reached = socket == Some(plugin::SOCKET.as_ref());
+        let is_reached = socket == Some(SOCKET.as_ref());
         Self {
             podman: Podman::new(controller, definitions, is_reached),
             controller: controller.clone(),
@@ -179,7 +185,7 @@ impl Plugged {
 
     /// Returns the state of CNI, `None` if this host has neither a configuration nor a container for it.
     pub(crate) fn status_of_cni(&self) -> Option<Status> {
-        let networks = cni::config::written().map_or(0, |files| files.len());
+        let networks = cni::written().map_or(0, |files| files.len());
         let endpoints = self.endpoints(PluginEngine::Cni).len();
         (self.is_reached && networks + endpoints > 0).then(|| Status {
             name: PluginEngine::Cni.name().to_owned(),

@@ -2,8 +2,7 @@
 //!
 //! The engine starts it for each interface of a container. It translates the request for the agent, which decides.
 
-pub(crate) mod cni;
-pub(crate) mod links;
+mod cni;
 pub(crate) mod netavark;
 
 use std::io::{self, IsTerminal as _, Read as _};
@@ -20,13 +19,7 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::Builder;
 use tokio::time::{sleep, timeout};
 
-use crate::engines::plugged::Note;
-
-/// Socket of the agent.
-pub(crate) const SOCKET: &str = "/run/networkdb/networkdb.sock";
-
-/// Start of the error without an agent. It shows in the state of a container that could not start.
-pub(crate) const NO_AGENT: &str = "the networkdb agent of this host does not answer";
+use crate::engines::plugged::{NO_AGENT, Note, SOCKET};
 
 /// Limit on a request, in bytes.
 const REQUEST_MAX: u64 = 1 << 20;

@@ -2,6 +2,7 @@
 
 pub(crate) mod duplicate;
 pub(crate) mod heap;
+pub(crate) mod install;
 pub(crate) mod log;
 pub(crate) mod recent;
 pub(crate) mod signals;

@@ -19,7 +19,6 @@ use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
 use self::home::Home;
-pub(crate) use self::service::installed_program;
 use self::token::JoinToken;
 pub(crate) use self::up::up;
 use crate::process::print_line;

@@ -1,11 +1,10 @@
 //! Runs the agent as a service: a unit where systemd runs, else a background process.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
@@ -17,13 +16,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Home;
 use crate::private_file;
+use crate::process::install::{AGENT_UNIT, DIR, install_program, is_written};
 use crate::process::print_error;
 
 /// Exists while systemd runs.
 const SYSTEMD: &str = "/run/systemd/system";
-
-/// Unit of the agent.
-const AGENT_UNIT: &str = "networkdb.service";
 
 /// The units. The Debian package has the same. Sockets start all services but that of the agent.
 const UNITS: [(&str, &str); 8] = [
@@ -61,20 +58,11 @@ const UNITS: [(&str, &str); 8] = [
     ),
 ];
 
-/// Directory of the units that this program writes.
-const DIR: &str = "/etc/systemd/system";
-
 /// Directories of the units of packages.
 const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// User of the agent, in the format of systemd-sysusers.
 const USER: &str = include_str!("../../../systemd/networkdb.conf");
-
-/// Directories in which systemd finds programs after each start of the machine.
-const PROGRAMS: [&str; 3] = ["/usr/bin", "/usr/local/bin", "/usr/sbin"];
-
-/// Path of the program if it was started from another directory.
-const PROGRAM: &str = "/usr/local/bin/networkdb";
 
 /// Longest wait for the agent to end. It then gives up what it waits for.
 const END_MAX: Duration = Duration::from_secs(20);
@@ -267,11 +255,6 @@ fn is_packaged() -> bool {
     dirs.any(|dir| Path::new(dir).join(AGENT_UNIT).exists())
 }
 
-/// Returns true if this program has written the units.
-fn is_written() -> bool {
-    Path::new(DIR).join(AGENT_UNIT).exists()
-}
-
 /// Removes a file if it exists.
 pub(super) fn remove_file(path: &Path) -> Result<()> {
     match fs::remove_file(path) {
@@ -293,37 +276,6 @@ fn agent_process(home: &Home) -> Result<Option<Pid>> {
 
 fn is_absent(error: &io::Error) -> bool {
     [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind())
-}
-
-/// Returns the path of this program, or of the copy that its units run.
-pub(crate) fn installed_program() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find this program")?;
-    Ok(if !is_installed(&own) && is_written() {
-        PROGRAM.into()
-    } else {
-        own
-    })
-}
-
-fn is_installed(program: &Path) -> bool {
-    PROGRAMS
-        .iter()
-        .any(|dir| program.parent() == Some(dir.as_ref()))
-}
-
-/// Returns the path under which systemd finds this program. Copies it there if necessary.
-fn install_program() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find this program")?;
-    if is_installed(&own) {
-        return Ok(own);
-    }
-    let new = Path::new(PROGRAM).with_extension("new");
-    // The user of the agent must be able to run it, whatever the umask of the build was.
-    let copied = fs::copy(&own, &new)
-        .and_then(|_| fs::set_permissions(&new, Permissions::from_mode(0o755)))
-        .and_then(|()| private_file::replace(&new, PROGRAM.as_ref()));
-    copied.with_context(|| format!("cannot copy this program to {PROGRAM}"))?;
-    Ok(PROGRAM.into())
 }
 
 fn run(program: &str, args: &[&str]) -> Result<()> {

@@ -20,8 +20,7 @@ use super::token::JoinToken;
 use super::{check_root, encryption, print_token, token_input};
 use crate::address::{Address, Choice, HostView, Stored, no_address};
 use crate::commands::args::UpArgs;
-use crate::engines::podman;
-use crate::plugin::links;
+use crate::engines::{links, podman};
 use crate::process::{print_error, print_line};
 
 /// Longest wait for the agent to start, and then for another member.

@@ -10,7 +10,7 @@ use libnetwork::{NetworkDefinition, Networks};
 use serde::Deserialize;
 
 use super::network::{DRIVER, Network, PortMapping, or_default};
-use crate::plugin::NO_AGENT;
+use crate::engines::plugged::NO_AGENT;
 
 /// Id of Podman's default network, whatever its name is.
 const DEFAULT_NETWORK: &str = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9";

@@ -4,9 +4,7 @@
 //! |---|---|
 //! | `request` | reads the environment and the configuration, and writes the result |
 //! | `containerd` | finds the name and the labels of a container of `ctr` or `nerdctl` |
-//! | `config` | writes the files that make a runtime call the plugin |
 
-pub(crate) mod config;
 mod containerd;
 mod request;
 
@@ -20,13 +18,13 @@ use super::{
     ANSWER_MAX, Failure, WORK_MAX, await_agent, block_on, call, parse, read_input, require_root,
     unplug,
 };
+use crate::engines::cni::NEWEST;
 use crate::engines::plugged::Note;
 
 const ENGINE: PluginEngine = PluginEngine::Cni;
 
 /// Versions of the specification that the plugin follows, oldest first.
 const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", NEWEST];
-pub(crate) const NEWEST: &str = "1.1.0";
 
 /// Codes of errors. Those from 100 on are our own.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

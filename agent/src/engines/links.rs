@@ -7,9 +7,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-use crate::commands::host::installed_program;
-use crate::engines::podman::network::DRIVER;
-use crate::engines::podman::service::{PLUGINS, is_own_host};
+use super::podman::network::DRIVER;
+use super::podman::service::{PLUGINS, is_own_host};
+use crate::process::install::installed_program;
 
 /// Name of each link.
 pub(crate) const NAME: &str = DRIVER;

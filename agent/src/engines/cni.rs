@@ -1,4 +1,4 @@
-//! The files that make a runtime call the plugin.
+//! The files that make a runtime of CNI call the plugin.
 //!
 //! containerd and the kubelet give each container the network of the first file. So our file is the first one only on request.
 
@@ -11,8 +11,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
-use crate::plugin::links;
+use super::links;
 use crate::private_file;
+
+/// Newest version of the specification that the plugin follows.
+pub(crate) const NEWEST: &str = "1.1.0";
 
 /// Directory of the configurations.
 const DIR: &str = "/etc/cni/net.d";
@@ -29,7 +32,7 @@ pub(crate) fn text(network: &str) -> String {
     let config = json!({
         // Runtimes that know only 1.0.0 fail with a newer version here. The others take the newest of the list.
         "cniVersion": "1.0.0",
-        "cniVersions": ["0.4.0", "1.0.0", super::NEWEST],
+        "cniVersions": ["0.4.0", "1.0.0", NEWEST],
         "name": network,
         "plugins": [{
             "type": links::NAME,
