@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::address::OwnAddress;
-use crate::findings::DataPathSource;
+use crate::parts::DataPathParts;
 use crate::settings::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
 use crate::shim::Supervisor;
 
@@ -58,7 +58,7 @@ pub(crate) struct DataPathSettings {
 /// The running data path of an agent.
 #[derive(Debug)]
 pub(crate) struct RunningDataPath {
-    source: DataPathSource,
+    pub(crate) parts: DataPathParts,
     /// The shim, until [`take_shim`](Self::take_shim) is called.
     shim: Option<HeldByShim>,
     /// Probes the shim while it exists.
@@ -246,7 +246,7 @@ impl DataPathSettings {
         }
         info!(%local, port = self.port, "data path started");
         let supervisor = Supervisor::start(shim.0.clone());
-        let source = DataPathSource {
+        let parts = DataPathParts {
             path,
             firewall,
             wireguard,
@@ -256,7 +256,7 @@ impl DataPathSettings {
             port: self.port,
         };
         Ok(RunningDataPath {
-            source,
+            parts,
             shim: Some(shim),
             supervisor,
             running,
@@ -265,11 +265,6 @@ impl DataPathSettings {
 }
 
 impl RunningDataPath {
-    /// Returns the source of findings about the data path.
-    pub(crate) fn source(&self) -> DataPathSource {
-        self.source.clone()
-    }
-
     /// Returns the shim for the names of containers.
     pub(crate) fn take_shim(&mut self) -> Option<HeldByShim> {
         self.shim.take()
@@ -277,21 +272,21 @@ impl RunningDataPath {
 
     /// Passes the cluster's services and the layouts of its networks to the data path, now and after each change.
     pub(crate) fn follow(&self, definitions: &Definitions) {
-        let (path, definitions) = (self.source.path.clone(), definitions.clone());
+        let (path, definitions) = (self.parts.path.clone(), definitions.clone());
         tasks::spawn(
             "service-definitions",
             definitions.clone().serve_balancer(path.clone()),
         );
         tasks::spawn(
             "network-layouts",
-            definitions.serve_data_path(path, self.source.port),
+            definitions.serve_data_path(path, self.parts.port),
         );
     }
 
     /// Applies the network layouts of a reload. Returns an error if one of them is refused; the others are applied.
     pub(crate) async fn reload(&self, settings: &DataPathSettings) -> Result<()> {
         let refused = self
-            .source
+            .parts
             .path
             .set_configs(settings.configs.clone())
             .await?;
@@ -308,7 +303,7 @@ impl RunningDataPath {
     /// Stops the thread and leaves the kernel state in place.
     pub(crate) async fn stop(self) {
         drop(self.supervisor);
-        self.source.path.stop(self.running).await;
+        self.parts.path.stop(self.running).await;
         info!(
             "data path stopped; its kernel state stays in place until `networkdb datapath cleanup`"
         );

@@ -9,6 +9,7 @@ use agent::api::hosts::Hosts;
 use agent::api::networks::NetworkList;
 use diagnostic::Client;
 use libnetwork::Networks;
+use networkdb::NodeId;
 use parking_lot::RwLock;
 
 use crate::names::shown;
@@ -16,6 +17,9 @@ use crate::names::shown;
 /// Lengths of the ids that we generate: of nodes, and of networks and endpoints.
 const NODE_DIGITS: usize = 12;
 const OBJECT_DIGITS: usize = 32;
+
+/// Limit on the hosts that an error names.
+const NAMED_MAX: usize = 5;
 
 /// An id after one of these texts is meant as an id, or is part of a path.
 const KEEP_AFTER: [&str; 4] = ["(", "/", "id ", "id="];
@@ -181,6 +185,18 @@ fn unique(names: Vec<(String, String)>) -> BTreeMap<String, String> {
         (id, name)
     });
     named.collect()
+}
+
+/// Names hosts with a reason each; `None` if there are none.
+pub(crate) fn list_hosts(hosts: &[(&NodeId, String)]) -> Option<String> {
+    let directory = current();
+    let named = hosts.iter().take(NAMED_MAX);
+    let named = named.map(|(node, reason)| format!("{} ({reason})", directory.host(node.as_str())));
+    let named = named.collect::<Vec<_>>().join(", ");
+    match hosts.len().saturating_sub(NAMED_MAX) {
+        0 => (!hosts.is_empty()).then_some(named),
+        more => Some(format!("{named} and {more} more")),
+    }
 }
 
 #[cfg(test)]

@@ -10,8 +10,7 @@ use networkdb::internal::node::{Closed, MemberState, WatchFilter};
 use overlay_sync::kernel::firewall::Members;
 use tokio::time::sleep;
 
-use crate::containers::HostEndpoints;
-use crate::findings::DataPathSource;
+use crate::parts::{DataPathParts, Parts};
 use crate::process::until_tick;
 
 /// Interval between two looks at the live members, besides those after an event. No event reports a new address.
@@ -24,20 +23,20 @@ const LOOKS: u32 = 2;
 const START_LOOKS: u32 = 10;
 
 /// Keeps the rules until the node stops. An agent without a data path has none.
-pub(crate) async fn run(host: HostEndpoints, source: Option<DataPathSource>) {
-    let Some(source) = source else {
+pub(crate) async fn run(parts: Parts) {
+    let Some(data_path) = &parts.data_path else {
         return;
     };
     tokio::select! {
-        () = source.firewall.run() => {}
-        _ = follow(&host.db, &host.definitions, &source) => {}
+        () = data_path.firewall.run() => {}
+        _ = follow(&parts.db, &parts.definitions, data_path) => {}
     }
 }
 
 async fn follow(
     db: &NetworkDb,
     definitions: &Definitions,
-    source: &DataPathSource,
+    data_path: &DataPathParts,
 ) -> Result<(), Closed> {
     let mut networks = definitions.watch_networks().await?;
     let only_members = WatchFilter {
@@ -47,7 +46,7 @@ async fn follow(
     };
     let mut events = db.watch(only_members).await?;
     let (mut members, mut live) = (Members::default(), Vec::new());
-    set_networks(&mut members, definitions, source);
+    set_networks(&mut members, definitions, data_path);
     let mut looks = 0_u32;
     loop {
         let peers = db.cluster_peers();
@@ -68,27 +67,30 @@ async fn follow(
                 let hosts = definitions.hosts().await?;
                 members.is_complete = hosts.iter().all(|host| host.address.is_some());
             }
-            source.firewall.set_members(members.clone());
+            data_path.firewall.set_members(members.clone());
         }
         tokio::select! {
             () = sleep(until_tick(PERIOD)) => looks = looks.wrapping_add(1),
             event = events.next() => drop(event.ok_or(Closed)?),
             changed = networks.changed() => {
                 changed?;
-                set_networks(&mut members, definitions, source);
-                source.firewall.set_members(members.clone());
+                set_networks(&mut members, definitions, data_path);
+                data_path.firewall.set_members(members.clone());
             }
         }
     }
 }
 
-fn set_networks(members: &mut Members, definitions: &Definitions, source: &DataPathSource) {
+fn set_networks(members: &mut Members, definitions: &Definitions, data_path: &DataPathParts) {
     let networks = definitions.known_networks();
     let layouts = networks.iter().filter_map(|network| network.config().ok());
     let segments = layouts.flat_map(|layout| layout.segments);
-    members.segments = segments.map(|segment| (source.port, segment.vni)).collect();
+    members.segments = segments
+        .map(|segment| (data_path.port, segment.vni))
+        .collect();
     let has_encrypted = networks.iter().any(|it| it.is_encrypted());
-    members.wireguard = has_encrypted.then(|| (source.path.local(), source.wireguard_port).into());
+    members.wireguard =
+        has_encrypted.then(|| (data_path.path.local(), data_path.wireguard_port).into());
     // Containers of other networks may need the routes that a network hides.
     let encrypted = networks
         .iter()

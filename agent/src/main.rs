@@ -2,24 +2,26 @@
 //!
 //! This crate only connects the others. Exit codes: 0 success, 1 failure, 2 wrong usage, 3 check not possible.
 //!
+//! A module imports only those after it in this table; `cargo xtask tidy` rejects a cycle.
+//!
 //! | module | |
 //! |---|---|
+//! | `commands`, `plugin` | clients of the API: the command line; this program as a plugin of Podman and CNI |
 //! | `daemon` | starts, supervises and stops the parts of an agent |
-//! | `address` | selects the address of the host, and follows it |
-//! | `commands` | the command line and the other subcommands |
 //! | `routes` | the HTTP API and the metrics |
-//! | `engines`, `plugin` | Docker, Podman and CNI in the agent; this program as their plugin |
+//! | `check`, `survey`, `rotation` | ask many hosts: trace a path, describe the cluster, replace the gossip key |
+//! | `rpc` | requests between hosts, and the answers of this one |
 //! | `findings` | what `networkdb status` reports |
-//! | `survey`, `check`, `directory` | ask all hosts; follow the way between two containers; names for ids |
-//! | `datapath`, `containers`, `shim` | the parts that connect containers |
-//! | `encryption`, `keys` | encrypted networks; the gossip keys and their rotation |
-//! | `settings`, `process` | flags and files; log, signals and systemd |
+//! | `datapath`, `firewall`, `encryption` | run the data path, the rules of the host and WireGuard |
+//! | `parts` | the handle of a running agent |
+//! | `shim`, `engines`, `keys` | the second process; Docker, Podman and CNI; the gossip keys |
+//! | `process`, `settings`, `address` | output, log, signals and systemd; flags and config file; the address of the host |
+//! | `directory`, `names`, `private_file`, `compat` | names for ids; quoting; files with secrets; released metric names |
 
 mod address;
 mod check;
 mod commands;
 mod compat;
-mod containers;
 mod daemon;
 mod datapath;
 mod directory;
@@ -29,10 +31,13 @@ mod findings;
 mod firewall;
 mod keys;
 mod names;
+mod parts;
 mod plugin;
 mod private_file;
 mod process;
+mod rotation;
 mod routes;
+mod rpc;
 mod settings;
 mod shim;
 mod survey;

@@ -9,9 +9,9 @@ use overlay_sync::record::Protocol;
 
 use super::judge::remedy::by_engine;
 use super::judge::{failed, listed};
-use super::probe::Side;
 use crate::directory;
 use crate::names::{line, shown};
+use crate::rpc::probe::Side;
 
 /// Longest text of one end, in bytes.
 const TEXT_MAX: usize = 1_024;

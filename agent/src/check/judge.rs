@@ -14,10 +14,10 @@ use agent::api::cluster::{Cluster, ClusterContainer, Health};
 use overlay_sync::record::Protocol;
 
 use super::ends::Flow;
-use super::packets::Received;
-use super::probe::{Connected, Frontend, Resolved, Side};
 use crate::findings::Located;
 use crate::names::{line, shown};
+use crate::rpc::packets::Received;
+use crate::rpc::probe::{Connected, Frontend, Resolved, Side};
 
 /// Largest number of items that a text lists.
 const LISTED_MAX: usize = 8;

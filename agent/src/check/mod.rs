@@ -1,12 +1,10 @@
 //! Follows the path from a container to another one, or to a service, with real packets.
 //!
-//! `ends` finds both ends in the cluster. The agents of their hosts make the observations (`probe`, `packets`), and `judge`
+//! `ends` finds both ends in the cluster. The agents of their hosts make the observations (`rpc::probe`), and `judge`
 //! turns those into steps. Only these two decide, and neither does I/O.
 
 mod ends;
 mod judge;
-mod packets;
-mod probe;
 
 use std::net::SocketAddr;
 
@@ -21,9 +19,9 @@ use serde::de::DeserializeOwned;
 
 use self::ends::{Flow, Unresolved};
 use self::judge::{Observed, Path};
-use self::probe::{Connected, End, Resolved, Side};
-pub(crate) use self::probe::{Probe, Prober};
-use crate::survey::{Depth, Report, Request, Survey};
+use crate::rpc::probe::{Connected, End, Probe, Resolved, Side};
+use crate::rpc::{Report, Request, Rpc};
+use crate::survey::{Depth, Survey};
 
 /// Largest number of containers of a service whose path is followed.
 const PATHS_MAX: usize = 16;
@@ -36,7 +34,7 @@ pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<Check
     let wanted = ends::parse(request).map_err(Problem::bad_request)?;
     let cluster = survey.cluster(Depth::default()).await?;
     let steps = match ends::flows(&cluster, &wanted) {
-        Ok(flows) => follow(survey, &cluster, flows).await,
+        Ok(flows) => follow(&survey.rpc, &cluster, flows).await,
         Err(Unresolved::Failed(step)) => vec![step],
         Err(Unresolved::Ambiguous(text)) => return Err(Problem::bad_request(text)),
     };
@@ -46,10 +44,10 @@ pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<Check
 }
 
 /// Follows the flow that the container's name server selects.
-async fn follow(survey: &Survey, cluster: &Cluster, mut flows: Vec<Flow<'_>>) -> Vec<CheckStep> {
+async fn follow(rpc: &Rpc, cluster: &Cluster, mut flows: Vec<Flow<'_>>) -> Vec<CheckStep> {
     let resolved = flows[0].query.clone().map(|name| {
         let (end, is_v6) = (end(flows[0].from), flows[0].is_v6);
-        ask::<Resolved>(survey, flows[0].from, Probe::Resolve { end, name, is_v6 })
+        ask::<Resolved>(rpc, flows[0].from, Probe::Resolve { end, name, is_v6 })
     });
     let resolved = OptionFuture::from(resolved).await;
     let is_resolved = |flow: &Flow<'_>| match &resolved {
@@ -59,7 +57,7 @@ async fn follow(survey: &Survey, cluster: &Cluster, mut flows: Vec<Flow<'_>>) ->
     let flow = flows.swap_remove(flows.iter().position(is_resolved).unwrap_or_default());
     let mut paths = Vec::new();
     for some in flow.sample(PATHS_MAX).chunks(PATHS_AT_ONCE) {
-        paths.extend(join_all(some.iter().map(|to| path(survey, &flow, to))).await);
+        paths.extend(join_all(some.iter().map(|to| path(rpc, &flow, to))).await);
     }
     let mut observed = Observed {
         balancer: None,
@@ -72,14 +70,14 @@ async fn follow(survey: &Survey, cluster: &Cluster, mut flows: Vec<Flow<'_>>) ->
     };
     if let Some(vip) = observed.flow.vip() {
         let (from, end) = (observed.flow.from, end(observed.flow.from));
-        observed.balancer = Some(ask(survey, from, Probe::Balancer { end, vip }).await);
+        observed.balancer = Some(ask(rpc, from, Probe::Balancer { end, vip }).await);
         if let Some(port) = observed.common_port() {
-            observed.through_vip = Some(connect(survey, from, (vip, port).into()).await);
+            observed.through_vip = Some(connect(rpc, from, (vip, port).into()).await);
         }
     }
     // The hosts may know the cause, and the command that mends it.
     let asked = observed.suspects().into_iter().map(async |node| {
-        let report: Result<Report, _> = survey.ask(node, Request::Report { is_full: true }).await;
+        let report: Result<Report, _> = rpc.ask(node, Request::Report { is_full: true }).await;
         let findings = report.map(|it| it.findings).unwrap_or_default();
         findings.into_iter().map(move |found| (node, found))
     });
@@ -88,7 +86,7 @@ async fn follow(survey: &Survey, cluster: &Cluster, mut flows: Vec<Flow<'_>>) ->
 }
 
 /// Observes the path to one container.
-async fn path<'a>(survey: &Survey, flow: &Flow<'a>, to: &'a ClusterContainer) -> Path<'a> {
+async fn path<'a>(rpc: &Rpc, flow: &Flow<'a>, to: &'a ClusterContainer) -> Path<'a> {
     let ends = [flow.from, to];
     // Each end knows the packets of this check by a random number.
     let mark = SysRng
@@ -98,7 +96,7 @@ async fn path<'a>(survey: &Survey, flow: &Flow<'a>, to: &'a ClusterContainer) ->
     let open = |at: usize| {
         let (own, peer, mark) = (addresses[at], addresses[1 - at], marks[at]);
         ask::<Side>(
-            survey,
+            rpc,
             ends[at],
             Probe::Open {
                 end: end(ends[at]),
@@ -129,7 +127,7 @@ async fn path<'a>(survey: &Survey, flow: &Flow<'a>, to: &'a ClusterContainer) ->
         sides[at].socket?;
         Some(
             ask(
-                survey,
+                rpc,
                 ends[at],
                 Probe::Exchange {
                     mark,
@@ -142,7 +140,7 @@ async fn path<'a>(survey: &Survey, flow: &Flow<'a>, to: &'a ClusterContainer) ->
         )
     };
     let tcp = port.filter(|(protocol, _)| *protocol == Protocol::Tcp);
-    let connected = tcp.map(|(_, port)| connect(survey, flow.from, (addresses[1], port).into()));
+    let connected = tcp.map(|(_, port)| connect(rpc, flow.from, (addresses[1], port).into()));
     let (back, forth, connected) =
         tokio::join!(exchange(0), exchange(1), OptionFuture::from(connected));
     path.received = back.zip(forth).map(<[_; 2]>::from);
@@ -150,20 +148,16 @@ async fn path<'a>(survey: &Survey, flow: &Flow<'a>, to: &'a ClusterContainer) ->
     path
 }
 
-async fn connect(
-    survey: &Survey,
-    from: &ClusterContainer,
-    to: SocketAddr,
-) -> Result<Connected, String> {
-    ask(survey, from, Probe::Connect { end: end(from), to }).await
+async fn connect(rpc: &Rpc, from: &ClusterContainer, to: SocketAddr) -> Result<Connected, String> {
+    ask(rpc, from, Probe::Connect { end: end(from), to }).await
 }
 
 async fn ask<T: DeserializeOwned>(
-    survey: &Survey,
+    rpc: &Rpc,
     of: &ClusterContainer,
     probe: Probe,
 ) -> Result<T, String> {
-    survey.ask(&of.node, Request::Probe(probe)).await
+    rpc.ask(&of.node, Request::Probe(probe)).await
 }
 
 fn end(container: &ClusterContainer) -> End {

@@ -29,17 +29,18 @@ use tracing::{error, info, warn};
 
 use self::settings::Settings;
 use crate::address::OwnAddress;
-use crate::containers::{HostEndpoints, Started};
 use crate::datapath::RunningDataPath;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
 use crate::findings::Monitor;
 use crate::keys::Keys;
+use crate::parts::{Parts, Started};
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
 use crate::process::{duplicate, print_line, systemd};
 use crate::routes::info::AgentInfo;
 use crate::routes::server::DiagnosticServer;
+use crate::rpc::Rpc;
 use crate::settings::args::AgentArgs;
 use crate::survey::Survey;
 use crate::{encryption, firewall, routes};
@@ -127,32 +128,32 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let known = open_definitions(&db, has_lost_state).await?;
     let loaded = loading.end();
     data_path.iter().for_each(|path| path.follow(&known));
-    let ((started, receiver), has_data_path) = (watch::channel(Started::default()), path.is_some());
-    let host = HostEndpoints {
+    let (started, receiver) = watch::channel(Started::default());
+    let host = Parts {
         db: db.clone(),
         keys: Keys::new(&db, &known, settings.key_file),
         definitions: known,
         has_state_dir,
-        has_data_path,
+        data_path: data_path.as_ref().map(|it| it.parts.clone()),
         socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
     };
-    let for_containers = |it: &mut RunningDataPath| (it.source().path, it.take_shim());
+    let for_containers = |it: &mut RunningDataPath| (it.parts.path.clone(), it.take_shim());
     let path = data_path.as_mut().map(for_containers);
     let (mut parts, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
     let joining = (join.clone(), settings.networks, attached);
     let serving = join_and_serve(host.clone(), joining, path, started);
     parts.spawn(named("start", serving));
-    let source = data_path.as_ref().map(RunningDataPath::source);
-    let firewall = firewall::run(host.clone(), source.clone());
-    parts.spawn(named("firewall", firewall));
-    let encryption = encryption::run(host.clone(), source.clone(), settings.encrypted);
+    parts.spawn(named("firewall", firewall::run(host.clone())));
+    let encryption = encryption::run(host.clone(), settings.encrypted);
     parts.spawn(named("encryption", encryption));
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
-    let monitor = Monitor::start(&host, join, source.clone(), address.state());
-    let survey = Survey::start(&host, &monitor, source.clone(), &mut parts);
-    let extras = routes::all(&info, &monitor, &host, &survey, source);
+    let monitor = Monitor::start(&host, join, address.state());
+    let rpc = Rpc::new(&host, &monitor);
+    parts.spawn(named("host-requests", rpc.clone().serve()));
+    let extras = routes::all(&info, &monitor, &host, &Survey::new(&rpc));
+    let has_data_path = data_path.is_some();
     let diagnostics = DiagnosticServer::start(db.clone(), extras, has_data_path, socket, server);
     let mut agent = Agent {
         diagnostics,
@@ -297,7 +298,7 @@ fn name_flags(error: StartError) -> anyhow::Error {
 
 /// Joins the cluster through `members`, attaches to `networks`, and runs the parts that need the other hosts.
 async fn join_and_serve(
-    host: HostEndpoints,
+    host: Parts,
     (members, networks, attached): (Vec<String>, Vec<NetworkId>, oneshot::Sender<()>),
     path: Option<(DataPath, Option<HeldByShim>)>,
     started: watch::Sender<Started>,
@@ -320,7 +321,7 @@ async fn join_and_serve(
 
 /// Starts addresses, controller and engines, and runs the engines.
 async fn serve_containers(
-    host: &HostEndpoints,
+    host: &Parts,
     path: Option<(DataPath, Option<HeldByShim>)>,
     started: &watch::Sender<Started>,
 ) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Performs the requests of the [plugins](crate::plugin) for Podman and CNI.
+//! Performs the requests of the plugins for Podman and CNI.
 //!
 //! An engine does not repeat the removal of an interface. If the agent does not answer, the plugin leaves a [`Note`].
 

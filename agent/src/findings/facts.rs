@@ -18,8 +18,7 @@ use networkdb::internal::tasks;
 use networkdb::{NetworkId, NodeId};
 use overlay_sync::DataPath;
 use overlay_sync::driver::{Balancing, Ended};
-use overlay_sync::kernel::firewall::Firewall;
-use overlay_sync::kernel::wireguard::{self, WireGuard};
+use overlay_sync::kernel::wireguard;
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
 use tokio::sync::watch;
@@ -34,6 +33,7 @@ use super::tcp::{TcpAnswer, TcpProbes};
 use super::{checksums, now};
 use crate::address::AddressState;
 use crate::names::shown;
+use crate::parts::DataPathParts;
 use crate::shim::Health;
 
 /// A check that takes some time pauses for this multiple of it.
@@ -126,20 +126,6 @@ pub(super) struct Difference {
     at: Instant,
 }
 
-/// Source of the facts about a data path.
-#[derive(Clone, Debug)]
-pub(crate) struct DataPathSource {
-    pub(crate) path: DataPath,
-    pub(crate) firewall: Firewall,
-    pub(crate) wireguard: WireGuard,
-    pub(crate) wireguard_port: u16,
-    /// UDP port of VXLAN.
-    pub(crate) port: u16,
-    pub(crate) shim: watch::Receiver<Health>,
-    /// Directory of the namespaces. A shim that systemd has not started has its log there.
-    pub(crate) dir: PathBuf,
-}
-
 /// Reads the facts.
 #[derive(Debug)]
 pub(super) struct Reader {
@@ -163,7 +149,7 @@ pub(super) struct Reader {
     /// The tables and members at the last walk.
     walked: (Vec<Digest>, Vec<(NodeId, MemberState, Epoch)>),
     walk_due: Option<Instant>,
-    source: Option<DataPathSource>,
+    source: Option<DataPathParts>,
     data_path: DataPathFacts,
     services_due: Option<Instant>,
     leftovers_due: Option<Instant>,
@@ -203,7 +189,7 @@ impl Facts {
 }
 
 impl Reader {
-    pub(super) fn new(db: NetworkDb, join: Vec<String>, source: Option<DataPathSource>) -> Self {
+    pub(super) fn new(db: NetworkDb, join: Vec<String>, source: Option<DataPathParts>) -> Self {
         Self {
             db,
             join,
@@ -244,7 +230,7 @@ impl Reader {
         self.db.depart().await;
     }
 
-    pub(super) fn source(&self) -> Option<&DataPathSource> {
+    pub(super) fn source(&self) -> Option<&DataPathParts> {
         self.source.as_ref()
     }
 

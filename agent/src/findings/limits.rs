@@ -8,11 +8,12 @@ use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
 
-use super::facts::{DataPathSource, next_check};
+use super::facts::next_check;
 use super::history::History;
 use super::now;
 use super::tracker::Cause;
 use crate::names::shown;
+use crate::parts::DataPathParts;
 
 /// File in which a remedy keeps a setting for the next boot.
 const SETTINGS: &str = "/etc/sysctl.d/90-networkdb.conf";
@@ -35,7 +36,7 @@ impl Inspector {
     /// Returns the causes. Entering all namespaces takes time, so that is done less often, unless `is_full`.
     pub(super) async fn causes(
         &mut self,
-        source: &DataPathSource,
+        source: &DataPathParts,
         users: impl FnOnce() -> (Vec<NetworkId>, Vec<Endpoint>),
         is_full: bool,
     ) -> Vec<Cause> {

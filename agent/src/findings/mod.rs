@@ -41,13 +41,12 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 pub(crate) use self::encryption::CANNOT_ENCRYPT;
-pub(crate) use self::facts::DataPathSource;
 use self::facts::{Facts, Reader, is_silent};
 use self::tracker::{Cause, Change, Tracker};
 pub(crate) use self::tracker::{Located, Place};
 use crate::address::AddressState;
-use crate::containers::HostEndpoints;
 use crate::directory;
+use crate::parts::Parts;
 use crate::process::heap::Heap;
 use crate::process::until_tick;
 
@@ -106,7 +105,7 @@ struct Watcher {
     reader: Reader,
     tracker: Tracker,
     /// `None` in tests without containers.
-    host: Option<HostEndpoints>,
+    host: Option<Parts>,
     /// Time until the next reading.
     pause: Duration,
     heap: Heap,
@@ -133,9 +132,7 @@ impl Watcher {
             tokio::task::spawn_blocking(diagnostic::release_memory);
         }
         let mut causes = causes(&facts);
-        causes.extend(containers::causes(
-            self.host.iter().flat_map(HostEndpoints::faults),
-        ));
+        causes.extend(containers::causes(self.host.iter().flat_map(Parts::faults)));
         if let Some(host) = &self.host {
             causes.extend(
                 host.keys
@@ -212,16 +209,16 @@ impl Watcher {
 impl Monitor {
     /// Starts the task. `join` are the members through which the node joins its cluster.
     pub(crate) fn start(
-        host: &HostEndpoints,
+        host: &Parts,
         join: Vec<String>,
-        data_path: Option<DataPathSource>,
         address: watch::Receiver<AddressState>,
     ) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (sender, latest) = watch::channel(Vec::new());
+        let reader = Reader::new(host.db.clone(), join, host.data_path.clone());
         let watcher = Watcher {
             host: Some(host.clone()),
-            ..Watcher::new(Reader::new(host.db.clone(), join, data_path).with_address(address))
+            ..Watcher::new(reader.with_address(address))
         };
         let task = tasks::spawn("findings", watcher.run(received, sender)).abort_handle();
         Self {

@@ -3,7 +3,6 @@
 //! Each step is on the disk before it takes effect. `ring` has the rules, and `rotation` runs the steps on all hosts.
 
 mod ring;
-mod rotation;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,9 +23,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::info;
 
-use self::ring::Rank;
-pub(crate) use self::ring::Ring;
-pub(crate) use self::rotation::rotate;
+pub(crate) use self::ring::{Rank, Ring};
 use crate::private_file::{read_secret, write_private};
 
 /// Pause between two looks for the proofs of the other hosts, and their number.

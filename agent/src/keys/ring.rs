@@ -25,7 +25,7 @@ const FORMER_MAX: usize = 16;
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub(crate) struct Rank {
     /// 0 for a key from a token or from the operator.
-    pub(super) generation: u64,
+    pub(crate) generation: u64,
     pub(super) id: u32,
 }
 
@@ -46,7 +46,7 @@ pub(super) enum Refusal {
 }
 
 impl Rank {
-    pub(super) fn of(key: &GossipKey, generation: u64) -> Self {
+    pub(crate) fn of(key: &GossipKey, generation: u64) -> Self {
         let id = u32::from_be_bytes(key.id().0);
         Self { generation, id }
     }

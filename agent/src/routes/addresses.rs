@@ -14,7 +14,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use crate::containers::HostEndpoints;
+use crate::parts::Parts;
 use crate::routes::definitions::change_problem;
 
 /// Path parameters of an endpoint.
@@ -30,20 +30,20 @@ pub(crate) struct EndpointPath {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
+pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(assign, release))
         .route_layer(from_fn(no_query))
-        .with_state(host.clone())
+        .with_state(parts.clone())
 }
 
 /// Lists the endpoints of this host that have addresses.
 #[utoipa::path(get, path = "/v1/addresses", tag = "addresses", operation_id = "listAddresses", responses(
     (status = 200, description = "The endpoints.", body = Addresses)
 ))]
-async fn list(State(host): State<HostEndpoints>) -> Result<Json<Addresses>, Problem> {
-    let endpoints = host.addresses()?.endpoints().into_iter();
+async fn list(State(parts): State<Parts>) -> Result<Json<Addresses>, Problem> {
+    let endpoints = parts.addresses()?.endpoints().into_iter();
     let endpoints = endpoints.map(Into::into).collect();
     Ok(Json(Addresses { endpoints }))
 }
@@ -63,20 +63,20 @@ async fn list(State(host): State<HostEndpoints>) -> Result<Json<Addresses>, Prob
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn assign(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(EndpointPath { network, endpoint }): PathParams<EndpointPath>,
     JsonBody(request): JsonBody<AddressRequest>,
 ) -> Result<Json<Assigned>, Problem> {
-    host.require_state_dir()?;
-    let addresses = host.addresses()?;
-    let network = host.definitions.network(&network).await;
+    parts.require_state_dir()?;
+    let addresses = parts.addresses()?;
+    let network = parts.definitions.network(&network).await;
     let network = network.map_err(change_problem)?;
     let id = network.id();
     // Otherwise others can remove the network while the endpoint uses it.
-    if !host.db.is_attached(&id) {
+    if !parts.db.is_attached(&id) {
         return Err(Problem::network_not_attached(&id));
     }
-    if let Some(conflict) = host
+    if let Some(conflict) = parts
         .definitions
         .known_networks()
         .attach_conflict(&network, &[])
@@ -86,7 +86,7 @@ async fn assign(
         )));
     }
     // The network stays defined from now on, also if another side of a partition has removed it.
-    let kept = host.definitions.join(&network).await;
+    let kept = parts.definitions.join(&network).await;
     kept.map_err(change_problem)?;
     let assigned = addresses.assign(&id, network.subnets, &endpoint, request.ip);
     Ok(Json(Assigned {
@@ -105,11 +105,11 @@ async fn assign(
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn release(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(EndpointPath { network, endpoint }): PathParams<EndpointPath>,
 ) -> Result<StatusCode, Problem> {
-    let addresses = host.addresses()?;
-    let id = match host.definitions.network(&network).await {
+    let addresses = parts.addresses()?;
+    let id = match parts.definitions.network(&network).await {
         Ok(network) => network.id(),
         Err(error @ ChangeError::Undefined(_)) => {
             let used = addresses.endpoints().into_iter();

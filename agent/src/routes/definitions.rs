@@ -19,9 +19,9 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use crate::containers::HostEndpoints;
 use crate::directory::named;
 use crate::findings::underlay::{hidden_routes, mtu_problem};
+use crate::parts::Parts;
 
 /// Interval between two attempts to remove a network that hosts are attached to, and their number.
 const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
@@ -36,28 +36,17 @@ pub(crate) struct NetworkPath {
     pub(super) network: String,
 }
 
-/// The networks of the cluster, and those of this host.
-#[derive(Clone, Debug)]
-struct Networks {
-    definitions: Definitions,
-    host: HostEndpoints,
-}
-
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(definitions: &Definitions, host: &HostEndpoints) -> OpenApiRouter {
-    let networks = Networks {
-        definitions: definitions.clone(),
-        host: host.clone(),
-    };
+pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
     let networks = OpenApiRouter::new()
         .routes(routes!(list_networks, create_network))
         .routes(routes!(get_network, change_network, remove_network))
         .route_layer(from_fn(no_query))
-        .with_state(networks);
+        .with_state(parts.clone());
     let hosts = OpenApiRouter::new()
         .routes(routes!(list_hosts))
         .route_layer(from_fn(no_query))
-        .with_state(definitions.clone());
+        .with_state(parts.definitions.clone());
     networks.merge(hosts)
 }
 
@@ -73,10 +62,10 @@ async fn list_hosts(State(definitions): State<Definitions>) -> Result<Json<Hosts
 #[utoipa::path(get, path = "/v1/definitions/networks", tag = "definitions", operation_id = "listNetworkDefinitions", responses(
     (status = 200, description = "The networks.", body = NetworkList)
 ))]
-async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkList>, Problem> {
-    let networks = all.definitions.networks().await?;
+async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, Problem> {
+    let networks = parts.definitions.networks().await?;
     let networks = networks.iter().cloned().map(Into::into);
-    let of_host = all.host.networks().into_iter().map(Into::into);
+    let of_host = parts.networks().into_iter().map(Into::into);
     Ok(Json(networks.chain(of_host).collect()))
 }
 
@@ -96,24 +85,24 @@ async fn list_networks(State(all): State<Networks>) -> Result<Json<NetworkList>,
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn create_network(
-    State(all): State<Networks>,
+    State(parts): State<Parts>,
     JsonBody(request): JsonBody<NetworkRequest>,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
     let (is_for_swarm, (new, options)) = (request.swarm, request.into_parts());
     let has_options =
         !(options.ranges.is_empty() && options.gateways.is_empty() && options.reserved.is_empty());
     if has_options {
-        check_options(&all.definitions, &new, &options).await?;
+        check_options(&parts.definitions, &new, &options).await?;
     }
     if new.driver != definitions::overlay() {
         return match (is_for_swarm, options.encrypted) {
             (true, _) => Err(Problem::shape("swarm: needs the driver overlay")),
             (_, true) => Err(Problem::shape("encrypted: needs the driver overlay")),
-            (false, false) => create_on_host(&all, new).await,
+            (false, false) => create_on_host(&parts, new).await,
         };
     }
-    check_for_cluster(&all.host, &new)?;
-    if let Some(existing) = all.definitions.networks().await?.find(new.name.as_str()) {
+    check_for_cluster(&parts, &new)?;
+    if let Some(existing) = parts.definitions.networks().await?.find(new.name.as_str()) {
         check_encrypted(existing, &options)?;
     }
     let wanted = NetworkSettings {
@@ -129,12 +118,12 @@ async fn create_network(
         settings,
     };
     let created = match is_for_swarm {
-        true => all.definitions.create_swarm_network(&new, &options).await,
-        false => all.definitions.create_network_with(&new, &options).await,
+        true => parts.definitions.create_swarm_network(&new, &options).await,
+        false => parts.definitions.create_network_with(&new, &options).await,
     };
     let (created, unstored) = match created {
         Err(CreateError::Consent(ConsentError::Write(WriteError::NotStored { reason }))) => {
-            let definition = all.definitions.network(new.name.as_str()).await;
+            let definition = parts.definitions.network(new.name.as_str()).await;
             let (definition, is_new) = (definition.map_err(change_problem)?, true);
             (Created { definition, is_new }, Some(reason))
         }
@@ -148,10 +137,10 @@ async fn create_network(
             format!("network {name} exists with other ranges, gateways or auxiliary addresses");
         return Err(Problem::defined(text));
     }
-    let mut details = with_warnings(&all.definitions, &created.definition, unstored).await?;
+    let mut details = with_warnings(&parts.definitions, &created.definition, unstored).await?;
     details.warnings.extend(details.lacks(&wanted));
-    settle_podman(&all.host, Some(new.name.as_str())).await;
-    if is_for_swarm && let Ok(docker) = all.host.docker() {
+    settle_podman(&parts, Some(new.name.as_str())).await;
+    if is_for_swarm && let Ok(docker) = parts.docker() {
         details
             .warnings
             .extend(docker.await_swarm(&created.definition).await);
@@ -160,8 +149,8 @@ async fn create_network(
 }
 
 /// Waits until Podman follows the cluster. It takes longer than a script needs for its next command.
-async fn settle_podman(host: &HostEndpoints, except: Option<&str>) {
-    if let Ok(plugged) = host.plugged() {
+async fn settle_podman(parts: &Parts, except: Option<&str>) {
+    if let Ok(plugged) = parts.plugged() {
         plugged.podman.settle(except).await;
     }
 }
@@ -178,20 +167,20 @@ fn check_encrypted(found: &NetworkDefinition, options: &NetworkOptions) -> Resul
 }
 
 /// Refuses what a network of the cluster cannot have.
-fn check_for_cluster(host: &HostEndpoints, new: &definitions::NewNetwork) -> Result<(), Problem> {
+fn check_for_cluster(parts: &Parts, new: &definitions::NewNetwork) -> Result<(), Problem> {
     let name = new.name.as_str();
     if !new.icc {
         return Err(Problem::shape(
             "icc: only a network of this host can separate its containers",
         ));
     }
-    if let Some(other) = host.network(name) {
+    if let Some(other) = parts.network(name) {
         return Err(Problem::defined(format!(
             "this host has a network {}",
             other.name
         )));
     }
-    if host.docker().is_ok_and(|it| it.has_swarm_network(name)) {
+    if parts.docker().is_ok_and(|it| it.has_swarm_network(name)) {
         // Its workers would get ours first, and then refuse the tasks of swarm.
         return Err(Problem::defined(format!("swarm has a network {name}")));
     }
@@ -200,7 +189,7 @@ fn check_for_cluster(host: &HostEndpoints, new: &definitions::NewNetwork) -> Res
 
 /// Creates a network of this host.
 async fn create_on_host(
-    all: &Networks,
+    parts: &Parts,
     new: definitions::NewNetwork,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
     // The operator may choose the subnet of the gateway, but containers need it as their way out.
@@ -209,9 +198,9 @@ async fn create_on_host(
             "the name networkdb-gateway is reserved for a bridge that is not internal",
         ));
     }
-    let (status, Json(network)) = all.host.create_network(new).await?;
-    let hosts = all.definitions.hosts().await?;
-    let own = hosts.iter().filter(|host| host.id == *all.host.db.id());
+    let (status, Json(network)) = parts.create_network(new).await?;
+    let hosts = parts.definitions.hosts().await?;
+    let own = hosts.iter().filter(|it| it.id == *parts.db.id());
     let own = own.cloned().collect();
     let hidden = hidden_routes(network.name.as_str(), network.subnets, &own, true);
     let mut details = NetworkDetails::from(network);
@@ -274,15 +263,15 @@ async fn check_options(
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn get_network(
-    State(all): State<Networks>,
+    State(parts): State<Parts>,
     PathParams(path): PathParams<NetworkPath>,
 ) -> Result<Json<NetworkDetails>, Problem> {
-    if let Some(network) = all.host.network(&path.network) {
+    if let Some(network) = parts.network(&path.network) {
         return Ok(Json(network.into()));
     }
-    let id = all.host.network_id(&path.network);
+    let id = parts.network_id(&path.network);
     let id = id.as_ref().map_or(path.network.as_str(), |id| id.as_str());
-    let network = all.definitions.network(id).await;
+    let network = parts.definitions.network(id).await;
     Ok(Json(network.map_err(change_problem)?.into()))
 }
 
@@ -299,11 +288,11 @@ async fn get_network(
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn change_network(
-    State(all): State<Networks>,
+    State(parts): State<Parts>,
     PathParams(path): PathParams<NetworkPath>,
     JsonBody(settings): JsonBody<NetworkSettings>,
 ) -> Result<Json<NetworkDetails>, Problem> {
-    let (cluster, settings) = (&all.definitions, of_cluster(settings));
+    let (cluster, settings) = (&parts.definitions, of_cluster(settings));
     let (changed, unstored) = match cluster.change_network(&path.network, &settings).await {
         Err(ChangeError::Write(WriteError::NotStored { reason })) => {
             (cluster.network(&path.network).await, Some(reason))
@@ -322,23 +311,23 @@ async fn change_network(
     (status = 409, description = "Hosts are attached to the network, failed ones included, or services are defined in it.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove_network(
-    State(all): State<Networks>,
+    State(parts): State<Parts>,
     PathParams(path): PathParams<NetworkPath>,
 ) -> Result<StatusCode, Problem> {
-    match all.host.network(&path.network) {
-        Some(network) => all.host.remove_network(&network).await?,
+    match parts.network(&path.network) {
+        Some(network) => parts.remove_network(&network).await?,
         None => {
-            if let Ok(docker) = all.host.docker() {
+            if let Ok(docker) = parts.docker() {
                 // Its last container may have been removed a moment ago.
                 docker.settle().await;
             }
-            settle_podman(&all.host, None).await;
-            match remove_when_left(&all.definitions, &path.network).await {
+            settle_podman(&parts, None).await;
+            match remove_when_left(&parts.definitions, &path.network).await {
                 // The cluster has lost the network, and the disk is a finding.
                 Err(ChangeError::Write(WriteError::NotStored { .. })) => {}
                 removed => removed.map_err(change_problem)?,
             }
-            settle_podman(&all.host, None).await;
+            settle_podman(&parts, None).await;
         }
     }
     Ok(StatusCode::NO_CONTENT)
@@ -389,7 +378,7 @@ pub(super) fn create_problem(error: CreateError) -> Problem {
     }
 }
 
-pub(crate) fn encryption_problem(error: EncryptionError) -> Problem {
+pub(super) fn encryption_problem(error: EncryptionError) -> Problem {
     match error {
         EncryptionError::Upgrade(error) => Problem::upgrade_needed(error),
         EncryptionError::Change(error) => change_problem(*error),
@@ -400,7 +389,7 @@ pub(crate) fn encryption_problem(error: EncryptionError) -> Problem {
     }
 }
 
-pub(crate) fn change_problem(error: ChangeError) -> Problem {
+pub(super) fn change_problem(error: ChangeError) -> Problem {
     match error {
         ChangeError::Undefined(error) => Problem::undefined(error),
         ChangeError::InUse(error) => Problem::network_in_use(error),

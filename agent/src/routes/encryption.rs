@@ -5,23 +5,18 @@ use agent::api::networks::NetworkDetails;
 use axum::extract::State;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
+use libnetwork::NetworkDefinition;
+use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::definitions::{NetworkPath, encryption_problem};
-use crate::containers::HostEndpoints;
-use crate::findings::DataPathSource;
-use crate::survey::Survey;
-use crate::{encryption, keys};
-
-#[derive(Clone, Debug)]
-struct Parts {
-    host: HostEndpoints,
-    survey: Survey,
-    source: Option<DataPathSource>,
-}
+use crate::directory::list_hosts;
+use crate::encryption::Question;
+use crate::rotation;
+use crate::rpc::{Request, Rpc};
 
 /// Query of the request to encrypt a network.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -35,30 +30,21 @@ pub(crate) struct EncryptQuery {
 }
 
 /// Returns the endpoints with their part of the document.
-pub(super) fn endpoints(
-    host: &HostEndpoints,
-    survey: &Survey,
-    source: Option<DataPathSource>,
-) -> OpenApiRouter {
-    let (host, survey) = (host.clone(), survey.clone());
+pub(super) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(get_encryption, put_encryption))
         .routes(routes!(rotate))
         .route_layer(from_fn(no_query))
         .routes(routes!(encrypt_network))
-        .with_state(Parts {
-            host,
-            survey,
-            source,
-        })
+        .with_state(rpc.clone())
 }
 
 /// Returns whether new networks are encrypted, and how this host encrypts.
 #[utoipa::path(get, path = "/v1/encryption", tag = "definitions", operation_id = "getEncryption", responses(
     (status = 200, description = "The state.", body = Encryption)
 ))]
-async fn get_encryption(State(parts): State<Parts>) -> Result<Json<Encryption>, Problem> {
-    let definitions = &parts.host.definitions;
+async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Problem> {
+    let definitions = &rpc.parts.definitions;
     let has_networks = definitions
         .networks()
         .await?
@@ -68,9 +54,9 @@ async fn get_encryption(State(parts): State<Parts>) -> Result<Json<Encryption>, 
     let default = definitions.await_encryption_default().await;
     let default = default.map_err(encryption_problem)?;
     (state.new_networks, state.unknown) = (default == Some(true), default.is_none());
-    if let Some(source) = parts.source {
-        state.port = Some(source.wireguard_port);
-        match source
+    if let Some(data_path) = &rpc.parts.data_path {
+        state.port = Some(data_path.wireguard_port);
+        match data_path
             .wireguard
             .await_device(state.new_networks || has_networks)
             .await
@@ -93,15 +79,15 @@ async fn get_encryption(State(parts): State<Parts>) -> Result<Json<Encryption>, 
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn put_encryption(
-    State(parts): State<Parts>,
+    State(rpc): State<Rpc>,
     JsonBody(settings): JsonBody<EncryptionSettings>,
 ) -> Result<Json<Encryption>, Problem> {
-    let set = parts
-        .host
+    let set = rpc
+        .parts
         .definitions
         .encrypt_new_networks(settings.new_networks);
     set.await.map_err(encryption_problem)?;
-    get_encryption(State(parts)).await
+    get_encryption(State(rpc)).await
 }
 
 /// Encrypts a network of the cluster, and waits until every attached host has confirmed.
@@ -115,11 +101,11 @@ async fn put_encryption(
     (status = 409, description = "Nothing has changed: members are old, gossip has no key, or an attached host is down or cannot encrypt.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn encrypt_network(
-    State(parts): State<Parts>,
+    State(rpc): State<Rpc>,
     PathParams(path): PathParams<NetworkPath>,
     QueryParams(query): QueryParams<EncryptQuery>,
 ) -> Result<Json<NetworkDetails>, Problem> {
-    let encrypted = encryption::encrypt((&parts.host, &parts.survey), &path.network, query.dry_run);
+    let encrypted = encrypt(&rpc, &path.network, query.dry_run);
     Ok(Json(encrypted.await?.into()))
 }
 
@@ -136,9 +122,57 @@ async fn encrypt_network(
     (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn rotate(
-    State(Parts { host, survey, .. }): State<Parts>,
+    State(rpc): State<Rpc>,
     JsonBody(request): JsonBody<RotationRequest>,
 ) -> Result<Json<Rotation>, Problem> {
-    let rotation = tasks::spawn_request(async move { keys::rotate(&host, &survey, request).await });
+    let rotation = tasks::spawn_request(async move { rotation::rotate(&rpc, request).await });
     Ok(Json(rotation.await.map_err(Problem::closed)??))
+}
+
+/// Encrypts a network, given by id or name, and waits until every attached host has confirmed. `is_dry_run` only checks that they can.
+async fn encrypt(rpc: &Rpc, network: &str, is_dry_run: bool) -> Result<NetworkDefinition, Problem> {
+    let definitions = &rpc.parts.definitions;
+    let planned = definitions
+        .as_encrypted(network)
+        .await
+        .map_err(encryption_problem)?;
+    let (id, name) = (planned.id(), planned.name.clone());
+    let is_plain = definitions
+        .known_networks()
+        .find(id.as_str())
+        .is_some_and(|it| !it.is_encrypted());
+    if is_plain && let Some(hosts) = refusals(rpc, &id, Question::CanEncrypt).await? {
+        return Err(Problem::no_data_path(format!(
+            "network {name} stays as it is, because its containers on these hosts would be cut off: {hosts}"
+        )));
+    }
+    if is_dry_run {
+        return Ok(planned);
+    }
+    let encrypted = definitions.encrypt_network(id.as_str()).await;
+    let encrypted = encrypted.map_err(encryption_problem)?;
+    match refusals(rpc, &id, Question::Encrypts(id.clone())).await? {
+        None => Ok(encrypted),
+        Some(hosts) => Err(Problem::no_consent(format!(
+            "network {name} is not encrypted everywhere yet, because these hosts have not confirmed it: {hosts}. Remove the cause, and run the command again"
+        ))),
+    }
+}
+
+/// Queries the hosts that are attached to a network, failed ones included. Describes those that say no or nothing.
+async fn refusals(
+    rpc: &Rpc,
+    network: &NetworkId,
+    question: Question,
+) -> Result<Option<String>, Problem> {
+    let attached = rpc.parts.db.attached_nodes(network).await?;
+    let hosts = rpc.parts.definitions.hosts().await?;
+    // The others include revoked hosts, and this one before it lost its state.
+    let asked = hosts.iter().filter(|it| attached.contains(&it.id));
+    let requests = asked.map(|it| (&it.id, Request::Encryption(question.clone())));
+    let answers = rpc.ask_each::<()>(requests.collect()).await;
+    let failed = answers
+        .into_iter()
+        .filter_map(|(node, answer)| Some((node, answer.err()?)));
+    Ok(list_hosts(&failed.collect::<Vec<_>>()))
 }

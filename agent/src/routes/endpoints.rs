@@ -19,8 +19,8 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::datapath;
-use crate::containers::HostEndpoints;
 use crate::names::shown;
+use crate::parts::Parts;
 use crate::routes::addresses::assign_problem;
 use crate::routes::definitions::change_problem;
 
@@ -36,7 +36,7 @@ pub(crate) struct EndpointPath {
     endpoint: String,
 }
 
-impl HostEndpoints {
+impl Parts {
     /// Creates a network of this host.
     pub(crate) async fn create_network(
         &self,
@@ -113,13 +113,13 @@ impl HostEndpoints {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
+pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(attach, detach))
         .routes(routes!(join_service))
         .route_layer(from_fn(no_query))
-        .with_state(host.clone())
+        .with_state(parts.clone())
 }
 
 /// Lists the containers of this host that are attached to networks.
@@ -127,8 +127,8 @@ pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
     (status = 200, description = "The endpoints.", body = AttachedEndpoints),
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
-async fn list(State(host): State<HostEndpoints>) -> Result<Json<AttachedEndpoints>, Problem> {
-    let controller = host.controller()?;
+async fn list(State(parts): State<Parts>) -> Result<Json<AttachedEndpoints>, Problem> {
+    let controller = parts.controller()?;
     let endpoints = controller.endpoints().into_iter();
     let endpoints = endpoints.map(|endpoint| AttachedEndpoint::new(endpoint, &controller));
     let endpoints = endpoints.collect();
@@ -151,7 +151,7 @@ async fn list(State(host): State<HostEndpoints>) -> Result<Json<AttachedEndpoint
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn attach(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(of): PathParams<EndpointPath>,
     JsonBody(new): JsonBody<NewAttachedEndpoint>,
 ) -> Result<Json<AttachedEndpoint>, Problem> {
@@ -165,7 +165,7 @@ async fn attach(
         ports: new.ports,
         ..NewEndpoint::new(name, new.netns)
     };
-    let controller = host.controller()?;
+    let controller = parts.controller()?;
     let attached = controller.attach(&of.network, new).await;
     let attached = attached.map_err(attach_problem)?;
     Ok(Json(AttachedEndpoint::new(attached, &controller)))
@@ -180,10 +180,10 @@ async fn attach(
     (status = 500, description = "The kernel does not remove the interface.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn detach(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(of): PathParams<EndpointPath>,
 ) -> Result<StatusCode, Problem> {
-    let detached = host.controller()?.detach(&of.network, &of.endpoint).await;
+    let detached = parts.controller()?.detach(&of.network, &of.endpoint).await;
     detached.map_err(detach_problem)?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -201,12 +201,12 @@ async fn detach(
     (status = 422, description = "The name is invalid, or the container belongs to an engine.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn join_service(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(of): PathParams<EndpointPath>,
     JsonBody(wanted): JsonBody<Membership>,
 ) -> Result<StatusCode, Problem> {
-    let controller = host.controller()?;
-    let service = host
+    let controller = parts.controller()?;
+    let service = parts
         .definitions
         .service(&of.network, wanted.service.as_str());
     let service = service.await.map_err(change_problem)?;

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::containers::HostEndpoints;
+use crate::parts::Parts;
 
 /// Name of an engine.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, ToSchema)]
@@ -31,12 +31,12 @@ struct EnginePath {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
+pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list, connect, remove))
         .routes(routes!(remove_one))
         .route_layer(from_fn(no_query))
-        .with_state(host.clone())
+        .with_state(parts.clone())
 }
 
 /// Lists the container engines that run on this host.
@@ -44,8 +44,8 @@ pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
     (status = 200, description = "The engines.", body = Engines),
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
-async fn list(State(host): State<HostEndpoints>) -> Result<Json<Engines>, Problem> {
-    let (docker, plugged) = (host.docker()?, host.plugged()?);
+async fn list(State(parts): State<Parts>) -> Result<Json<Engines>, Problem> {
+    let (docker, plugged) = (parts.docker()?, parts.plugged()?);
     let (docker, podman) = tokio::join!(docker.status(), plugged.podman.status());
     let engines = [docker, podman, plugged.status_of_cni()]
         .into_iter()
@@ -61,9 +61,9 @@ async fn list(State(host): State<HostEndpoints>) -> Result<Json<Engines>, Proble
     (status = 204, description = "Engines get the networks as soon as they run."),
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
-async fn connect(State(host): State<HostEndpoints>) -> Result<StatusCode, Problem> {
-    host.docker()?.connect().await?;
-    let podman = host.plugged()?.podman;
+async fn connect(State(parts): State<Parts>) -> Result<StatusCode, Problem> {
+    parts.docker()?.connect().await?;
+    let podman = parts.plugged()?.podman;
     podman.connect().await?;
     podman.settle(None).await;
     Ok(StatusCode::NO_CONTENT)
@@ -76,9 +76,9 @@ async fn connect(State(host): State<HostEndpoints>) -> Result<StatusCode, Proble
     (status = 204, description = "The engines have no networks of the cluster."),
     (status = 409, description = "Containers use the networks, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
-async fn remove(State(host): State<HostEndpoints>) -> Result<StatusCode, Problem> {
+async fn remove(State(parts): State<Parts>) -> Result<StatusCode, Problem> {
     remove_from(
-        &host,
+        &parts,
         &[EngineName::Docker, EngineName::Podman, EngineName::Cni],
     )
     .await
@@ -91,15 +91,15 @@ async fn remove(State(host): State<HostEndpoints>) -> Result<StatusCode, Problem
     (status = 409, description = "Containers use the networks, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove_one(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(of): PathParams<EnginePath>,
 ) -> Result<StatusCode, Problem> {
-    remove_from(&host, &[of.engine]).await
+    remove_from(&parts, &[of.engine]).await
 }
 
 /// Removes the networks from all of some engines, or gives them back.
-async fn remove_from(host: &HostEndpoints, engines: &[EngineName]) -> Result<StatusCode, Problem> {
-    let (docker, plugged) = (host.docker()?, host.plugged()?);
+async fn remove_from(parts: &Parts, engines: &[EngineName]) -> Result<StatusCode, Problem> {
+    let (docker, plugged) = (parts.docker()?, parts.plugged()?);
     let [of_docker, of_podman, of_cni] =
         [EngineName::Docker, EngineName::Podman, EngineName::Cni].map(|it| engines.contains(&it));
     if let Some(user) = plugged

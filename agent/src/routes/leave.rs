@@ -22,10 +22,9 @@ use tracing::{info, warn};
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use crate::containers::HostEndpoints;
 use crate::directory;
-use crate::findings::DataPathSource;
 use crate::names::shown;
+use crate::parts::Parts;
 
 /// Endpoints that a refusal names.
 const NAMED_MAX: usize = 5;
@@ -35,14 +34,6 @@ const RELEASE_MAX: Duration = Duration::from_secs(2);
 const REMOVAL_MAX: Duration = Duration::from_secs(5);
 /// Interval between two looks at them.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-
-/// The node that leaves.
-#[derive(Clone, Debug)]
-struct Node {
-    db: NetworkDb,
-    data_path: Option<DataPathSource>,
-    endpoints: HostEndpoints,
-}
 
 /// Query of the request.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -76,19 +67,11 @@ pub(crate) struct RemoveQuery {
 }
 
 /// Returns the endpoints with their part of the document.
-pub(crate) fn endpoints(
-    db: &NetworkDb,
-    data_path: Option<DataPathSource>,
-    endpoints: &HostEndpoints,
-) -> OpenApiRouter {
+pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(leave))
         .routes(routes!(remove))
-        .with_state(Node {
-            db: db.clone(),
-            data_path,
-            endpoints: endpoints.clone(),
-        })
+        .with_state(parts.clone())
 }
 
 /// Removes this node from the cluster for good, and ends the agent.
@@ -99,42 +82,36 @@ pub(crate) fn endpoints(
     (status = 409, description = "Containers on this host use its networks.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn leave(
-    State(node): State<Node>,
+    State(parts): State<Parts>,
     QueryParams(query): QueryParams<LeaveQuery>,
 ) -> Result<StatusCode, Problem> {
-    let Node {
-        db,
-        data_path,
-        endpoints,
-    } = node;
-    if let Some(DataPathSource {
-        path,
-        firewall,
-        wireguard,
-        ..
-    }) = data_path
-    {
+    if let Some(data_path) = parts.data_path.clone() {
         if !query.force {
-            await_unused(&db, &endpoints).await?;
+            await_unused(&parts).await?;
         }
-        endpoints.clear().await?;
-        remove_networks(&db, &path).await?;
-        let removed =
-            tokio::task::spawn_blocking(move || firewall.remove().and(wireguard.remove())).await;
+        parts.clear().await?;
+        remove_networks(&parts.db, &data_path.path).await?;
+        let remove = move || {
+            data_path
+                .firewall
+                .remove()
+                .and(data_path.wireguard.remove())
+        };
+        let removed = tokio::task::spawn_blocking(remove).await;
         if let Err(error) = removed.map_err(Problem::closed)? {
             warn!(%error, "rules are left in the kernel; `networkdb datapath cleanup` removes them");
         }
     }
     info!("leaving the cluster for good");
-    db.depart().await;
+    parts.db.depart().await;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Refuses if containers use the networks. One that was just removed takes a moment to release them.
-async fn await_unused(db: &NetworkDb, endpoints: &HostEndpoints) -> Result<(), Problem> {
+async fn await_unused(parts: &Parts) -> Result<(), Problem> {
     let mut waited = Duration::ZERO;
     loop {
-        let (db, attached) = (db.clone(), endpoints.containers());
+        let (db, attached) = (parts.db.clone(), parts.containers());
         let used = tokio::task::spawn_blocking(move || containers(&db, attached)).await;
         let used = used.map_err(Problem::closed)?;
         if used.is_empty() {
@@ -157,7 +134,7 @@ async fn await_unused(db: &NetworkDb, endpoints: &HostEndpoints) -> Result<(), P
     (status = 409, description = "The node is up, or its host still forwards packets.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove(
-    State(Node { db, .. }): State<Node>,
+    State(Parts { db, .. }): State<Parts>,
     PathParams(MemberPath { member }): PathParams<MemberPath>,
     QueryParams(query): QueryParams<RemoveQuery>,
 ) -> Result<StatusCode, Problem> {

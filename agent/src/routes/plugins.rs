@@ -16,7 +16,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::endpoints::{attach_problem, detach_problem};
-use crate::containers::HostEndpoints;
+use crate::parts::Parts;
 
 /// Path parameters of an engine.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -52,13 +52,13 @@ struct NetworkPath {
 }
 
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
+pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(plug, unplug))
         .routes(routes!(announce))
         .route_layer(from_fn(no_query))
-        .with_state(host.clone())
+        .with_state(parts.clone())
 }
 
 /// Lists the endpoints that the plugin of an engine has requested.
@@ -69,11 +69,11 @@ pub(crate) fn endpoints(host: &HostEndpoints) -> OpenApiRouter {
     (status = 409, description = "This node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn list(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(of): PathParams<EnginePath>,
 ) -> Result<Json<PluggedEndpoints>, Problem> {
-    let (controller, mut list) = (host.controller()?, PluggedEndpoints::default());
-    let endpoints = host.plugged()?.endpoints(of.engine).into_iter();
+    let (controller, mut list) = (parts.controller()?, PluggedEndpoints::default());
+    let endpoints = parts.plugged()?.endpoints(of.engine).into_iter();
     list.endpoints
         .extend(endpoints.filter_map(|it| PluggedEndpoint::new(it, &controller)));
     Ok(Json(list))
@@ -94,7 +94,7 @@ async fn list(
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn plug(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(of): PathParams<InterfacePath>,
     JsonBody(new): JsonBody<NewPluggedEndpoint>,
 ) -> Result<Json<AttachedEndpoint>, Problem> {
@@ -112,12 +112,12 @@ async fn plug(
         .map(|it| it.parse())
         .transpose()
         .map_err(|error| Problem::shape(format!("the MAC address is {error}")))?;
-    match host
+    match parts
         .plugged()?
         .plug(&new.network, new.subnet, request)
         .await
     {
-        Ok(endpoint) => Ok(Json(AttachedEndpoint::new(endpoint, &host.controller()?))),
+        Ok(endpoint) => Ok(Json(AttachedEndpoint::new(endpoint, &parts.controller()?))),
         Err(RequestError::Attach(error)) => Err(attach_problem(error)),
         Err(error) => Err(Problem::undefined(error)),
     }
@@ -132,10 +132,10 @@ async fn plug(
     (status = 500, description = "The kernel does not remove the interface.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn unplug(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(of): PathParams<InterfacePath>,
 ) -> Result<StatusCode, Problem> {
-    let unplugged = host
+    let unplugged = parts
         .plugged()?
         .unplug(of.engine, &of.container, &of.interface)
         .await;
@@ -153,12 +153,12 @@ async fn unplug(
     (status = 409, description = "The earlier network cannot be removed, or this node has no data path or no state directory.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn announce(
-    State(host): State<HostEndpoints>,
+    State(parts): State<Parts>,
     PathParams(of): PathParams<NetworkPath>,
 ) -> Result<Json<AnnouncedNetwork>, Problem> {
-    let announced = host.plugged()?.podman.announce(of.network.as_str()).await;
+    let announced = parts.plugged()?.podman.announce(of.network.as_str()).await;
     announced.map_err(Problem::defined)?;
     let mut answer = AnnouncedNetwork::default();
-    answer.free_subnet = host.definitions.free_subnet(&of.network).await?;
+    answer.free_subnet = parts.definitions.free_subnet(&of.network).await?;
     Ok(Json(answer))
 }

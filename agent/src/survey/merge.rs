@@ -13,11 +13,11 @@ use libnetwork::hosts::Host;
 use libnetwork::services::ports_text;
 use libnetwork::{Networks, ServiceDefinition};
 
-use super::Report;
 use super::common::{self, Reported};
 use crate::directory::Directory;
 use crate::findings::{Located, Place};
 use crate::names::{line, shown};
+use crate::rpc::Report;
 
 /// A host with its report, or with the reason for which it has sent none.
 #[derive(Debug)]

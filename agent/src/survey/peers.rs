@@ -1,4 +1,4 @@
-//! Requests to other agents. A page asks every second, so connections stay open for a while, and clients share answers.
+//! Fetches the reports of other hosts. A page asks every second, so connections stay open for a while, and clients share answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,10 +7,9 @@ use std::time::Duration;
 use networkdb::internal::node::{Channel, NetworkDb, Peer};
 use networkdb::internal::tasks;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Report, Request, decode};
+use crate::rpc::{Report, Request, no_answer, now, request};
 
 /// Time without a request after which the connection and the last answer of a host are dropped.
 const KEEP: Duration = Duration::from_secs(5);
@@ -96,44 +95,4 @@ pub(super) async fn report(
     let (report, took, channel): (Report, _, _) = request(db, peer, open, &asked, limit).await?;
     let round_trip = took.saturating_sub(report.took);
     Ok(((Arc::new(report), round_trip), channel))
-}
-
-/// Sends a request, and returns its result and duration. Opens another channel if the host has closed the given one.
-pub(super) async fn request<T: DeserializeOwned>(
-    db: &NetworkDb,
-    peer: &Peer,
-    open: Option<Channel>,
-    request: &Request,
-    limit: Duration,
-) -> Result<(T, Duration, Channel), String> {
-    let body = serde_json::to_vec(request).expect("a request has no maps");
-    let send = async |channel: Channel| {
-        let start = now();
-        let (response, channel) = channel.request(&body).await?;
-        Ok((response, now() - start, channel))
-    };
-    let sent = timeout(limit, async {
-        if let Some(open) = open
-            && let Ok(sent) = send(open).await
-        {
-            return Ok(sent);
-        }
-        send(db.open_channel(peer).await?).await
-    });
-    let sent = sent.await.map_err(|_| no_answer(limit))?;
-    let (response, took, channel) =
-        sent.map_err(|error: networkdb::internal::node::ChannelError| error.to_string())?;
-    Ok((decode(&response)?, took, channel))
-}
-
-pub(super) fn no_answer(limit: Duration) -> String {
-    format!("no answer within {limit:?}")
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place at which a survey reads the clock"
-)]
-pub(super) fn now() -> Instant {
-    Instant::now()
 }

@@ -5,10 +5,10 @@ use agent::api::check::{CheckStep, Step};
 use agent::api::cluster::ClusterContainer;
 
 use super::{Judged, Observed, Path, ok, skipped};
-use crate::check::packets::Received;
-use crate::check::probe::{Connected, Side};
 use crate::findings::{CANNOT_ENCRYPT, Located};
 use crate::names::shown;
+use crate::rpc::packets::Received;
+use crate::rpc::probe::{Connected, Side};
 
 /// Sender and receiver of both directions, as positions in the arrays of a path.
 const DIRECTIONS: [(usize, usize); 2] = [(0, 1), (1, 0)];

@@ -7,8 +7,8 @@ use agent::api::cluster::Health;
 use overlay_sync::record::Protocol;
 
 use super::{Judged, Observed, Path, listed, ok, remedy, skipped};
-use crate::check::probe::{Connected, Side};
 use crate::names::shown;
+use crate::rpc::probe::{Connected, Side};
 
 /// Addresses of our own sockets for names, and of Docker's.
 const NAME_SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 11), Ipv4Addr::new(127, 0, 0, 12)];

@@ -5,7 +5,7 @@ use overlay_sync::reconcile::rows::RowReport;
 use super::*;
 use crate::check::ends::flows;
 use crate::check::ends::tests::{cluster, wanted};
-use crate::check::probe::Interface;
+use crate::rpc::probe::Interface;
 
 type Change = fn(&mut Observed<'_>);
 

@@ -1,6 +1,6 @@
 //! Makes the networks of the cluster networks of this host's Podman.
 //!
-//! The [plugin](crate::plugin::netavark) connects a container while Podman starts it. Its request lacks labels and health, and no
+//! The plugin connects a container while Podman starts it. Its request lacks labels and health, and no
 //! plugin is called for the removal of a network. The [reconciler](libnetwork::engine) gets these from Podman's API.
 //!
 //! | module | |

@@ -16,9 +16,10 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::super::facts::{DataPathSource, Facts, is_silent, next_check};
+use super::super::facts::{Facts, is_silent, next_check};
 use super::super::now;
 use super::remedy::Files;
+use crate::parts::DataPathParts;
 
 /// Limit on the other hosts for which the rules are followed. Those that do not answer come first.
 const PEERS_MAX: usize = 32;
@@ -67,7 +68,7 @@ impl Inspector {
     /// Returns the facts. With `is_full`, they show every change so far.
     pub(in crate::findings) async fn read(
         &mut self,
-        (db, source): (&NetworkDb, Option<&DataPathSource>),
+        (db, source): (&NetworkDb, Option<&DataPathParts>),
         facts: &Facts,
         is_full: bool,
     ) -> FirewallFacts {
@@ -139,7 +140,7 @@ impl Inspector {
         }
     }
 
-    async fn read_refused(&mut self, source: &DataPathSource, facts: &Facts, is_full: bool) {
+    async fn read_refused(&mut self, source: &DataPathParts, facts: &Facts, is_full: bool) {
         let is_down = |ip: &IpAddr| {
             let mut silent = facts.others().filter(|member| is_silent(member));
             silent.any(|member| member.addr.is_some_and(|addr| addr.ip() == *ip))
@@ -166,7 +167,7 @@ fn tunnels(facts: &Facts) -> impl Iterator<Item = (IpAddr, bool)> {
     tunnels.filter_map(|it| Some((it.host.parse().ok()?, it.state == TunnelState::Unreachable)))
 }
 
-fn needed_ports(own: SocketAddr, source: Option<&DataPathSource>, facts: &Facts) -> Vec<Ports> {
+fn needed_ports(own: SocketAddr, source: Option<&DataPathParts>, facts: &Facts) -> Vec<Ports> {
     let members = facts
         .others()
         .filter_map(|it| Some((it.addr?.ip(), is_silent(it))));

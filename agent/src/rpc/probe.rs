@@ -24,10 +24,9 @@ use tokio::net::{TcpSocket, UdpSocket};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use super::encode;
 use super::packets::{self, Received, Sockets};
-use crate::containers::HostEndpoints;
-use crate::findings::DataPathSource;
-use crate::survey::encode;
+use crate::parts::{DataPathParts, Parts};
 
 /// Time for a connection. It includes the first retransmission.
 const CONNECT_MAX: Duration = Duration::from_millis(2_500);
@@ -46,8 +45,8 @@ const LISTENERS_MAX: usize = 4_096;
 /// A container of the asked host, in one network.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct End {
-    pub(super) network: String,
-    pub(super) name: String,
+    pub(crate) network: String,
+    pub(crate) name: String,
 }
 
 /// An observation to make.
@@ -78,7 +77,7 @@ pub(crate) enum Probe {
 
 /// The answer of a container's name server.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) enum Resolved {
+pub(crate) enum Resolved {
     Addresses(Vec<IpAddr>),
     /// The answer has more addresses than fit.
     Truncated,
@@ -89,37 +88,37 @@ pub(super) enum Resolved {
 
 /// State of one end.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(super) struct Side {
+pub(crate) struct Side {
     /// `None` if the interface does not exist.
-    pub(super) interface: Option<Interface>,
-    pub(super) mac: String,
+    pub(crate) interface: Option<Interface>,
+    pub(crate) mac: String,
     /// The neighbour and forwarding entries of the peer.
-    pub(super) rows: [Option<RowReport>; 2],
+    pub(crate) rows: [Option<RowReport>; 2],
     /// Why the host has no data path for the network.
-    pub(super) no_rows: Option<String>,
+    pub(crate) no_rows: Option<String>,
     /// UDP port of VXLAN.
-    pub(super) tunnel_port: u16,
+    pub(crate) tunnel_port: u16,
     /// UDP port of WireGuard, if that carries the network.
-    pub(super) wireguard_port: Option<u16>,
-    pub(super) listeners: Vec<(Protocol, SocketAddr)>,
+    pub(crate) wireguard_port: Option<u16>,
+    pub(crate) listeners: Vec<(Protocol, SocketAddr)>,
     /// Port of the sockets for the exchange; `None` if the container lacks its address.
-    pub(super) socket: Option<u16>,
+    pub(crate) socket: Option<u16>,
 }
 
 /// The interface of a container.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(super) struct Interface {
-    pub(super) name: String,
-    pub(super) is_up: bool,
-    pub(super) has_address: bool,
-    pub(super) mtu: u32,
+pub(crate) struct Interface {
+    pub(crate) name: String,
+    pub(crate) is_up: bool,
+    pub(crate) has_address: bool,
+    pub(crate) mtu: u32,
     /// The interface through which packets to the peer leave.
-    pub(super) route: Option<String>,
+    pub(crate) route: Option<String>,
 }
 
 /// Result of a TCP connection.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(super) enum Connected {
+pub(crate) enum Connected {
     Yes,
     Refused,
     Timeout,
@@ -128,7 +127,7 @@ pub(super) enum Connected {
 
 /// A virtual IP in the kernel of a host.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) enum Frontend {
+pub(crate) enum Frontend {
     /// The addresses that get new connections.
     Targets(Vec<IpAddr>),
     Off,
@@ -138,16 +137,15 @@ pub(super) enum Frontend {
 /// Makes observations. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Prober {
-    host: HostEndpoints,
-    source: Option<DataPathSource>,
+    parts: Parts,
     /// Sockets that wait for their exchange, by mark.
     open: Arc<Mutex<BTreeMap<u32, Sockets>>>,
 }
 
 impl Prober {
-    pub(crate) fn new(host: &HostEndpoints, source: Option<DataPathSource>) -> Self {
-        let (host, open) = (host.clone(), Arc::default());
-        Self { host, source, open }
+    pub(crate) fn new(parts: &Parts) -> Self {
+        let (parts, open) = (parts.clone(), Arc::default());
+        Self { parts, open }
     }
 
     /// Returns the encoded result of a probe.
@@ -177,7 +175,7 @@ impl Prober {
     /// Returns an endpoint, if `peer` is in its network.
     fn endpoint(&self, end: &End, peer: Option<IpAddr>) -> Result<Endpoint> {
         let controller = self
-            .host
+            .parts
             .controller()
             .ok()
             .context("it attaches no containers")?;
@@ -198,7 +196,7 @@ impl Prober {
     async fn resolve(&self, end: &End, name: &str, is_v6: bool) -> Result<Resolved> {
         let endpoint = self.endpoint(end, None)?;
         let server = self
-            .host
+            .parts
             .controller()
             .ok()
             .and_then(|it| it.name_server(&endpoint));
@@ -267,9 +265,10 @@ impl Prober {
         })
         .await?;
         side.mac = mac.to_string();
-        side.tunnel_port = self.source.as_ref().map_or(0, |it| it.port);
+        side.tunnel_port = self.parts.data_path.as_ref().map_or(0, |it| it.port);
         let carrier = self
-            .source
+            .parts
+            .data_path
             .as_ref()
             .filter(|it| it.wireguard.carries(&endpoint.network));
         side.wireguard_port = carrier.map(|it| it.wireguard_port);
@@ -294,12 +293,17 @@ impl Prober {
     }
 
     async fn rows(&self, endpoint: &Endpoint, peer: IpAddr) -> Result<[Option<RowReport>; 2]> {
-        let (networks, id) = (self.host.definitions.known_networks(), &endpoint.network);
+        let (networks, id) = (self.parts.definitions.known_networks(), &endpoint.network);
         let vni = networks
             .find(id.as_str())
             .context("the network is not defined")?
             .vni;
-        let path = &self.source.as_ref().context("the data path is off")?.path;
+        let path = &self
+            .parts
+            .data_path
+            .as_ref()
+            .context("the data path is off")?
+            .path;
         let neighbour = path.row(id, RowKey::Neighbour(vni, peer)).await?;
         let forwarding = match neighbour.as_ref().and_then(|it| it.desired.as_ref()) {
             Some(mac) => path.row(id, RowKey::Fdb(vni, mac.parse()?)).await?,
@@ -332,7 +336,7 @@ impl Prober {
 
     async fn frontend(&self, end: &End, vip: IpAddr) -> Result<Frontend> {
         let endpoint = self.endpoint(end, Some(vip))?;
-        let Some(DataPathSource { path, .. }) = &self.source else {
+        let Some(DataPathParts { path, .. }) = &self.parts.data_path else {
             bail!("the data path is off");
         };
         match path.balancing() {

@@ -17,12 +17,11 @@ use networkdb::{GossipKey, NodeId};
 use tokio::time::sleep;
 use tracing::info;
 
-use super::{Rank, Step};
-use crate::containers::HostEndpoints;
-use crate::directory;
-use crate::encryption::list_hosts;
+use crate::directory::{self, list_hosts};
+use crate::keys::{Rank, Step};
 use crate::names::shown;
-use crate::survey::{Request, Survey};
+use crate::parts::Parts;
+use crate::rpc::{Request, Rpc};
 
 /// Time for messages under the old key to arrive.
 const DRAIN_TIME: Duration = Duration::from_millis(500);
@@ -32,38 +31,32 @@ type Members = BTreeMap<NodeId, Option<IpAddr>>;
 
 /// The hosts that get the new key.
 struct Recipients<'a> {
-    survey: &'a Survey,
+    rpc: &'a Rpc,
     attestations: BTreeMap<NodeId, Attestation>,
 }
 
 /// Replaces the key. On an error the cluster is whole, and the old key may still be valid.
-pub(crate) async fn rotate(
-    host: &HostEndpoints,
-    survey: &Survey,
-    request: RotationRequest,
-) -> Result<Rotation, Problem> {
-    let read = host.keys.apply(Step::Read, None).await;
+pub(crate) async fn rotate(rpc: &Rpc, request: RotationRequest) -> Result<Rotation, Problem> {
+    let parts = &rpc.parts;
+    let read = parts.keys.apply(Step::Read, None).await;
     read.map_err(|reason| Problem::no_state_dir(format!("this agent cannot rotate: {reason}")))?;
-    let (members, mut unfit) = members(host).await?;
-    let removed = find_removed(host, &members, &request.remove)?;
+    let (members, mut unfit) = members(parts).await?;
+    let removed = find_removed(parts, &members, &request.remove)?;
     unfit.retain(|node, _| !removed.contains_key(node));
     let asked = members
         .keys()
         .filter(|it| !removed.contains_key(it) && !unfit.contains_key(it));
     let attested =
-        asked.filter_map(|it| Some((it.clone(), host.definitions.attestation(it.tag())?)));
+        asked.filter_map(|it| Some((it.clone(), parts.definitions.attestation(it.tag())?)));
     let attestations = attested.collect();
-    let mut recipients = Recipients {
-        survey,
-        attestations,
-    };
+    let mut recipients = Recipients { rpc, attestations };
     let generation = recipients.read(&mut unfit).await;
     let listed: Vec<_> = unfit
         .iter()
         .map(|(node, why)| (node, why.clone()))
         .collect();
     if let Some(hosts) =
-        list_hosts(&listed).filter(|_| !request.force || unfit.contains_key(host.db.id()))
+        list_hosts(&listed).filter(|_| !request.force || unfit.contains_key(parts.db.id()))
     {
         return Err(Problem::upgrade_needed(format!(
             "nothing has changed, because these members cannot get a new key: {hosts}. Start or upgrade them first. With --force \
@@ -72,14 +65,14 @@ pub(crate) async fn rotate(
     }
     let revoke = async || {
         for (node, address) in &removed {
-            host.definitions.revoke(node, *address).await?;
+            parts.definitions.revoke(node, *address).await?;
         }
         Ok::<(), Problem>(())
     };
     let mut rotation = Rotation::default();
     rotation.removed = describe(&removed, |_| true);
     revoke().await?;
-    recipients.replace(host.db.id(), generation).await.map_err(|hosts| {
+    recipients.replace(parts.db.id(), generation).await.map_err(|hosts| {
         Problem::no_consent(format!(
             "the rotation is not finished, so earlier tokens and keys may still be valid: {hosts}. The cluster is whole; remove the \
              cause, and run: networkdb key rotate"
@@ -90,7 +83,7 @@ pub(crate) async fn rotate(
     let is_recipient = |node: &NodeId| recipients.attestations.contains_key(node);
     rotation.recipients = describe(&members, is_recipient);
     // Hosts that have joined in the meantime are among them.
-    rotation.left_out = describe(&self::members(host).await?.0, |it| !is_recipient(it));
+    rotation.left_out = describe(&self::members(parts).await?.0, |it| !is_recipient(it));
     info!(
         recipients = rotation.recipients.len(),
         left_out = rotation.left_out.len(),
@@ -101,8 +94,8 @@ pub(crate) async fn rotate(
 }
 
 /// Returns all members, and the reasons why some cannot get a key.
-async fn members(host: &HostEndpoints) -> Result<(Members, BTreeMap<NodeId, String>), Problem> {
-    let (db, definitions) = (&host.db, &host.definitions);
+async fn members(parts: &Parts) -> Result<(Members, BTreeMap<NodeId, String>), Problem> {
+    let (db, definitions) = (&parts.db, &parts.definitions);
     // Waits for the records of hosts that have just started.
     drop(definitions.require(Capability::Encryption).await?);
     let (hosts, revoked) = (definitions.hosts().await?, Revocations::read(db));
@@ -136,11 +129,7 @@ async fn members(host: &HostEndpoints) -> Result<(Members, BTreeMap<NodeId, Stri
 }
 
 /// Returns the members that names or ids mean.
-fn find_removed(
-    host: &HostEndpoints,
-    members: &Members,
-    names: &[String],
-) -> Result<Members, Problem> {
+fn find_removed(parts: &Parts, members: &Members, names: &[String]) -> Result<Members, Problem> {
     let (directory, mut removed) = (directory::current(), Members::new());
     for name in names {
         let id = match directory.find_hosts(name)[..] {
@@ -166,7 +155,7 @@ fn find_removed(
         }
         removed.append(&mut found);
     }
-    match removed.contains_key(host.db.id()) {
+    match removed.contains_key(parts.db.id()) {
         true => Err(Problem::member_up(
             "this host cannot remove itself; run the command on one that stays",
         )),
@@ -196,7 +185,7 @@ impl Recipients<'_> {
             .keys()
             .map(|node| (node, Request::Keys(Step::Read)));
         let mut highest = 0;
-        for (node, answer) in self.survey.ask_each::<Vec<Rank>>(requests.collect()).await {
+        for (node, answer) in self.rpc.ask_each::<Vec<Rank>>(requests.collect()).await {
             match answer {
                 Ok(ranks) => highest = ranks.iter().map(|it| it.generation).fold(highest, u64::max),
                 Err(reason) => drop(unfit.insert(node.clone(), reason)),
@@ -245,7 +234,7 @@ impl Recipients<'_> {
             .iter()
             .filter(|(node, _)| is_selected(node));
         let requests = selected.map(|(node, it)| (node, Request::Keys(step(it))));
-        let answers = self.survey.ask_each::<Vec<Rank>>(requests.collect()).await;
+        let answers = self.rpc.ask_each::<Vec<Rank>>(requests.collect()).await;
         let failed = answers
             .into_iter()
             .filter_map(|(node, answer)| match answer {

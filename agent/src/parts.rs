@@ -1,4 +1,4 @@
-//! Access to the parts that connect containers, for routes and findings. The [daemon](crate::daemon) starts them one by one.
+//! The handle of all parts of a running agent. The daemon starts them one by one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,14 +13,18 @@ use libnetwork::{Controller, Fault};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Lookup;
 use networkdb::{Key, NetworkId, TableName};
+use overlay_sync::DataPath;
+use overlay_sync::kernel::firewall::Firewall;
+use overlay_sync::kernel::wireguard::WireGuard;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use tokio::sync::watch;
 
 use crate::engines::docker::{Docker, ID_MIN};
 use crate::engines::plugged::Plugged;
 use crate::keys::Keys;
+use crate::shim;
 
-/// The parts that have started.
+/// The parts that start in the background.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Started {
     pub(crate) addresses: Option<Addresses>,
@@ -34,20 +38,34 @@ pub(crate) struct Started {
     pub(crate) fault: Option<Fault>,
 }
 
-/// The containers of this host and their networks. Cheap to clone.
+/// The parts that exist only with `--data-path on`.
 #[derive(Clone, Debug)]
-pub(crate) struct HostEndpoints {
+pub(crate) struct DataPathParts {
+    pub(crate) path: DataPath,
+    pub(crate) firewall: Firewall,
+    pub(crate) wireguard: WireGuard,
+    pub(crate) wireguard_port: u16,
+    /// UDP port of VXLAN.
+    pub(crate) port: u16,
+    pub(crate) shim: watch::Receiver<shim::Health>,
+    /// Directory of the namespaces. A shim that systemd has not started has its log there.
+    pub(crate) dir: PathBuf,
+}
+
+/// The parts of this agent. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Parts {
     pub(crate) db: NetworkDb,
     pub(crate) definitions: Definitions,
     pub(crate) keys: Keys,
     pub(crate) has_state_dir: bool,
-    pub(crate) has_data_path: bool,
+    pub(crate) data_path: Option<DataPathParts>,
     /// Unix socket of the diagnostic server.
     pub(crate) socket: Option<PathBuf>,
     pub(crate) started: watch::Receiver<Started>,
 }
 
-impl HostEndpoints {
+impl Parts {
     /// Waits until containers can be attached. Returns at once if this agent attaches none.
     pub(crate) async fn ready(mut self) {
         while self
@@ -76,7 +94,7 @@ impl HostEndpoints {
     }
 
     pub(crate) fn controller(&self) -> Result<Controller, Problem> {
-        if !self.has_data_path {
+        if self.data_path.is_none() {
             return Err(Problem::no_data_path(
                 "this agent does not connect containers; start it with --data-path on",
             ));

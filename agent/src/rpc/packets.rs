@@ -22,7 +22,7 @@ const LARGEST: u32 = 65_535;
 
 /// The sockets of one end.
 #[derive(Debug)]
-pub(super) struct Sockets {
+pub(crate) struct Sockets {
     udp: UdpSocket,
     /// Gets packets that the firewall of the container drops. `udp` gets those that arrive in fragments.
     tap: UdpSocket,
@@ -33,25 +33,25 @@ pub(super) struct Sockets {
 
 /// The observations of one end.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub(super) struct Received {
+pub(crate) struct Received {
     /// Size of the largest packet that has arrived, 0 if none has.
-    pub(super) largest: u32,
+    pub(crate) largest: u32,
     /// Why this end could not send.
-    pub(super) send_error: Option<String>,
+    pub(crate) send_error: Option<String>,
 }
 
 /// The sockets before the runtime has them.
-pub(super) type Opened = (std::net::UdpSocket, std::net::UdpSocket);
+pub(crate) type Opened = (std::net::UdpSocket, std::net::UdpSocket);
 
 /// Opens the sockets in a container. Blocks.
-pub(super) fn open(namespace: &Namespace, own: IpAddr, mark: u32) -> io::Result<Opened> {
+pub(crate) fn open(namespace: &Namespace, own: IpAddr, mark: u32) -> io::Result<Opened> {
     let tap = namespace.packet_tap(own.is_ipv6(), mark)?;
     // The runtime reads all datagram sockets alike.
     Ok((namespace.udp_socket(own)?, tap.into()))
 }
 
 impl Sockets {
-    pub(super) fn new((udp, tap): Opened, peer: IpAddr, mark: u32, mtu: u32) -> io::Result<Self> {
+    pub(crate) fn new((udp, tap): Opened, peer: IpAddr, mark: u32, mtu: u32) -> io::Result<Self> {
         Ok(Self {
             udp: UdpSocket::from_std(udp)?,
             tap: UdpSocket::from_std(tap)?,
@@ -61,12 +61,12 @@ impl Sockets {
         })
     }
 
-    pub(super) fn port(&self) -> io::Result<u16> {
+    pub(crate) fn port(&self) -> io::Result<u16> {
         Ok(self.udp.local_addr()?.port())
     }
 
     /// Exchanges packets until each end has received one of the other's MTU, or until the time is over.
-    pub(super) async fn exchange(self, peer_port: u16, peer_mark: u32, peer_mtu: u32) -> Received {
+    pub(crate) async fn exchange(self, peer_port: u16, peer_mark: u32, peer_mtu: u32) -> Received {
         let (to, peer_mtu) = (SocketAddr::new(self.peer, peer_port), peer_mtu.min(LARGEST));
         let (mut received, mut confirmed) = (Received::default(), 0);
         let exchanged = timeout(EXCHANGE_MAX, async {

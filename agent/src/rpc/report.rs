@@ -10,9 +10,9 @@ use libnetwork::controller::Endpoint;
 use libnetwork::{cluster, engine};
 use serde::{Deserialize, Serialize};
 
-use super::peers::now;
-use crate::containers::HostEndpoints;
-use crate::findings::{Located, Monitor};
+use super::{Rpc, now};
+use crate::findings::Located;
+use crate::parts::Parts;
 
 /// Largest number of findings in a report.
 const FINDINGS_MAX: usize = 1_000;
@@ -21,37 +21,34 @@ const FINDINGS_MAX: usize = 1_000;
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Report {
-    pub(super) containers: Vec<ClusterContainer>,
+    pub(crate) containers: Vec<ClusterContainer>,
     /// Its own networks that have containers.
-    pub(super) networks: Vec<ClusterNetwork>,
+    pub(crate) networks: Vec<ClusterNetwork>,
     /// Addresses that it holds for balancers, stopped containers and other programs, by network.
-    pub(super) reserved: BTreeMap<String, Vec<IpAddr>>,
+    pub(crate) reserved: BTreeMap<String, Vec<IpAddr>>,
     pub(crate) findings: Vec<Located>,
     /// The implementation of its WireGuard device.
-    pub(super) wireguard: Option<String>,
+    pub(crate) wireguard: Option<String>,
     /// Time that it needed for the report.
-    pub(super) took: Duration,
+    pub(crate) took: Duration,
 }
 
-impl Report {
-    pub(super) async fn read(
-        host: &HostEndpoints,
-        monitor: &Monitor,
-        is_full: bool,
-    ) -> Result<Self, String> {
-        let start = now();
+impl Rpc {
+    /// Describes this host.
+    pub(crate) async fn report(&self, is_full: bool) -> Result<Report, String> {
+        let (parts, monitor, start) = (&self.parts, &self.monitor, now());
         if is_full {
             monitor.ask(true).await.map_err(|it| it.to_string())?;
         }
-        let endpoints = match host.controller() {
+        let endpoints = match parts.controller() {
             Ok(controller) => controller.endpoints(),
             Err(problem) if problem.is_starting() => return Err(problem.to_string()),
             // Such an agent has no containers.
             Err(_) => Vec::new(),
         };
-        let containers = containers(host, &endpoints);
+        let containers = containers(parts, &endpoints);
         let used: BTreeSet<&str> = containers.iter().map(|it| it.network.as_str()).collect();
-        let networks = host.networks().into_iter();
+        let networks = parts.networks().into_iter();
         let networks = networks
             .filter(|it| used.contains(it.id.as_str()))
             .map(|own| {
@@ -65,18 +62,18 @@ impl Report {
             .flat_map(|it| it.addresses.iter().map(|ip| (it.network.as_str(), *ip)));
         let running: BTreeSet<(&str, IpAddr)> = running.collect();
         let mut reserved: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-        for assigned in host.addresses().iter().flat_map(|it| it.endpoints()) {
+        for assigned in parts.addresses().iter().flat_map(|it| it.endpoints()) {
             let network = assigned.network.as_str();
             let ip = assigned.addresses.first().map(|net| net.addr());
             if let Some(ip) = ip.filter(|ip| !running.contains(&(network, *ip))) {
                 reserved.entry(network.to_owned()).or_default().push(ip);
             }
         }
-        let device = host
+        let device = parts
             .definitions
             .wireguard()
             .and_then(|it| it.state().device?.ok());
-        Ok(Self {
+        Ok(Report {
             wireguard: device.map(|it| it.to_string()),
             networks: networks.collect(),
             reserved,
@@ -87,8 +84,8 @@ impl Report {
     }
 }
 
-fn containers(host: &HostEndpoints, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
-    let services = LazyCell::new(|| cluster::services(&host.db));
+fn containers(parts: &Parts, endpoints: &[Endpoint]) -> Vec<ClusterContainer> {
+    let services = LazyCell::new(|| cluster::services(&parts.db));
     let is_checked = |endpoint: &Endpoint| {
         let mut own = services.iter().filter(|it| it.network == endpoint.network);
         own.any(|it| Some(&it.name) == endpoint.service() && it.options().check.is_some())
@@ -102,7 +99,7 @@ fn containers(host: &HostEndpoints, endpoints: &[Endpoint]) -> Vec<ClusterContai
         container.ports = endpoint.ports.iter().map(ToString::to_string).collect();
         container.service = endpoint.service().map(ToString::to_string);
         container.engine = endpoint.engine().map(str::to_owned);
-        container.health = match host.health(endpoint) {
+        container.health = match parts.health(endpoint) {
             _ if endpoint.is_ready() => Some(Health::Ready),
             Some(engine::Health::Starting) => Some(Health::Starting),
             Some(engine::Health::Unhealthy) => Some(Health::Unhealthy),
