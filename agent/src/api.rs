@@ -55,6 +55,32 @@ pub struct Finding {
     pub remedy: String,
 }
 
+/// Health of a node and its host, as in `GET /v1/status` and `networkdb status`. It is a [`Status`] whose findings have codes.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct CodedStatus {
+    /// The id of this node.
+    #[schema(value_type = String)]
+    pub node: NodeName,
+    /// Number of members that are up, this node included.
+    pub members: usize,
+    /// Everything that is not well, the most important first. Empty if all is well.
+    pub findings: Vec<CodedFinding>,
+}
+
+/// A finding with the code of its cause.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct CodedFinding {
+    /// The finding.
+    #[serde(flatten)]
+    pub finding: Finding,
+    /// The cause, such as `agent-stopped`. Unlike the text, it is the same in every release. Agents before 0.1.3 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub code: Option<String>,
+}
+
 /// Kind of finding. The order is that of importance: earlier kinds can be the cause of later ones.
 #[derive(
     Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, ToSchema, ValueEnum,
@@ -176,6 +202,30 @@ impl Status {
     #[must_use]
     pub fn is_well(&self) -> bool {
         self.findings.is_empty()
+    }
+}
+
+impl CodedStatus {
+    /// Creates the status of a node from its findings and their codes.
+    pub fn new(
+        node: NodeName,
+        members: usize,
+        findings: impl IntoIterator<Item = (Finding, Option<String>)>,
+    ) -> Self {
+        let findings = findings
+            .into_iter()
+            .map(|(finding, code)| CodedFinding { finding, code });
+        Self {
+            node,
+            members,
+            findings: findings.collect(),
+        }
+    }
+
+    /// Requests the findings. The agent also makes the checks that take long.
+    #[must_use]
+    pub fn get() -> Call<Self> {
+        Call::get(&["status"]).with_query("full", true)
     }
 }
 

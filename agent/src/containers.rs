@@ -30,8 +30,6 @@ pub(crate) struct Started {
     pub(crate) docker: Option<Docker>,
     /// Starts with the controller.
     pub(crate) plugged: Option<Plugged>,
-    /// Why a part has not started.
-    pub(crate) fault: Option<Fault>,
 }
 
 /// The containers of this host and their networks. Cheap to clone.
@@ -112,19 +110,14 @@ impl HostEndpoints {
 
     /// Returns what does not work for the containers of this host.
     pub(crate) fn faults(&self) -> Vec<Fault> {
-        let started = self.started.borrow().clone();
-        let of_controller = started.controller.iter().flat_map(Controller::faults);
-        let of_docker = started.docker.iter().flat_map(Docker::faults);
-        let own = started.controller.as_ref().map(Controller::networks);
-        started
-            .fault
-            .into_iter()
-            .chain(of_controller)
-            .chain(of_docker)
-            .chain(started.plugged.iter().flat_map(|it| it.podman.faults()))
-            .chain(self.definitions.tunnel_conflicts())
-            .chain(self.definitions.hidden_routes(&own.unwrap_or_default()))
-            .collect()
+        let own = self
+            .started
+            .borrow()
+            .controller
+            .as_ref()
+            .map(Controller::networks);
+        let routes = self.definitions.hidden_routes(&own.unwrap_or_default());
+        [self.definitions.faults.list(|_| true), routes].concat()
     }
 
     /// Returns the id of a network of the cluster for its name, or for its id in Docker or in swarm.

@@ -13,13 +13,15 @@ use anyhow::{Result, anyhow, bail};
 use futures_util::FutureExt as _;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::{self, Addresses};
-use libnetwork::controller::HeldByShim;
+use libnetwork::controller::{HeldByShim, OfKernel};
 use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
-use libnetwork::{Controller, Fault, Subject};
+use libnetwork::fault::{Coded, Registry, codes};
+use libnetwork::{Controller, Subject};
 use networkdb::internal::node::{NetworkDb, StartError};
 use networkdb::internal::tasks::{self, named};
 use networkdb::{NetworkError, NetworkId};
 use overlay_sync::DataPath;
+use overlay_sync::driver::Balancing;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -309,7 +311,10 @@ async fn join_and_serve(
     };
     let serve = async {
         if let Err(error) = serve_containers(&host, path, &started).await {
-            started.send_modify(|it| it.fault = Some(not_started(&error, "restart the agent")));
+            report_start(
+                &host.definitions,
+                Some(codes::controller_failed(format!("{error:#}"))),
+            );
         }
     };
     let definitions = named("definitions", host.definitions.clone().maintain());
@@ -328,13 +333,14 @@ async fn serve_containers(
             Ok(addresses) => break addresses,
             Err(leases::StartError::Closed(_)) => return Ok(()),
             Err(error) => {
-                let fault = not_started(&error.into(), "remove the cause; the agent tries again");
-                started.send_modify(|it| it.fault = Some(fault));
+                let error = format!("{:#}", anyhow!(error));
+                report_start(definitions, Some(codes::addresses_unavailable(error)));
                 sleep(RETRY_PAUSE).await;
             }
         }
     };
-    started.send_modify(|it| (it.addresses, it.fault) = (Some(addresses.clone()), None));
+    report_start(definitions, None);
+    started.send_modify(|it| it.addresses = Some(addresses.clone()));
     let Some((path, mut shim)) = path else {
         return Ok(());
     };
@@ -348,14 +354,10 @@ async fn serve_containers(
         Arc::new(Overlay::new(db, definitions, &addresses, &path).await?),
         Arc::new(Bridge::default()),
     ];
-    let controller = Controller::start(db, drivers, shim).await?;
-    tasks::spawn(
-        "mtus",
-        controller
-            .clone()
-            .follow_mtus(definitions.clone(), path.clone()),
-    );
-    let services = controller.clone().serve_services(definitions.clone(), path);
+    let faults = definitions.faults.clone();
+    let controller = Controller::start_in(db, drivers, shim, Arc::new(OfKernel), faults).await?;
+    let balances = *path.balancing() == Balancing::On;
+    let services = controller.follow_cluster(definitions, balances);
     let docker = of_docker.map(|(shim, held)| {
         (
             Docker::new(&controller, definitions, shim, host.socket.clone()),
@@ -373,26 +375,28 @@ async fn serve_containers(
             docker.run(held).await;
         }
     };
-    // It fails only when the node has stopped.
-    let services = async { services.await.unwrap_or_default() };
     tokio::join!(
         named("docker", engines),
         named("plugins", plugged.run()),
         named("services", services),
-        named("drivers", find_plugins(db, &controller, started))
+        named(
+            "drivers",
+            find_plugins(db, &controller, &definitions.faults)
+        )
     );
     Ok(())
 }
 
-fn not_started(error: &anyhow::Error, remedy: &str) -> Fault {
-    let text = format!("this host cannot attach containers: {error:#}");
-    Fault::new(Subject::Program("agent".to_owned()), text, remedy)
+/// Records why the parts for containers have not started.
+fn report_start(definitions: &Definitions, cause: Option<Coded>) {
+    let fault = cause.map(|it| it.of(Subject::Program("agent".to_owned())));
+    definitions.faults.set("agent", "start", fault);
 }
 
 /// Connects to the network plugins of existing networks. They may start later than this agent.
-async fn find_plugins(db: &NetworkDb, controller: &Controller, started: &watch::Sender<Started>) {
+async fn find_plugins(db: &NetworkDb, controller: &Controller, registry: &Registry) {
     loop {
-        let mut fault = None;
+        let mut faults = Vec::new();
         for network in controller.networks() {
             if controller.has_driver(&network.driver) {
                 continue;
@@ -400,14 +404,16 @@ async fn find_plugins(db: &NetworkDb, controller: &Controller, started: &watch::
             match Remote::find(db, &network.driver).await {
                 Ok(plugin) => controller.add_driver(Arc::new(plugin)),
                 Err(error) => {
-                    let text = format!("network {} has no driver: {error}", network.name);
-                    let subject = Subject::Network(network.name.into());
-                    fault = Some(Fault::new(subject, text, "start its plugin"));
+                    let cause = codes::driver_missing(&network.name, error);
+                    faults.push((
+                        cause.of(Subject::Network(network.name.into())),
+                        Duration::ZERO,
+                    ));
                 }
             }
         }
-        let is_done = fault.is_none();
-        started.send_modify(|it| it.fault = fault);
+        let is_done = faults.is_empty();
+        registry.replace("drivers", faults);
         if is_done {
             return;
         }

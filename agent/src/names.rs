@@ -2,15 +2,12 @@
 
 use std::fmt::Write;
 
-use networkdb::internal::input::is_plain;
+pub(crate) use libnetwork::fault::shown;
 pub(crate) use networkdb::internal::input::{one_line as line, shell_word as argument};
 use sha2::{Digest, Sha256};
 
 /// Longest file name; the end of a longer one is replaced by a hash.
 const FILE_BYTES_MAX: usize = 100;
-
-/// Largest number of characters of a name in a line.
-const SHOWN_MAX: usize = 128;
 
 /// Converts any name to a file name.
 pub(crate) fn file(name: &str) -> String {
@@ -29,27 +26,6 @@ pub(crate) fn file(name: &str) -> String {
         push(&mut cut, format_args!("{byte:02x}"));
     }
     cut
-}
-
-/// Returns a name in quotes; control characters are escaped.
-pub(crate) fn shown(name: &str) -> String {
-    let mut text = String::from("\"");
-    for (index, c) in name.chars().enumerate() {
-        if index == SHOWN_MAX {
-            text.push_str("...");
-            break;
-        }
-        if c == '"' || c == '\\' {
-            text.push('\\');
-            text.push(c);
-        } else if is_plain(c) {
-            text.push(c);
-        } else {
-            push(&mut text, format_args!("{}", c.escape_unicode()));
-        }
-    }
-    text.push('"');
-    text
 }
 
 fn encode(name: &str) -> String {

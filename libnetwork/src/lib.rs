@@ -32,7 +32,8 @@ pub mod drivers;
 mod encryption_default;
 mod endpoint;
 pub mod engine;
-mod fault;
+#[doc(hidden)]
+pub mod fault;
 pub mod hosts;
 mod layout;
 pub mod leases;
@@ -44,12 +45,14 @@ pub mod pool;
 mod released;
 pub mod resolvconf;
 pub mod sandbox;
+mod schedule;
 pub mod services;
 pub mod underlay;
 
 pub use addresses::{Block, Subnets};
 pub use controller::Controller;
 pub use definitions::{Name, NetworkDefinition, Networks};
+#[doc(inline)]
 pub use fault::{Fault, Subject};
 pub use leases::Lease;
 pub use networkdb::internal::tasks::{TaskFailure, failed as task_failed};

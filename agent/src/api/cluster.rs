@@ -195,6 +195,10 @@ pub struct ClusterFinding {
     /// The finding, in the words of the first of its hosts.
     #[serde(flatten)]
     pub finding: Finding,
+    /// The cause, such as `agent-stopped`. Agents before 0.1.3 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub code: Option<String>,
     /// The ids of the nodes that report it.
     pub nodes: Vec<String>,
 }
@@ -225,7 +229,11 @@ impl ClusterFinding {
     /// Creates a finding of some nodes.
     #[must_use]
     pub fn new(finding: Finding, nodes: Vec<String>) -> Self {
-        Self { finding, nodes }
+        Self {
+            finding,
+            code: None,
+            nodes,
+        }
     }
 }
 

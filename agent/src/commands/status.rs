@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::api::Status;
+use agent::api::CodedStatus;
 use agent::api::cluster::{Cluster, HostState};
 use anyhow::{Result, anyhow};
 use serde_json::{Value, json};
@@ -31,9 +31,9 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
         match args.all {
             true => Ok(of_cluster(&cluster::read(&client, true).await?)),
             false => {
-                let status = client.call(&Status::get()).await?;
+                let status = client.call(&CodedStatus::get()).await?;
                 directory::load(&client).await;
-                Ok((status.is_well(), lines(&status), json!(status)))
+                Ok((status.findings.is_empty(), lines(&status), json!(status)))
             }
         }
     };
@@ -58,17 +58,17 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
 }
 
 /// Formats a status: one line if all is well, else one for each finding.
-fn lines(status: &Status) -> Vec<String> {
-    let (Status { node, members, .. }, directory) = (status, directory::current());
+fn lines(status: &CodedStatus) -> Vec<String> {
+    let (CodedStatus { node, members, .. }, directory) = (status, directory::current());
     let node = directory.host(node.as_str());
-    if status.is_well() {
+    if status.findings.is_empty() {
         return vec![match members {
             1 => format!("good: node {node} is up, and has no other member"),
             _ => format!("good: node {node} is up, and sees {members} members"),
         }];
     }
     let findings = status.findings.iter();
-    findings.map(|finding| format!("bad: {finding}")).collect()
+    findings.map(|it| format!("bad: {}", it.finding)).collect()
 }
 
 /// Returns the verdict about all hosts, its lines, and its JSON.

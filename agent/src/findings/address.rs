@@ -3,19 +3,13 @@
 use std::net::IpAddr;
 use std::net::SocketAddr;
 
-use agent::api::Kind;
+use libnetwork::fault::Coded;
 use overlay_sync::probe::report::TunnelState;
 
+use super::codes;
 use super::facts::{Facts, is_silent};
 use super::tracker::Cause;
 use crate::address::{AddressState, Trouble};
-use crate::names::shown;
-
-/// Seconds after which a lost address is a finding. A new lease takes less.
-const LOST_SECONDS: u64 = 4;
-
-/// Seconds after which a member that answers calls must also answer probes.
-const REACHED_SECONDS: u64 = 4;
 
 /// Facts about the address of this host.
 #[derive(Clone, Debug)]
@@ -42,54 +36,35 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) -> Reach {
         advertised, state, ..
     } = &facts.address;
     let ip = advertised.ip();
-    let (text, remedy, seconds) = match &state.trouble {
+    let cause = match &state.trouble {
         Some(Trouble::Lost(lost)) => {
-            let interface = shown(lost.interface.as_deref().unwrap_or_default());
-            let text = format!("this host no longer has its address {ip} on {interface}");
-            (text, other_address(state), LOST_SECONDS)
+            lost_address(ip, lost.interface.as_deref().unwrap_or_default(), state)
         }
-        Some(Trouble::NeedsRestart(new)) => (
-            format!(
-                "the address of this host has changed from {ip} to {new}, and an agent without --state-dir does not follow"
-            ),
-            "start the agent again".to_owned(),
-            0,
-        ),
+        Some(Trouble::NeedsRestart(new)) => codes::address_changed(ip, new),
         Some(Trouble::Replaced(new)) => {
-            let wanted = new
-                .wanted
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default();
-            let text = format!(
-                "this host no longer has {wanted}, the address of its settings, and uses {ip}"
-            );
-            let remedy = format!("run: networkdb up --advertise-addr {ip}");
-            causes.push(Cause::new(Kind::Address, "host", text, remedy));
+            let wanted = new.wanted.as_ref().map(ToString::to_string);
+            let cause = codes::address_replaced(wanted.unwrap_or_default(), ip);
+            causes.push(Cause::new("host", cause));
             return Reach::Possible;
         }
         None => match not_reached(facts) {
-            Some((text, remedy)) => (text, remedy, REACHED_SECONDS),
+            Some(cause) => cause,
             None => {
                 causes.extend(closed_nat(facts));
                 return Reach::Possible;
             }
         },
     };
-    causes.push(Cause::new(Kind::Alone, "address", text, remedy).after(seconds));
+    causes.push(Cause::new("address", cause));
     Reach::CutOff
 }
 
-/// Returns the remedy for a lost address.
-fn other_address(state: &AddressState) -> String {
+fn lost_address(ip: IpAddr, interface: &str, state: &AddressState) -> Coded {
     let host = &state.host;
     let to_member = host.routes.first().and_then(|(_, from)| host.find(*from));
     match to_member.or_else(|| host.addresses.iter().find(|it| !it.is_for_guests())) {
-        Some(other) => format!(
-            "restore it, or if the other hosts may reach this one at {other}, run: networkdb up --advertise-addr {}",
-            other.net.addr()
-        ),
-        None => "restore it; the agent then continues".to_owned(),
+        Some(other) => codes::address_lost_with_other(ip, interface, other, other.net.addr()),
+        None => codes::address_lost(ip, interface),
     }
 }
 
@@ -111,33 +86,15 @@ fn ports(facts: &Facts) -> String {
     }
 }
 
-/// Returns text and remedy if this host reaches members, but they do not reach its advertised address.
-fn not_reached(facts: &Facts) -> Option<(String, String)> {
+/// Returns the cause if this host reaches members, but they do not reach its advertised address.
+fn not_reached(facts: &Facts) -> Option<Coded> {
     let address = &facts.address;
     let seen = address.seen_at.filter(|_| !address.was_reached)?;
     let (ip, ports) = (address.advertised.ip(), ports(facts));
-    let advertise = format!("run: networkdb up --advertise-addr {seen}");
     match (translated(address).is_some(), seen == ip) {
-        (true, false) => Some((
-            format!(
-                "this host is behind a NAT: members see it at {seen}, and do not reach it at {ip}. It cannot be a member behind a NAT that forwards no ports"
-            ),
-            format!(
-                "forward {ports} of {seen} to this host, unless the NAT is 1:1, then {advertise}"
-            ),
-        )),
-        (true, true) => Some((
-            format!(
-                "this host is behind a NAT that forwards no ports: members do not reach it at {ip}"
-            ),
-            format!("forward {ports} of {ip} to this host"),
-        )),
-        (false, false) => Some((
-            format!(
-                "members see this host at {seen}, and do not reach it at its advertised address {ip}"
-            ),
-            advertise,
-        )),
+        (true, false) => Some(codes::behind_nat(seen, ip, ports)),
+        (true, true) => Some(codes::nat_closed(ip, ports)),
+        (false, false) => Some(codes::address_not_reached(seen, ip)),
         (false, true) => None,
     }
 }
@@ -155,10 +112,6 @@ fn closed_nat(facts: &Facts) -> Option<Cause> {
         .flat_map(|it| it.tunnels.iter().flatten());
     let mut tunnels = tunnels.filter(|it| is_up(&it.host)).peekable();
     tunnels.peek()?;
-    let text = format!(
-        "this host is behind a NAT at {seen}, and none of its tunnels works, as with a NAT that forwards no ports"
-    );
-    let remedy = format!("forward {} of {seen} to this host", ports(facts));
     let is_closed = tunnels.all(|it| it.state == TunnelState::Unreachable);
-    is_closed.then(|| Cause::new(Kind::Port, "nat", text, remedy).after(REACHED_SECONDS))
+    is_closed.then(|| Cause::new("nat", codes::nat_closed_for_tunnels(seen, ports(facts))))
 }

@@ -6,10 +6,6 @@
 use std::fs;
 use std::net::IpAddr;
 
-use agent::api::Kind;
-
-use super::tracker::Cause;
-
 /// Number of seconds in the last half minute with such packets that make a finding. TCP repeats a first packet as often.
 pub(super) const SECONDS_MIN: usize = 5;
 
@@ -19,15 +15,6 @@ pub(super) fn count(local: IpAddr) -> Option<u64> {
         IpAddr::V4(_) => of_ipv4(&fs::read_to_string("/proc/net/snmp").ok()?),
         IpAddr::V6(_) => of_ipv6(&fs::read_to_string("/proc/net/snmp6").ok()?),
     }
-}
-
-/// Describes such packets to the tunnel address `local`.
-pub(super) fn cause(local: IpAddr) -> Cause {
-    let text = "this host keeps receiving UDP packets with wrong checksums; if ping between containers works and TCP does not, the network card of a sender breaks them";
-    let remedy = format!(
-        "on the other hosts, now and at each boot, run: ethtool -K $(ip route get {local} | grep -oP 'dev \\K\\S+') tx off"
-    );
-    Cause::new(Kind::Tunnel, "checksums", text.to_owned(), remedy)
 }
 
 /// Reads a table with a line of names and a line of numbers for each protocol.

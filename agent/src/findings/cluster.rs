@@ -4,23 +4,16 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use agent::api::Kind;
 use networkdb::internal::node::MemberStatus;
 use overlay_sync::record::Protocol;
 
-use super::RESTART;
+use super::codes;
 use super::facts::{Facts, is_silent};
 use super::firewall;
 use super::tables::{get, request};
 use super::tcp::TcpAnswer;
 use super::tracker::Cause;
-use crate::names::{line, shown};
-
-/// Seconds after which a silent member is a finding. A short restart is none.
-const DOWN_SECONDS: u64 = 10;
-
-/// Seconds after which a blocked port is a finding. A node that starts answers on both within this time.
-const PORT_SECONDS: u64 = 5;
+use crate::names::shown;
 
 /// Difference between two clocks that is a finding. The protocol allows a minute.
 const CLOCK_MILLIS: i64 = 30_000;
@@ -34,18 +27,11 @@ const DIFFERING_TIME: Duration = Duration::from_secs(60);
 /// Time for which the first sync of a network may take.
 const SYNC_TIME: Duration = Duration::from_secs(10);
 
-/// Command that lists the programs that use most CPU time. It needs no terminal.
-pub(super) const TOP: &str = "top -b -n 1 | head -n 15";
-
 /// Finds causes in the state of the members.
 pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     if facts.node.has_left {
-        let text = format!(
-            "this node, {}, has left the cluster",
-            shown(facts.me.as_str())
-        );
-        let remedy = join_request(facts.last_member.or(facts.seeds.first().copied()));
-        causes.push(Cause::new(Kind::Left, "", text, remedy));
+        let request = join_request(facts.last_member.or(facts.seeds.first().copied()));
+        causes.push(Cause::new("", codes::node_left(facts.me.as_str(), request)));
         return;
     }
     let refused = refused(facts, causes);
@@ -59,20 +45,10 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     let unresolved = unresolved.map(|name| format!("{} (a name without an address)", shown(name)));
     let seeds: Vec<String> = seeds.chain(unresolved).collect();
     if others.is_empty() && !seeds.is_empty() && refused == 0 {
-        let text = format!(
-            "this node is alone: no member answers at {}",
-            seeds.join(", ")
-        );
-        let remedy = format!(
-            "for the reason, {}",
-            join_request(facts.seeds.first().copied())
-        );
-        causes.push(Cause::new(Kind::Alone, "", text, remedy).after(DOWN_SECONDS));
+        let request = join_request(facts.seeds.first().copied());
+        causes.push(Cause::new("", codes::not_joined(seeds.join(", "), request)));
     } else if others.len() > 1 && others.iter().all(is_gone) {
-        let count = others.len();
-        let text = format!("this host reaches none of the {count} other members");
-        let remedy = "check its network, run: ip -br addr; ip route";
-        causes.push(Cause::new(Kind::Alone, "", text, remedy).after(DOWN_SECONDS));
+        causes.push(Cause::new("", codes::no_member_reached(others.len())));
     } else {
         let causes_of = others
             .iter()
@@ -107,12 +83,8 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
         refused.filter(|it| !facts.tables.revoked.had_address(it.addr) || is_member(it.addr));
     let mut count = 0;
     for node in refused {
-        let host = facts.host(node.addr);
-        let text = format!("messages of {host} are refused: {}", node.reason);
-        let remedy = format!(
-            "after a rotation of the key, join the host again with a new token; else use the same --key-file, --cluster and version on both, then {RESTART}"
-        );
-        causes.push(Cause::new(Kind::Refused, node.addr, text, remedy));
+        let cause = codes::messages_refused(facts.host(node.addr), &node.reason);
+        causes.push(Cause::new(node.addr, cause));
         count += 1;
     }
     count
@@ -120,52 +92,34 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
 
 /// Returns why a member does not answer, if so.
 fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
-    let (name, addr) = (shown(member.id.as_str()), member.addr?);
-    let subject = format!("{:?}", member.id);
+    let (id, addr) = (member.id.as_str(), member.addr?);
     let (ip, port) = (addr.ip(), addr.port());
-    let blocked = |closed: &str, open: &str| {
-        let text = format!(
-            "{name} at {ip} answers over {open} but not over {closed}: {closed} port {port} is blocked between it and this host"
-        );
-        let protocol = if closed == "TCP" {
-            Protocol::Tcp
-        } else {
-            Protocol::Udp
-        };
-        let remedy = firewall::open_port(facts, &name, protocol, port);
-        let cause = Cause::new(Kind::Port, &subject, text, remedy);
-        Some(cause.about(Some(ip), &[port]).after(PORT_SECONDS))
+    let blocked = |closed: Protocol, open: Protocol| {
+        let advice = firewall::open_port(facts, &shown(id), closed, port);
+        let [closed, open] = [closed, open].map(|it| it.name().to_uppercase());
+        let cause = codes::gossip_port_blocked(id, ip, open, closed, port, advice);
+        (cause, vec![port])
     };
-    let down = |reason: &str, remedy: String| {
-        let text = format!("{name} at {ip} is down: {reason}");
-        let cause = Cause::new(Kind::Down, &subject, text, remedy);
-        Some(cause.about(Some(ip), &[]).after(DOWN_SECONDS))
+    let (cause, ports) = match (facts.tcp.get(&addr), is_silent(member)) {
+        (Some(TcpAnswer::Answers), true) => blocked(Protocol::Udp, Protocol::Tcp),
+        (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
+            blocked(Protocol::Tcp, Protocol::Udp)
+        }
+        (Some(TcpAnswer::Answers | TcpAnswer::Hangs) | None, false) => return None,
+        (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip), Vec::new()),
+        (Some(TcpAnswer::Hangs), true) => (codes::agent_hangs(id, ip), Vec::new()),
+        (Some(TcpAnswer::Silent) | None, true) => (codes::host_down(id, ip), Vec::new()),
     };
-    match (facts.tcp.get(&addr), is_silent(member)) {
-        (Some(TcpAnswer::Answers), true) => blocked("UDP", "TCP"),
-        (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => blocked("TCP", "UDP"),
-        (Some(TcpAnswer::Answers | TcpAnswer::Hangs) | None, false) => None,
-        (Some(TcpAnswer::Refuses), true) => down(
-            "its host answers, but no agent runs there",
-            format!("on {name} run: networkdb up"),
-        ),
-        (Some(TcpAnswer::Hangs), true) => down("its agent hangs", format!("on {name} {RESTART}")),
-        (Some(TcpAnswer::Silent) | None, true) => down(
-            "its host does not answer",
-            format!("check the machine and the network, run: ping -c 3 {ip}"),
-        ),
-    }
+    Some(Cause::new(format!("{:?}", member.id), cause).about(Some(ip), &ports))
 }
 
 /// Finds members that hold up new networks, services and addresses.
 fn silent(facts: &Facts, causes: &mut Vec<Cause>) {
     for node in &facts.node.silent {
-        let name = shown(node.as_str());
-        let text = format!(
-            "{name} is up but does not answer requests, so no network and no service can be created, and hosts get no more addresses"
-        );
-        let remedy = format!("on {name} {RESTART}");
-        causes.push(Cause::new(Kind::Silent, format!("{node:?}"), text, remedy));
+        causes.push(Cause::new(
+            format!("{node:?}"),
+            codes::member_silent(node.as_str()),
+        ));
     }
 }
 
@@ -182,14 +136,10 @@ fn shared_ids(others: &[&MemberStatus], facts: &Facts, causes: &mut Vec<Cause>) 
     }
     for (name, mut addrs) in by_name.into_iter().filter(|(_, addrs)| addrs.len() > 1) {
         addrs.sort();
-        let text = format!(
-            "{} is the id of several nodes, at {}",
-            shown(name),
-            addrs.join(" and ")
-        );
-        let remedy = "on one of them, stop the containers, change \"node-id\" if agent.json has it, and \
-            run: networkdb down && rm /var/lib/networkdb/key /var/lib/networkdb/node.json && networkdb up";
-        causes.push(Cause::new(Kind::NodeId, name, text, remedy).after(8));
+        causes.push(Cause::new(
+            name,
+            codes::node_id_shared(name, addrs.join(" and ")),
+        ));
     }
 }
 
@@ -200,10 +150,8 @@ fn clocks(others: &[&MemberStatus], own: IpAddr, causes: &mut Vec<Cause>) {
         Some((*member, ahead))
     });
     let known: Vec<(&MemberStatus, i64)> = known.collect();
-    let words = |ahead: i64| {
-        let word = if ahead > 0 { "ahead of" } else { "behind" };
-        format!("{} s {word}", ahead.unsigned_abs() / 1_000)
-    };
+    let seconds = |ahead: i64| ahead.unsigned_abs() / 1_000;
+    let direction = |is_ahead| if is_ahead { "ahead of" } else { "behind" };
     for is_ahead in [true, false] {
         let differs = |ahead: i64| {
             ahead.unsigned_abs() >= CLOCK_MILLIS.unsigned_abs() && (ahead > 0) == is_ahead
@@ -211,17 +159,14 @@ fn clocks(others: &[&MemberStatus], own: IpAddr, causes: &mut Vec<Cause>) {
         let differing = known.iter().filter(|(_, ahead)| differs(*ahead));
         let differing: Vec<&(&MemberStatus, i64)> = differing.collect();
         if differing.len() > 1 && differing.len() * 2 > known.len() {
-            let words = words(-differing[0].1);
-            let text = format!("the clock of this host is {words} those of the other members");
-            let remedy = "run: timedatectl set-ntp true";
-            causes.push(Cause::new(Kind::Clock, "", text, remedy).about(Some(own), &[]));
+            let cause = codes::own_clock(seconds(differing[0].1), direction(!is_ahead));
+            causes.push(Cause::new("", cause).about(Some(own), &[]));
             return;
         }
         for (member, ahead) in differing {
-            let name = shown(member.id.as_str());
-            let text = format!("the clock of {name} is {} that of this host", words(*ahead));
-            let remedy = "on both hosts run: timedatectl set-ntp true";
-            let cause = Cause::new(Kind::Clock, format!("{:?}", member.id), text, remedy);
+            let cause =
+                codes::member_clock(member.id.as_str(), seconds(*ahead), direction(is_ahead));
+            let cause = Cause::new(format!("{:?}", member.id), cause);
             causes.push(cause.about(member.addr.map(|it| it.ip()), &[]));
         }
     }
@@ -230,57 +175,34 @@ fn clocks(others: &[&MemberStatus], own: IpAddr, causes: &mut Vec<Cause>) {
 /// Finds causes in the state of this node and its tables.
 pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
     let node = &facts.node;
+    let mut add = |subject: &str, cause| causes.push(Cause::new(subject, cause));
     if node.health_score > 0 {
-        let score = node.health_score;
-        let text = format!(
-            "this node runs late (score {score} of 8): its timers are delayed, as when it gets too little CPU time"
-        );
-        let remedy = format!("check the load and the limits of its cgroup, run: {TOP}");
-        causes.push(Cause::new(Kind::Late, "", text, remedy).after(15));
+        add("", codes::node_late(node.health_score));
     }
     if let Some(error) = &node.store_error {
-        let text = format!("the state of this node is not stored: {}", line(error));
-        let remedy = "make room, run: df -h";
-        causes.push(Cause::new(Kind::Disk, "", text, remedy));
+        add("", codes::state_not_stored(error));
     }
     let (used, limit) = (node.memory, node.memory_max);
     if used >= limit / 5 * 4 {
-        let text = format!(
-            "the tables use {} MiB of {} MiB (--memory-max); at the limit writes are refused",
-            used >> 20,
-            limit >> 20
-        );
-        let remedy = format!(
-            "delete entries, or on all hosts raise \"memory-max\" in /var/lib/networkdb/agent.json and {RESTART}"
-        );
-        causes.push(Cause::new(Kind::Memory, "", text, remedy));
+        add("", codes::memory_nearly_full(used >> 20, limit >> 20));
     }
     for limit in &facts.limits {
-        let text = format!("writes are refused, because a limit is reached: {limit}");
-        let remedy = format!(
-            "find the network that grows, {}",
-            request("-s http://localhost/metrics | grep -E '^networkdb_(entries|table_memory)'")
-        );
-        causes.push(Cause::new(Kind::Limit, limit, text, remedy));
+        let metrics = "-s http://localhost/metrics | grep -E '^networkdb_(entries|table_memory)'";
+        add(limit, codes::writes_refused(limit, request(metrics)));
     }
     for (network, sync) in facts.syncs.iter().filter(|(_, it)| it.elapsed >= SYNC_TIME) {
-        let text = format!(
-            "network {}: the first sync is not done after {:.0?} and {} records",
-            shown(network.as_str()),
-            sync.elapsed,
-            sync.records
+        let (id, port) = (network.as_str(), facts.address.advertised.port());
+        add(
+            id,
+            codes::first_sync_slow(id, sync.elapsed.as_secs(), sync.records, port),
         );
-        let remedy = format!(
-            "if the number does not grow, open TCP port {} between the hosts",
-            facts.address.advertised.port()
-        );
-        causes.push(Cause::new(Kind::Sync, network, text, remedy));
     }
     let differing = facts.differing.iter();
     for (network, time) in differing.filter(|(_, time)| *time >= DIFFERING_TIME) {
-        let name = shown(network.as_str());
-        let text = format!("network {name}: a peer has held different data for {time:.0?}");
-        let remedy = get(&["networks", network.as_str(), "consistency"]);
-        causes.push(Cause::new(Kind::Differs, network, text, remedy));
+        let (id, request) = (
+            network.as_str(),
+            get(&["networks", network.as_str(), "consistency"]),
+        );
+        add(id, codes::peer_differs(id, time.as_secs(), request));
     }
 }

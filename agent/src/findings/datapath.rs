@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use agent::api::Kind;
+use libnetwork::fault::Coded;
 use overlay_sync::kernel::netns;
 use overlay_sync::probe::report::{TunnelReport, TunnelState};
 use overlay_sync::reconcile::report::{ConflictReport, NetworkReport};
 use overlay_sync::record::{PEER_TABLE, Protocol};
 
+use super::codes;
 use super::facts::{DataPathFacts, Facts, is_silent};
 use super::tables::delete_entry;
 use super::tracker::Cause;
@@ -17,13 +18,8 @@ use super::{encryption, firewall};
 use crate::names::{argument, line, shown};
 use crate::shim::Trouble;
 
-/// Seconds for which a change may take to reach the kernel, or a record of a moved endpoint may remain.
-pub(super) const CHANGE_SECONDS: u64 = 5;
-
 /// Largest number of findings about the records of one network.
 pub(super) const RECORDS_MAX: usize = 20;
-
-const RESTART: &str = super::RESTART;
 
 /// Finds causes in the state of the data path.
 pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
@@ -32,8 +28,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     };
     shim(path, causes);
     if path.has_ended {
-        let text = "the data path of this host has stopped".to_owned();
-        causes.push(Cause::new(Kind::Kernel, "", text, RESTART));
+        causes.push(Cause::new("", codes::data_path_stopped()));
         return;
     }
     causes.extend(encryption::device(path));
@@ -42,7 +37,10 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         tunnels(report, path, facts, causes);
         records(report, causes);
     }
-    causes.extend(path.wrong_checksums.map(super::checksums::cause));
+    causes.extend(
+        path.wrong_checksums
+            .map(|ip| Cause::new("checksums", codes::checksums_wrong(ip))),
+    );
     for report in &path.services {
         super::services::causes(report, facts, causes);
     }
@@ -51,12 +49,8 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         .as_ref()
         .filter(|_| facts.tables.has_services)
     {
-        let text = format!("services are not balanced on this host: {}", line(reason));
-        let remedy = format!(
-            "run: {} && networkdb down && networkdb up",
-            firewall::install_nftables(facts)
-        );
-        causes.push(Cause::new(Kind::Balancer, "", text, remedy));
+        let cause = codes::balancer_unavailable(reason, firewall::installer(facts));
+        causes.push(Cause::new("", cause));
     }
     // The error of the kernel is the cause then.
     let has_error = |network: &str| {
@@ -65,43 +59,36 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     };
     let differences = path.differences.iter();
     for difference in differences.filter(|it| !it.is_service || !has_error(&it.network)) {
-        let name = shown(&difference.network);
-        let (what, remedy) = match difference.is_service {
-            true => ("services", "run: ssd --repair"),
-            false => ("rows", "run: networkdb datapath repair"),
-        };
-        let text = format!(
-            "network {name}: the {what} in the kernel are {} changes away from the tables: {}",
+        let (id, count, first) = (
+            &difference.network,
             difference.operations,
-            line(&difference.first)
+            &difference.first,
         );
-        let subject = format!("{}/{what}", difference.network);
-        causes.push(Cause::new(Kind::Kernel, subject, text, remedy));
+        causes.push(match difference.is_service {
+            true => Cause::new(
+                format!("{id}/services"),
+                codes::services_differ(id, count, first),
+            ),
+            false => Cause::new(format!("{id}/rows"), codes::rows_differ(id, count, first)),
+        });
     }
-    for leftover in &path.leftovers {
-        let name = shown(leftover.as_str());
-        let text = format!("network {name} has a namespace on this host and no data path");
-        let remedy = cleanup(leftover.as_str(), path);
-        causes.push(Cause::new(Kind::Leftover, leftover, text, remedy).after(10));
+    for id in &path.leftovers {
+        let cause = codes::namespace_left_over(id, cleanup(id.as_str(), path));
+        causes.push(Cause::new(id, cause));
     }
 }
 
-/// Returns the command that removes the namespace of a network.
+/// Returns the options of the command that removes the namespace of a network.
 fn cleanup(network: &str, path: &DataPathFacts) -> String {
     // The log is next to the namespaces. The shim of systemd has none, and serves the default directory.
     let dir = path.shim_log.as_deref().and_then(Path::parent);
     let dir = dir.filter(|dir| *dir != Path::new(netns::DIR));
     let flag = dir.map(|dir| format!(" --data-path-dir {}", argument(&dir.to_string_lossy())));
     format!(
-        "run: networkdb datapath cleanup --network {}{}",
+        "--network {}{}",
         argument(network),
         flag.unwrap_or_default()
     )
-}
-
-/// Returns the command that makes this agent read its config file again, with or without systemd.
-pub(super) fn reload() -> String {
-    format!("run: kill -HUP {}", std::process::id())
 }
 
 /// Finds faults of the shim.
@@ -118,105 +105,59 @@ fn shim(path: &DataPathFacts, causes: &mut Vec<Cause>) {
         ),
     };
     if let Some(trouble) = &health.trouble {
-        const EFFECT: &str =
-            "so containers of this host resolve no names, and Docker cannot start any";
-        let text = match trouble {
-            Trouble::Absent(reason) => format!("the shim does not run, {EFFECT}: {}", line(reason)),
-            Trouble::Hangs(reason) => {
-                format!("the shim does not answer, {EFFECT}: {}", line(reason))
-            }
-            Trouble::Slow => {
-                "the shim is slow, so containers of this host wait for names".to_owned()
-            }
-        };
         let remedy = match &health.stuck {
             Some(reason) => format!("the agent cannot end it ({}); run: {kill}", line(reason)),
             None => format!("the agent starts another one; if this lasts, run: {log}"),
         };
-        causes.push(Cause::new(Kind::Kernel, "shim", text, remedy));
+        let cause = match trouble {
+            Trouble::Absent(reason) => codes::shim_absent(reason, remedy),
+            Trouble::Hangs(reason) => codes::shim_hangs(reason, remedy),
+            Trouble::Slow => codes::shim_slow(remedy),
+        };
+        causes.push(Cause::new("shim", cause));
     }
     if let Some(reason) = &health.unreachable {
-        let text = format!("Docker does not reach the shim: {}", line(reason));
-        let remedy = "run: networkdb down; networkdb up";
-        causes.push(Cause::new(Kind::Kernel, "shim/docker", text, remedy).after(CHANGE_SECONDS));
+        causes.push(Cause::new("shim/docker", codes::shim_unreachable(reason)));
     }
     if health.shares_user {
-        let text = "the shim runs as the user of the agent and can read the keys: its unit is that of an earlier version, or was changed";
-        let remedy = "run: networkdb down; networkdb up";
-        causes.push(Cause::new(
-            Kind::Kernel,
-            "shim/user",
-            text.to_owned(),
-            remedy,
-        ));
+        causes.push(Cause::new("shim/user", codes::shim_shares_user()));
     }
     if let Some((key, reason)) = health.refused.first_key_value() {
-        let text = format!(
-            "the shim refuses {} entries, such as {}, so some containers resolve no names: {}",
-            health.refused.len(),
-            shown(key),
-            line(reason)
-        );
-        let remedy = "run fewer containers on this host";
-        causes.push(Cause::new(Kind::Limit, "shim", text, remedy));
+        causes.push(Cause::new(
+            "shim",
+            codes::shim_full(health.refused.len(), key, reason),
+        ));
     }
 }
 
 fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>) {
-    let (id, name) = (&report.network, shown(&report.network));
+    let (id, pid) = (&report.network, std::process::id());
     if let Some(reason) = &report.reason {
-        let text = format!(
-            "network {name}: its layout is refused on this host: {}",
-            line(reason)
-        );
-        let remedy = format!("correct its layout in the config file, then {}", reload());
         // A larger MTU is refused until the containers have followed.
         let seconds = if report.syncs.is_some() { 2 } else { 0 };
-        causes.push(Cause::new(Kind::Layout, id, text, remedy).after(seconds));
+        causes.push(Cause::new(id, codes::layout_refused(id, reason, pid)).after(seconds));
     }
+    let mut add = |subject: &str, cause| causes.push(Cause::new(format!("{id}/{subject}"), cause));
     if report.is_overridden {
-        let text = format!(
-            "network {name}: the config file of this host has another layout than the cluster, whose layout takes precedence"
-        );
-        let remedy = format!("remove its layout from the config file, then {}", reload());
-        causes.push(Cause::new(Kind::Layout, format!("{id}/file"), text, remedy));
+        add("file", codes::layout_overridden(id, pid));
     }
-    let error = report.syncs.as_ref();
-    if let Some(error) = error.and_then(|syncs| syncs.last_error.as_ref()) {
-        let text = format!(
-            "network {name}: the kernel refuses a change: {}",
-            line(error)
-        );
-        let subject = format!("{id}/error");
-        let cause = Cause::new(
-            Kind::Kernel,
-            subject,
-            text,
-            "remove the cause, then run: networkdb datapath repair",
-        );
-        causes.push(cause.after(3));
+    if let Some(error) = report.syncs.as_ref().and_then(|it| it.last_error.as_ref()) {
+        add("error", codes::change_refused(id, error));
     }
     if path.meddled.contains(id) {
-        let text = format!("network {name}: another program keeps changing the kernel state");
-        let remedy = "find it, run: ps -ef | grep -e networkdb -e NetworkManager -e networkd";
-        causes.push(Cause::new(
-            Kind::Kernel,
-            format!("{id}/drift"),
-            text,
-            remedy,
-        ));
+        add("drift", codes::changed_externally(id));
     }
     for fault in &report.faults {
-        let text = format!("network {name}: {}", line(&fault.cause));
-        let remedy = format!("run: {}", line(&fault.command));
-        let subject = format!("{id}/{}", fault.cause);
-        causes.push(Cause::new(Kind::Kernel, subject, text, remedy));
+        add(
+            &fault.cause,
+            codes::not_repairable(id, &fault.cause, &fault.command),
+        );
     }
 }
 
 /// Finds tunnels to live hosts that do not work. For the others, the host is the finding.
 fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: &mut Vec<Cause>) {
-    let name = shown(&report.network);
+    let id = &report.network;
     let tunnels = report.tunnels.iter().flatten();
     for tunnel in tunnels.filter(|tunnel| tunnel.state != TunnelState::Passing) {
         let Ok(ip) = tunnel.host.parse::<IpAddr>() else {
@@ -239,49 +180,38 @@ fn tunnels(report: &NetworkReport, path: &DataPathFacts, facts: &Facts, causes: 
             causes.extend(encryption::tunnel(&report.network, ip, path, facts));
         } else if is_broken {
             let port = path.port;
-            let text = format!(
-                "network {name}: the containers of {host} cannot be reached: UDP port {port} is blocked between it and this host, or its probes are off"
-            );
-            let remedy = firewall::open_port(facts, &host, Protocol::Udp, port);
-            let cause = Cause::new(Kind::Tunnel, subject, text, remedy).about(Some(ip), &[port]);
-            causes.push(cause.in_network(&report.network).after(4));
+            let advice = firewall::open_port(facts, &host, Protocol::Udp, port);
+            let cause = Cause::new(subject, codes::tunnel_blocked(id, host, port, advice));
+            causes.push(cause.about(Some(ip), &[port]).in_network(id));
         } else if tunnel.state == TunnelState::MtuMismatch {
-            let (text, remedy) =
-                mtu_mismatch(tunnel, &host, underlay.networks.get(&report.network));
-            let text = format!("network {name}: {text}");
-            let remedy = match is_searching(tunnel) {
-                true => "wait some seconds, until the largest size is known".to_owned(),
-                false => remedy,
-            };
-            let cause = Cause::new(Kind::Mtu, subject, text, remedy).about(Some(ip), &[]);
-            causes.push(cause.in_network(&report.network).after(2));
+            let cause = mtu_mismatch(id, tunnel, &host, underlay.networks.get(id));
+            causes.push(
+                Cause::new(subject, cause)
+                    .about(Some(ip), &[])
+                    .in_network(id),
+            );
         }
     }
 }
 
-fn mtu_mismatch(tunnel: &TunnelReport, host: &str, defined: Option<&Defined>) -> (String, String) {
+fn mtu_mismatch(id: &str, tunnel: &TunnelReport, host: &str, defined: Option<&Defined>) -> Coded {
     let (mtu, passes) = (tunnel.mtu, tunnel.mtu_passes.unwrap_or_default());
     let other = tunnel.mtu_of_host.filter(|other| *other != mtu);
-    let (text, fits) = match other {
-        Some(other) => (
-            format!("the MTU is {mtu} on this host and {other} on {host}"),
-            mtu.min(other),
-        ),
-        None => (
-            format!(
-                "packets of {mtu} bytes, its MTU, do not reach the containers of {host}; {passes} bytes do"
-            ),
-            passes,
-        ),
-    };
-    let remedy = match defined {
+    let fits = other.map_or(passes, |other| mtu.min(other));
+    let advice = match defined {
+        _ if is_searching(tunnel) => {
+            "wait some seconds, until the largest size is known".to_owned()
+        }
         Some(network) => network.lower_mtu(fits),
         None => format!(
-            "on all hosts, set \"mtu\": {fits} in its layout and send SIGHUP to the agent; here {}",
-            reload()
+            "on all hosts, set \"mtu\": {fits} in its layout and send SIGHUP to the agent; here run: kill -HUP {}",
+            std::process::id()
         ),
     };
-    (text, remedy)
+    match other {
+        Some(other) => codes::mtu_differs(id, mtu, other, host, advice),
+        None => codes::large_packets_lost(id, mtu, host, passes, advice),
+    }
 }
 
 /// Returns true while the probes look for the largest packet that passes. Until then, no MTU can be advised.
@@ -292,22 +222,11 @@ fn is_searching(tunnel: &TunnelReport) -> bool {
 
 /// Finds records of endpoints that cannot be used, or that claim one address.
 fn records(report: &NetworkReport, causes: &mut Vec<Cause>) {
-    let (id, name) = (&report.network, shown(&report.network));
+    let id = &report.network;
     for rejected in report.rejected.iter().take(RECORDS_MAX) {
-        let text = format!(
-            "network {name}: endpoint {} of {} is not reachable: {}",
-            shown(&rejected.key),
-            shown(&rejected.owner),
-            line(&rejected.reason)
-        );
-        let remedy = delete_entry(id, PEER_TABLE, &rejected.key);
-        let cause = Cause::new(
-            Kind::Endpoint,
-            format!("{id}/{}", rejected.key),
-            text,
-            remedy,
-        );
-        causes.push(cause.after(CHANGE_SECONDS));
+        let (key, request) = (&rejected.key, delete_entry(id, PEER_TABLE, &rejected.key));
+        let cause = codes::endpoint_rejected(id, key, &rejected.owner, &rejected.reason, request);
+        causes.push(Cause::new(format!("{id}/{key}"), cause));
     }
     for conflict in report.conflicts.iter().take(RECORDS_MAX) {
         let ConflictReport {
@@ -320,15 +239,12 @@ fn records(report: &NetworkReport, causes: &mut Vec<Cause>) {
             .iter()
             .map(|loser| claimant(&loser.key, &loser.owner));
         let others: Vec<String> = others.take(RECORDS_MAX).collect();
-        let text = format!(
-            "network {name}: several endpoints have one address: {} gets its packets, {} does not",
-            claimant(&winner.key, &winner.owner),
-            others.join(", ")
-        );
         let loser = losers.first().map_or(&winner.key, |loser| &loser.key);
-        let remedy = delete_entry(id, PEER_TABLE, loser);
-        let remedy = format!("delete the wrong one, for example {remedy}");
-        let cause = Cause::new(Kind::Address, format!("{id}/{address}"), text, remedy);
-        causes.push(cause.after(CHANGE_SECONDS).with_value(address));
+        let (winner, request) = (
+            claimant(&winner.key, &winner.owner),
+            delete_entry(id, PEER_TABLE, loser),
+        );
+        let cause = codes::address_shared(id, winner, others.join(", "), request);
+        causes.push(Cause::new(format!("{id}/{address}"), cause).with_value(address));
     }
 }

@@ -3,42 +3,29 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use agent::api::Kind;
 use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
 use libnetwork::hosts::UpgradeNeeded;
 use libnetwork::{NetworkDefinition, Networks, ServiceDefinition};
 
+use super::codes;
 use super::records::{Records, address};
 use super::tables::delete;
 use super::tracker::Cause;
 use crate::names::shown;
 
-/// Time for which a service may have no network. The records of both arrive one after the other.
-const ORPHAN_SECONDS: u64 = 5;
-
-/// Time within which a service moves to another VIP.
-const MOVE_SECONDS: u64 = 10;
-
-/// Time for which a host may lack its record. It publishes one after each start.
-const RECORD_SECONDS: u64 = 5;
-
 /// Finds networks that were defined in two parts of the cluster while these could not reach each other.
 pub(super) fn conflicts(networks: &Networks, causes: &mut Vec<Cause>) {
     for (id, conflict) in networks.conflicts() {
-        let text = match &conflict {
-            Conflict::Name { name, id: first } => format!(
-                "two networks are named {name}: the name means {first}, and the other one is found by its id {id}"
-            ),
-            Conflict::Vni { vni, name } => format!(
-                "network {id} has the VNI {vni} of network {name}: create no more containers in it"
-            ),
-            Conflict::Subnet { .. } | _ => format!("network {id}: {conflict}"),
+        let request = delete(&["definitions", "networks", id.as_str()]);
+        let cause = match &conflict {
+            Conflict::Name { name, id: first } => {
+                codes::network_name_shared(name, first, &id, request)
+            }
+            Conflict::Vni { vni, name } => codes::network_vni_shared(&id, vni, name, request),
+            Conflict::Subnet { .. } | _ => codes::network_conflict(&id, &conflict, request),
         };
-        let remedy = delete(&["definitions", "networks", id.as_str()]);
-        let remedy = format!("when it is no longer used, {remedy}");
-        let subject = format!("{id}/{conflict}");
-        causes.push(Cause::new(Kind::Definition, subject, text, remedy));
+        causes.push(Cause::new(format!("{id}/{conflict}"), cause));
     }
 }
 
@@ -52,10 +39,9 @@ pub(super) fn orphans(
         |service: &&ServiceDefinition| networks.find(service.network.as_str()).is_none();
     for service in services.iter().filter(is_orphan) {
         let (network, name) = (service.network.as_str(), service.name.as_str());
-        let text = format!("service {name} is defined in network {network}, which was removed");
-        let remedy = delete(&["definitions", "services", network, name]);
-        let subject = format!("{network}/{name}");
-        causes.push(Cause::new(Kind::Definition, subject, text, remedy).after(ORPHAN_SECONDS));
+        let request = delete(&["definitions", "services", network, name]);
+        let cause = codes::service_without_network(name, network, request);
+        causes.push(Cause::new(format!("{network}/{name}"), cause));
     }
 }
 
@@ -64,22 +50,15 @@ pub(super) fn lost_addresses(networks: &Networks, lost: &[Disconnected], causes:
     for lost in lost {
         let network = networks.find(lost.network.as_str());
         let name = network.map_or(lost.network.as_str(), |network| network.name.as_str());
-        let (endpoint, keeper) = (shown(lost.endpoint.as_str()), shown(lost.keeper.as_str()));
+        let (endpoint, keeper) = (lost.endpoint.as_str(), lost.keeper.as_str());
         let addresses = lost
             .addresses
             .iter()
             .map(|address| address.addr().to_string());
         let addresses = addresses.collect::<Vec<_>>().join(" and ");
-        let text = format!(
-            "endpoint {endpoint} in network {name} was disconnected: {keeper} has given out its address {addresses}, too, during a partition"
-        );
-        let path = ["addresses", lost.network.as_str(), lost.endpoint.as_str()];
-        let remedy = format!(
-            "follow the finding about its container; if a program has reserved the address through the API, {}",
-            delete(&path)
-        );
-        let subject = format!("{}/{}", lost.network, lost.endpoint);
-        causes.push(Cause::new(Kind::Address, subject, text, remedy));
+        let request = delete(&["addresses", lost.network.as_str(), endpoint]);
+        let cause = codes::address_taken_over(endpoint, name, keeper, addresses, request);
+        causes.push(Cause::new(format!("{}/{endpoint}", lost.network), cause));
     }
 }
 
@@ -91,21 +70,15 @@ pub(super) fn ignored_by_old_hosts(
     causes: &mut Vec<Cause>,
 ) {
     let (name, hosts) = (&network.name, old.host_list());
-    let cause = |kind, text| {
-        let subject = format!("{}/upgrade", network.id());
-        Cause::new(kind, subject, text, "upgrade networkdb on these hosts").after(RECORD_SECONDS)
-    };
+    let subject = format!("{}/upgrade", network.id());
     if network.options().restricts_addresses(network.subnets) {
-        let text = format!(
-            "network {name} has an address range, a gateway or auxiliary addresses, which the old agents on {hosts} ignore"
-        );
-        causes.push(cause(Kind::Definition, text));
+        causes.push(Cause::new(
+            subject,
+            codes::options_on_old_hosts(name, hosts),
+        ));
     } else if let Some(first) = unprotected.first() {
-        let count = unprotected.len();
-        let text = format!(
-            "network {name}: the old agents on {hosts} can give out {count} of its addresses a second time, among them"
-        );
-        causes.push(cause(Kind::Address, text).with_value(first));
+        let cause = codes::addresses_on_old_hosts(name, hosts, unprotected.len());
+        causes.push(Cause::new(subject, cause).with_value(first));
     }
 }
 
@@ -116,15 +89,8 @@ pub(super) fn swarm_on_old_hosts(
     causes: &mut Vec<Cause>,
 ) {
     for network in networks.iter().filter(|it| it.swarm().is_some()) {
-        let (name, hosts) = (&network.name, old.host_list());
-        let text = format!(
-            "tasks of swarm cannot use network {name} on hosts with an older version: {hosts}"
-        );
-        let (subject, remedy) = (
-            format!("{}/swarm", network.id()),
-            "upgrade networkdb on these hosts",
-        );
-        causes.push(Cause::new(Kind::Definition, subject, text, remedy).after(RECORD_SECONDS));
+        let cause = codes::swarm_on_old_hosts(&network.name, old.host_list());
+        causes.push(Cause::new(format!("{}/swarm", network.id()), cause));
     }
 }
 
@@ -150,15 +116,8 @@ pub(super) fn misplaced(
         if let Some((ip, claim)) =
             address(&peer.endpoint_ip).and_then(|ip| claims.get_key_value(&ip))
         {
-            let text = format!(
-                "endpoint {} in network {} has {claim}",
-                shown(key),
-                network.name
-            );
-            let remedy =
-                "upgrade networkdb on its host if that is old, and create its container again";
-            let cause = Cause::new(Kind::Address, format!("{id}/{key}"), text, remedy);
-            causes.push(cause.with_value(ip).after(MOVE_SECONDS));
+            let cause = codes::address_reserved(key, &network.name, claim);
+            causes.push(Cause::new(format!("{id}/{key}"), cause).with_value(ip));
         }
     }
 }

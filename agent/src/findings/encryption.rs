@@ -1,62 +1,18 @@
-//! Findings about encrypted networks and about the gossip key.
+//! Findings about encrypted networks.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-use agent::api::Kind;
-use libnetwork::hosts::UpgradeNeeded;
 use overlay_sync::kernel::wireguard::WireGuardError;
 use overlay_sync::record::Protocol;
 
+use super::codes;
 use super::facts::{DataPathFacts, Facts};
+use super::firewall;
 use super::tracker::Cause;
-use super::{RESTART, firewall};
-use crate::names::{line, shown};
-
-/// Start of the finding about the WireGuard device.
-pub(crate) const CANNOT_ENCRYPT: &str = "this host cannot encrypt";
-
-/// Seconds in which a host publishes its record, and in which WireGuard repeats a handshake.
-const RETRY_SECONDS: u64 = 5;
-
-/// Seconds that a rotation may take.
-const ROTATION_SECONDS: u64 = 15;
 
 /// Time after a handshake at which its keys end.
 const SESSION_TIME: Duration = Duration::from_secs(180);
-
-/// Returns the cause for members that have joined or were downgraded after encryption was turned on.
-pub(super) fn old_hosts(old: &UpgradeNeeded) -> Cause {
-    let text = format!(
-        "hosts with an older version do not see the encrypted networks, and no encrypted network can be created: {}",
-        old.host_list()
-    );
-    Cause::new(
-        Kind::Definition,
-        "encryption",
-        text,
-        "upgrade networkdb on these hosts",
-    )
-    .after(RETRY_SECONDS)
-}
-
-pub(super) fn revoked() -> Cause {
-    let text = "this host was removed from the cluster for good".to_owned();
-    let remedy = "to join as a new host with a new token, first run: networkdb leave --force";
-    Cause::new(Kind::Left, "revoked", text, remedy)
-}
-
-pub(super) fn unfinished_rotation() -> Cause {
-    let text = "a rotation of the gossip key is not finished, so earlier tokens are still valid"
-        .to_owned();
-    Cause::new(
-        Kind::Definition,
-        "rotation",
-        text,
-        "run: networkdb key rotate",
-    )
-    .after(ROTATION_SECONDS)
-}
 
 /// Returns why this host has no WireGuard device, if it needs one.
 pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
@@ -67,14 +23,13 @@ pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
             let other = (1..*port).rev().find(|it| *it != path.port).unwrap_or(u16::MAX);
             format!("select a free one; for example, run: networkdb up --wireguard-port {other}")
         }
-        WireGuardError::NoGossipKey => format!("give all agents a --key-file, then {RESTART}"),
+        WireGuardError::NoGossipKey => "give all agents a --key-file, then run: networkdb down && networkdb up".to_owned(),
         WireGuardError::Failed(_) | _ => "remove the cause; the agent tries again. For wireguard-go, run: ls -l /dev/net/tun; journalctl -n 20 -u networkdb-wireguard".to_owned(),
     };
-    let text = format!(
-        "{CANNOT_ENCRYPT}, so it refuses the containers of encrypted networks and sends none of their packets: {}",
-        line(&error.to_string())
-    );
-    Some(Cause::new(Kind::Tunnel, "wireguard", text, remedy).after(2))
+    Some(Cause::new(
+        "wireguard",
+        codes::cannot_encrypt(error, remedy),
+    ))
 }
 
 /// Explains a broken tunnel of an encrypted network. Returns `None` if the device of this host is the cause.
@@ -86,11 +41,8 @@ pub(super) fn tunnel(
 ) -> Option<Cause> {
     path.wireguard.device.as_ref()?.as_ref().ok()?;
     let (host, peer) = (facts.host(ip), path.wireguard.peers.get(&ip));
-    let (reason, remedy) = match peer {
-        None => (
-            "this host has no valid WireGuard key of it".to_owned(),
-            format!("on {host} run: networkdb status"),
-        ),
+    let cause = match peer {
+        None => codes::wireguard_key_missing(network, host),
         Some(peer) => {
             let ports = match peer.port == path.wireguard_port {
                 true => format!("UDP port {} is blocked between it and this host", peer.port),
@@ -109,19 +61,10 @@ pub(super) fn tunnel(
                 Some(_) => "no packet has passed WireGuard since its last handshake".to_owned(),
             };
             let remedy = firewall::open_port(facts, &host, Protocol::Udp, peer.port);
-            (format!("{observed}: {ports}, or it cannot encrypt"), remedy)
+            codes::wireguard_blocked(network, host, observed, ports, remedy)
         }
     };
-    let text = format!(
-        "network {}: the containers of {host} cannot be reached: {reason}",
-        shown(network)
-    );
     let ports: Vec<u16> = peer.iter().map(|it| it.port).collect();
-    let cause = Cause::new(Kind::Tunnel, format!("{network}/{ip}"), text, remedy);
-    Some(
-        cause
-            .about(Some(ip), &ports)
-            .in_network(network)
-            .after(RETRY_SECONDS),
-    )
+    let cause = Cause::new(format!("{network}/{ip}"), cause);
+    Some(cause.about(Some(ip), &ports).in_network(network))
 }

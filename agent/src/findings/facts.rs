@@ -39,6 +39,9 @@ use crate::shim::Health;
 /// A check that takes some time pauses for this multiple of it.
 const PAUSE_FACTOR: u32 = 300;
 
+/// The same after it has found something, so that the finding ends soon after its cause.
+const FOUND_FACTOR: u32 = 20;
+
 /// The same for a search for leftovers after one that has found none.
 const LEFTOVERS_FACTOR: u32 = 3_000;
 
@@ -175,8 +178,8 @@ pub(super) fn is_silent(member: &MemberStatus) -> bool {
 }
 
 /// Returns the time at which a check that began at `start` may run again.
-pub(super) fn next_check(start: Instant) -> Option<Instant> {
-    next_check_by(start, PAUSE_FACTOR)
+pub(super) fn next_check(start: Instant, is_well: bool) -> Option<Instant> {
+    next_check_by(start, if is_well { PAUSE_FACTOR } else { FOUND_FACTOR })
 }
 
 fn next_check_by(start: Instant, factor: u32) -> Option<Instant> {
@@ -370,7 +373,7 @@ impl Reader {
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
         let walk = move || tables::walk(&db, (&members, &hosts), &running);
         (self.tables, self.walked) = (tasks::blocking(walk).await, walked);
-        self.walk_due = next_check(start);
+        self.walk_due = next_check(start, self.tables.causes.is_empty());
         Ok(())
     }
 
@@ -404,7 +407,11 @@ impl Reader {
             if let Ok(Ok(services)) = timeout(DATA_PATH_TIMEOUT, path.incomplete_services()).await {
                 facts.services = services;
             }
-            self.services_due = next_check(start);
+            let is_well = facts
+                .services
+                .iter()
+                .all(|it| it.services.is_empty() && it.rejected.is_empty() && it.reason.is_none());
+            self.services_due = next_check(start, is_well);
         }
         let (start, has_none) = (now(), facts.leftovers.is_empty());
         if is_full || !has_none || self.leftovers_due.is_none_or(|due| due <= start) {

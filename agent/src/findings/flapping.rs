@@ -7,15 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use agent::api::Kind;
 use networkdb::NodeId;
 use networkdb::internal::Epoch;
 use networkdb::internal::node::{MemberState, MemberStatus};
 
-use super::cluster::TOP;
+use super::codes;
 use super::facts::{Facts, is_silent};
 use super::tracker::Cause;
-use crate::names::shown;
 
 /// Number of returns that is a finding, and the time for which they are remembered.
 const RETURNS: usize = 3;
@@ -89,17 +87,11 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         if count < RETURNS {
             continue;
         }
-        let name = shown(member.id.as_str());
-        let (host, place) = match member.id == facts.me {
-            true => (format!("this host, {name},"), "here".to_owned()),
-            false => (name.clone(), format!("on {name}")),
+        let cause = match member.id == facts.me {
+            true => codes::own_flapping(member.id.as_str(), count),
+            false => codes::member_flapping(member.id.as_str(), count),
         };
-        let text = format!(
-            "{host} was declared down {count} times within five minutes and came back: it stalls, or the network to it loses packets"
-        );
-        let remedy = format!("{place} run: {TOP}; nstat -asz 'Udp*Errors'");
-        let subject = format!("{:?}", member.id);
-        let cause = Cause::new(Kind::Flapping, subject, text, remedy);
+        let cause = Cause::new(format!("{:?}", member.id), cause);
         causes.push(cause.about(member.addr.map(|it| it.ip()), &[]));
     }
 }

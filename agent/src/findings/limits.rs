@@ -2,20 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use agent::api::Kind;
 use libnetwork::controller::Endpoint;
 use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
 
+use super::codes;
 use super::facts::{DataPathSource, next_check};
 use super::history::History;
 use super::now;
 use super::tracker::Cause;
 use crate::names::shown;
-
-/// File in which a remedy keeps a setting for the next boot.
-const SETTINGS: &str = "/etc/sysctl.d/90-networkdb.conf";
 
 /// Shortest interval between two readings of all namespaces. Entries stay for longer than that.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -58,20 +55,15 @@ impl Inspector {
                 all.filter(|(_, it)| it.is_full()).collect()
             };
             self.full = tasks::blocking(read).await;
-            self.due = next_check(start).max(Some(start + PERIOD));
+            self.due = next_check(start, true).max(Some(start + PERIOD));
         }
         let mut causes = Vec::from_iter(self.full.first().map(full_connections));
         match limits::neighbour_tables() {
             Ok(tables) => causes.extend(tables.iter().filter_map(|it| self.overflow(it, start))),
-            Err(error) => causes.push(
-                Cause::new(
-                    Kind::Kernel,
-                    "neighbours",
-                    format!("this host cannot {error}"),
-                    "remove the cause; the agent tries again",
-                )
-                .after(super::datapath::CHANGE_SECONDS),
-            ),
+            Err(error) => causes.push(Cause::new(
+                "neighbours",
+                codes::neighbours_unreadable(error),
+            )),
         }
         causes
     }
@@ -89,37 +81,19 @@ impl Inspector {
         if growths == 0 || table.limit > *limit {
             return None;
         }
-        let text = format!(
-            "the kernel's table of IPv{version} neighbours overflows at {} entries, so containers lose packets",
-            table.limit
-        );
         let wanted = table.limit.saturating_mul(2).max(limits::NEIGHBOURS);
-        let remedy = raise(
-            &format!("net.ipv{version}.neigh.default.gc_thresh3"),
-            wanted,
-        );
-        Some(Cause::new(
-            Kind::Kernel,
-            format!("neighbours/{version}"),
-            text,
-            remedy,
-        ))
+        let setting = format!("net.ipv{version}.neigh.default.gc_thresh3={wanted}");
+        let cause = codes::neighbours_full(version, table.limit, setting);
+        Some(Cause::new(format!("neighbours/{version}"), cause))
     }
 }
 
 /// All namespaces have the same limit, so one cause stands for all.
 fn full_connections((name, connections): &(String, Connections)) -> Cause {
-    let text = format!(
-        "the kernel's table of tracked connections is full for {name}, at {} entries, so new connections time out",
-        connections.limit
-    );
     let wanted = connections.limit.saturating_mul(2).max(1 << 18);
-    let remedy = raise("net.netfilter.nf_conntrack_max", wanted);
-    Cause::new(Kind::Kernel, "connections", text, remedy)
-}
-
-fn raise(setting: &str, value: u32) -> String {
-    format!(
-        "as root on the machine, outside of any container, run: sysctl -w {setting}={value} && echo {setting}={value} >>{SETTINGS}"
+    let setting = format!("net.netfilter.nf_conntrack_max={wanted}");
+    Cause::new(
+        "connections",
+        codes::connections_full(name, connections.limit, setting),
     )
 }

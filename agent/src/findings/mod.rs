@@ -8,7 +8,8 @@
 mod address;
 mod checksums;
 mod cluster;
-mod containers;
+pub(crate) mod codes;
+mod compat;
 mod datapath;
 mod definitions;
 mod encryption;
@@ -17,6 +18,9 @@ mod firewall;
 mod flapping;
 mod history;
 mod limits;
+mod located;
+#[cfg(test)]
+mod manual;
 mod overlap;
 mod records;
 mod services;
@@ -27,9 +31,10 @@ mod tests;
 mod tracker;
 pub(crate) mod underlay;
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use agent::api::{Kind, Status};
+use agent::api::{CodedStatus, Kind};
 use clap::ValueEnum as _;
 use diagnostic::Families;
 use networkdb::internal::node::Closed;
@@ -40,11 +45,12 @@ use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-pub(crate) use self::encryption::CANNOT_ENCRYPT;
 pub(crate) use self::facts::DataPathSource;
 use self::facts::{Facts, Reader, is_silent};
+pub(crate) use self::located::Located;
+#[cfg(test)]
+pub(crate) use self::located::Place;
 use self::tracker::{Cause, Change, Tracker};
-pub(crate) use self::tracker::{Located, Place};
 use crate::address::AddressState;
 use crate::containers::HostEndpoints;
 use crate::directory;
@@ -53,9 +59,6 @@ use crate::process::until_beat;
 
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
-
-/// End of a remedy that restarts an agent, with or without systemd.
-const RESTART: &str = "run: networkdb down && networkdb up";
 
 /// Capacity of the queue of requests. When it is full, clients wait.
 const REQUESTS_MAX: usize = 16;
@@ -71,13 +74,13 @@ pub(crate) struct Monitor {
 #[derive(Debug)]
 struct Request {
     is_full: bool,
-    to: oneshot::Sender<Status>,
+    to: oneshot::Sender<CodedStatus>,
 }
 
 /// Turns facts into everything that is not well at the moment.
 fn causes(facts: &Facts) -> Vec<Cause> {
     if facts.tables.revoked.contains(&facts.me) {
-        return vec![encryption::revoked()];
+        return vec![Cause::new("revoked", codes::host_removed())];
     }
     let mut causes = facts.tables.causes.clone();
     // A host that is cut off by its own address knows nothing about the others.
@@ -127,21 +130,16 @@ impl Watcher {
     }
 
     /// Reads the facts and returns the findings. Logs those that have appeared or ended.
-    async fn evaluate(&mut self, is_full: bool) -> Result<Status, Closed> {
+    async fn evaluate(&mut self, is_full: bool) -> Result<CodedStatus, Closed> {
         let facts = self.reader.read(is_full).await?;
         if self.heap.should_release(facts.node.memory) {
             tokio::task::spawn_blocking(diagnostic::release_memory);
         }
         let mut causes = causes(&facts);
-        causes.extend(containers::causes(
-            self.host.iter().flat_map(HostEndpoints::faults),
-        ));
         if let Some(host) = &self.host {
-            causes.extend(
-                host.keys
-                    .is_unfinished()
-                    .then(encryption::unfinished_rotation),
-            );
+            causes.extend(Cause::of_faults(host.faults()));
+            let rotation = || Cause::new("rotation", codes::rotation_unfinished());
+            causes.extend(host.keys.is_unfinished().then(rotation));
             if let Some(source) = self.reader.source() {
                 let endpoints = || {
                     host.controller()
@@ -151,30 +149,37 @@ impl Watcher {
                 let users = || (host.db.networks(), endpoints());
                 causes.extend(self.limits.causes(source, users, is_full).await);
             }
-            let directory = directory::current();
-            for Cause { finding, .. } in &mut causes {
-                let rename = |text| directory.rename(text, |key| host.endpoint_name(key));
-                (finding.text, finding.remedy) = (rename(&finding.text), rename(&finding.remedy));
-            }
         }
+        let directory = directory::current();
+        let named = |text: &str| match &self.host {
+            Some(host) => directory.rename(text, |key| host.endpoint_name(key)),
+            None => text.to_owned(),
+        };
         let is_calm = causes.is_empty() && self.reader.is_calm() && !facts.others().any(is_silent);
         let networks = facts.data_path.as_ref().filter(|_| is_calm);
         self.pause = PERIOD * calm_factor(networks.map_or(0, |it| it.networks.len()));
-        for change in self.tracker.update(causes, now()) {
+        for change in self.tracker.update(causes, now(), &named) {
             match change {
-                Change::Found(finding) => {
+                Change::Found(Located { finding, code, .. }) => {
                     let (kind, remedy) = (finding.kind, finding.remedy);
-                    warn!(%kind, remedy, "not well: {}", finding.text);
+                    warn!(%kind, code, remedy, "not well: {}", finding.text);
                 }
-                Change::Ended(finding) => info!(kind = %finding.kind, "ended: {}", finding.text),
+                Change::Ended(Located { finding, code, .. }) => {
+                    info!(kind = %finding.kind, code, "ended: {}", finding.text)
+                }
             }
         }
         let up = facts.members.iter().filter(|member| !is_silent(member));
-        Ok(Status {
-            node: facts.me.name().clone(),
-            members: up.count(),
-            findings: self.tracker.findings(),
-        })
+        let findings = self
+            .tracker
+            .findings()
+            .into_iter()
+            .map(|it| (it.finding, it.code));
+        Ok(CodedStatus::new(
+            facts.me.name().clone(),
+            up.count(),
+            findings,
+        ))
     }
 
     async fn run(
@@ -200,7 +205,7 @@ impl Watcher {
             if request.is_none() || self.pause == PERIOD && is_slow {
                 tick.reset_after(self.pause - PERIOD + until_beat(PERIOD));
             }
-            latest.send_replace(self.tracker.located());
+            latest.send_replace(self.tracker.findings());
             if let Some(request) = request {
                 // The client may have given up.
                 drop(request.to.send(status));
@@ -237,7 +242,7 @@ impl Monitor {
     }
 
     /// Reads the facts and returns the findings. With `is_full`, makes the checks that take long, too.
-    pub(crate) async fn ask(&self, is_full: bool) -> Result<Status, Closed> {
+    pub(crate) async fn ask(&self, is_full: bool) -> Result<CodedStatus, Closed> {
         let (to, answer) = oneshot::channel();
         let sent = self.requests.send(Request { is_full, to }).await;
         sent.map_err(|_| Closed)?;
@@ -249,7 +254,7 @@ impl Monitor {
         self.latest.borrow().clone()
     }
 
-    /// Returns the number of findings of each kind.
+    /// Returns the number of findings of each kind, and of each code that has some.
     pub(crate) fn families(&self) -> Families {
         let (mut families, findings) = (Families::default(), self.latest.borrow());
         let kinds = Kind::value_variants().iter().map(|kind| {
@@ -263,6 +268,12 @@ impl Monitor {
             "kind",
             kinds.iter().map(|(kind, count)| (kind.as_str(), *count)),
         );
+        let mut codes: BTreeMap<&str, f64> = BTreeMap::new();
+        for code in findings.iter().filter_map(|it| it.code.as_deref()) {
+            *codes.entry(code).or_default() += 1.0;
+        }
+        let help = "Findings of `networkdb status`, by code. Codes without findings are absent.";
+        families.gauges("faults", help, "code", codes);
         families
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent::api::Kind;
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 
+use super::codes;
 use super::records::{self, Records};
 use super::tables::delete_entry;
 use super::tracker::Cause;
@@ -12,9 +12,6 @@ use crate::names::shown;
 
 /// Largest number of keys in a finding.
 const KEYS_MAX: usize = 5;
-
-/// Seconds for which a record of a moved endpoint may remain.
-const MOVE_SECONDS: u64 = 5;
 
 /// Keys by the address that they share.
 type Claims<'a> = BTreeMap<String, BTreeMap<&'a str, &'a str>>;
@@ -53,10 +50,9 @@ pub(super) fn find(network: &str, records: &Records, is_running: bool, found: &m
     }
     let reachable = reachable(records, is_running);
     let mut add = |table: &str, text: String, address: &str, key: &str| {
-        let text = format!("network {}: {table}: {text}", shown(network));
-        let subject = format!("{network}/{table}/{address}");
-        let cause = Cause::new(Kind::Address, subject, text, remedy(network, table, key));
-        found.push(cause.after(MOVE_SECONDS).with_value(shown(address)));
+        let cause = codes::records_overlap(network, table, text, delete_entry(network, table, key));
+        let cause = Cause::new(format!("{network}/{table}/{address}"), cause);
+        found.push(cause.with_value(shown(address)));
     };
     for (table, claims, what) in [
         (ENDPOINT_TABLE, &ips, "have one endpoint_ip"),
@@ -91,12 +87,6 @@ pub(super) fn find(network: &str, records: &Records, is_running: bool, found: &m
             );
         }
     }
-}
-
-/// Returns the remedy that suggests a record to delete.
-fn remedy(network: &str, table: &str, key: &str) -> String {
-    let command = delete_entry(network, table, key);
-    format!("delete the wrong one, for example {command}")
 }
 
 /// Returns key and address of each endpoint that the data path has a record of.
@@ -151,8 +141,8 @@ mod tests {
         let mut found = Vec::new();
         find("n", records, false, &mut found);
         let text = |cause: Cause| {
-            let value = cause.finding.value.unwrap_or_default();
-            format!("{} {value}", cause.finding.text)
+            let finding = cause.located(&str::to_owned).finding;
+            format!("{} {}", finding.text, finding.value.unwrap_or_default())
         };
         found.into_iter().map(text).collect()
     }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use agent::api::Kind;
 use diagnostic::UNRESERVED;
 use libnetwork::cluster::keys::Revocations;
 use libnetwork::cluster::{self, leases};
@@ -11,12 +10,13 @@ use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
 use networkdb::{NetworkId, NodeId};
 use percent_encoding::utf8_percent_encode;
 
+use super::codes;
 use super::records::Records;
 use super::tracker::Cause;
 use super::underlay::{self, UnderlayFacts};
-use super::{definitions, encryption, overlap};
+use super::{definitions, overlap};
 use crate::directory;
-use crate::names::{line, shown};
+use crate::names::shown;
 
 /// Findings about the contents of the tables.
 #[derive(Clone, Debug, Default)]
@@ -72,15 +72,15 @@ pub(super) fn walk(
             definitions::misplaced(network, &services, &records, &mut facts.causes);
         }
         for (table, key) in &records.unreadable {
-            let text = format!(
-                "network {}: {table}: the value of key {} is no record of this table",
-                shown(network.as_str()),
-                shown(key)
+            let cause = codes::record_invalid(
+                &network,
+                table,
+                key,
+                delete_entry(network.as_str(), table, key),
             );
-            let subject = format!("{network}/{table}/{key}");
-            let remedy = delete_entry(network.as_str(), table, key);
-            let cause = Cause::new(Kind::Record, subject, text, remedy);
-            facts.causes.push(cause);
+            facts
+                .causes
+                .push(Cause::new(format!("{network}/{table}/{key}"), cause));
         }
         let is_running = running.contains(network.as_str());
         overlap::find(network.as_str(), &records, is_running, &mut facts.causes);
@@ -99,7 +99,8 @@ pub(super) fn walk(
     }
     let is_used = cluster::encrypts_new_networks(db) || networks.iter().any(|it| it.is_encrypted());
     if is_used && let Err(old) = hosts.require(Capability::Encryption) {
-        facts.causes.push(encryption::old_hosts(&old));
+        let cause = codes::encryption_on_old_hosts(old.host_list());
+        facts.causes.push(Cause::new("encryption", cause));
     }
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.is_encrypted());
     facts.revoked = Revocations::read(db);
@@ -127,7 +128,7 @@ pub(super) fn get(path: &[&str]) -> String {
 
 /// Returns the command that sends a request to this agent.
 pub(super) fn request(request: &str) -> String {
-    format!("run: curl --unix-socket /run/networkdb/networkdb.sock {request}")
+    format!("curl --unix-socket /run/networkdb/networkdb.sock {request}")
 }
 
 /// Returns an address that is safe in a shell, whatever the names are.
@@ -156,29 +157,17 @@ pub(super) fn absent_owners(
             Some(MemberState::Alive | MemberState::Suspect) => "is not attached to the network",
             // It stopped before this node started.
             None => {
-                let text = format!(
-                    "{} is down: its containers run, but no agent",
-                    shown(owner.as_str())
-                );
-                let remedy = "on its host, run: networkdb up";
-                causes.push(Cause::new(Kind::Down, owner, text, remedy).after(15));
+                causes.push(Cause::new(
+                    owner,
+                    codes::containers_without_agent(owner.as_str()),
+                ));
                 continue;
             }
         };
-        let text = format!(
-            "network {}: {entries} entries are of {}, which {reason}; one is {}/{}",
-            shown(network.as_str()),
-            shown(owner.as_str()),
-            shown(&example.0),
-            shown(&example.1)
-        );
-        let remedy = delete_entry(network.as_str(), &example.0, &example.1);
-        let cause = Cause::new(
-            Kind::Owner,
-            format!("{network}/{owner}"),
-            line(&text),
-            remedy,
-        );
-        causes.push(cause.after(15));
+        let request = delete_entry(network.as_str(), &example.0, &example.1);
+        let example = format!("{}/{}", shown(&example.0), shown(&example.1));
+        let cause =
+            codes::owner_absent(network, *entries, owner.as_str(), reason, example, request);
+        causes.push(Cause::new(format!("{network}/{owner}"), cause));
     }
 }

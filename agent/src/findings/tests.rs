@@ -90,7 +90,7 @@ fn found(change: impl FnOnce(&mut Facts)) -> Vec<String> {
     let mut facts = facts();
     change(&mut facts);
     let causes = causes(&facts);
-    causes.iter().map(|it| it.finding.to_string()).collect()
+    causes.iter().map(ToString::to_string).collect()
 }
 
 #[track_caller]
@@ -309,7 +309,7 @@ fn networks_with_one_name_or_vni_are_found() {
     let found = |networks: [NetworkDefinition; 2]| {
         let mut causes = Vec::new();
         definitions::conflicts(&networks.into_iter().collect(), &mut causes);
-        let texts = causes.iter().map(|it| it.finding.to_string());
+        let texts = causes.iter().map(ToString::to_string);
         texts.collect::<Vec<_>>()
     };
     let app = network("app", 5_000, 1);
@@ -335,7 +335,7 @@ fn service_without_a_network_and_lost_addresses_are_found() {
         keeper: "n2".parse().unwrap(),
     };
     definitions::lost_addresses(&networks, &[lost], &mut causes);
-    let texts = causes.iter().map(|it| it.finding.to_string());
+    let texts = causes.iter().map(ToString::to_string);
     check(
         &texts.collect::<Vec<_>>(),
         &[
@@ -361,7 +361,7 @@ fn entries_of_a_stopped_member_are_not_offered_for_deletion() {
         let members = Vec::from_iter(state.map(|state| MemberStatus { state, ..owner }));
         let (network, mut causes) = (NetworkId::new("net").unwrap(), Vec::new());
         tables::absent_owners(&network, (&members, &[].into()), &owners, &mut causes);
-        Vec::from_iter(causes.iter().map(|it| it.finding.to_string()))
+        Vec::from_iter(causes.iter().map(ToString::to_string))
     };
     check(&found(Some(MemberState::Down)), &[]);
     check(&found(None), &[r#"down: "n2" is down: its containers run"#]);
@@ -383,7 +383,7 @@ fn endpoints_with_an_auxiliary_address_or_a_vip_are_found() {
     }
     definitions::misplaced(&network, &services, &records, &mut causes);
     check(
-        &Vec::from_iter(causes.iter().map(|it| it.finding.to_string())),
+        &Vec::from_iter(causes.iter().map(ToString::to_string)),
         &[
             r#"address: endpoint "e5" in network app has the auxiliary address "router" 10.0.1.5"#,
             r#"address: endpoint "e7" in network app has the VIP of service web 10.0.1.7"#,
@@ -441,7 +441,7 @@ impl Rig {
             for (name, watcher) in &mut self.watchers {
                 let status = watcher.evaluate(false).await.unwrap();
                 let findings = status.findings.into_iter();
-                found.extend(findings.map(|finding| (name.clone(), finding)));
+                found.extend(findings.map(|it| (name.clone(), it.finding)));
             }
         }
         found

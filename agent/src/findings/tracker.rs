@@ -4,36 +4,21 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use agent::api::{Finding, Kind};
-use serde::{Deserialize, Serialize};
+use agent::api::Kind;
+use libnetwork::fault::Coded;
+use libnetwork::{Fault, Subject};
+
+use super::located::{Located, Place, kind_of};
 
 /// Time without its cause after which a finding ends, so that it does not come and go.
 const GAP: Duration = Duration::from_secs(3);
 
-/// The other host, the network and the ports that a finding is about. Findings of several hosts with one place have one cause.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(default)]
-pub(crate) struct Place {
-    /// It can be the host that has the finding.
-    pub(crate) host: Option<IpAddr>,
-    /// Id of the network whose tunnel is broken.
-    pub(crate) network: Option<String>,
-    /// Ports that are closed.
-    pub(crate) ports: Vec<u16>,
-}
-
-/// A finding with its place.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct Located {
-    pub(crate) finding: Finding,
-    pub(crate) place: Place,
-}
-
 /// Something that is not well at the moment. It becomes a finding when it has lasted for some time.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Cause {
-    pub(super) finding: Finding,
-    /// Distinguishes causes of one kind, because their texts contain numbers that change.
+    coded: Coded,
+    value: Option<String>,
+    /// Distinguishes causes of one kind. Their codes and arguments can change while a finding lasts.
     subject: String,
     after: Duration,
     place: Place,
@@ -43,16 +28,15 @@ pub(super) struct Cause {
 struct Tracked {
     since: Instant,
     last: Instant,
-    finding: Finding,
-    place: Place,
-    is_found: bool,
+    /// `None` until it has lasted.
+    found: Option<Located>,
 }
 
 /// Change of the findings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Change {
-    Found(Finding),
-    Ended(Finding),
+    Found(Located),
+    Ended(Located),
 }
 
 /// The current causes, by kind and subject.
@@ -60,28 +44,43 @@ pub(super) enum Change {
 pub(super) struct Tracker(BTreeMap<(Kind, String), Tracked>);
 
 impl Cause {
-    /// Creates a cause that is a finding at once.
-    pub(super) fn new(
-        kind: Kind,
-        subject: impl ToString,
-        text: String,
-        remedy: impl Into<String>,
-    ) -> Self {
-        let finding = Finding {
-            kind,
-            text,
-            value: None,
-            remedy: remedy.into(),
-        };
+    pub(super) fn new(subject: impl ToString, coded: Coded) -> Self {
         Self {
-            finding,
             subject: subject.to_string(),
-            after: Duration::ZERO,
+            after: Duration::from_secs(coded.code.after),
             place: Place::default(),
+            value: None,
+            coded,
         }
     }
 
-    /// Sets the time after which it becomes a finding.
+    /// Converts the faults of containers, their networks and their engines.
+    pub(super) fn of_faults(faults: Vec<Fault>) -> impl Iterator<Item = Self> {
+        let mut counts: BTreeMap<Subject, usize> = BTreeMap::new();
+        faults.into_iter().map(move |fault| {
+            let count = counts.entry(fault.subject.clone()).or_default();
+            *count += 1;
+            Self::new(
+                format!("{:?}/{count}", fault.subject),
+                fault.cause().clone(),
+            )
+        })
+    }
+
+    /// Returns its finding. `named` replaces ids by names.
+    pub(super) fn located(&self, named: &dyn Fn(&str) -> String) -> Located {
+        let mut located = Located::new(&self.coded, named);
+        (located.finding.value, located.place) = (self.value.clone(), self.place.clone());
+        located
+    }
+
+    /// Sets the VXLAN port of the cluster.
+    pub(super) fn with_usual_port(mut self, port: u16) -> Self {
+        self.place.usual_port = Some(port);
+        self
+    }
+
+    /// Sets another time after which it becomes a finding than that of its code.
     pub(super) fn after(self, seconds: u64) -> Self {
         let after = Duration::from_secs(seconds);
         Self { after, ..self }
@@ -101,55 +100,56 @@ impl Cause {
 
     /// Adds an address from the value of an entry.
     pub(super) fn with_value(mut self, value: impl ToString) -> Self {
-        self.finding.value = Some(value.to_string());
+        self.value = Some(value.to_string());
         self
     }
 }
 
 impl Tracker {
     /// Replaces the current causes, and returns the findings that have appeared or ended.
-    pub(super) fn update(&mut self, causes: Vec<Cause>, now: Instant) -> Vec<Change> {
+    pub(super) fn update(
+        &mut self,
+        causes: Vec<Cause>,
+        now: Instant,
+        named: &dyn Fn(&str) -> String,
+    ) -> Vec<Change> {
         let mut changes = Vec::new();
         for cause in causes {
-            let key = (cause.finding.kind, cause.subject);
-            let tracked = self.0.entry(key).or_insert_with(|| Tracked {
+            let key = (kind_of(cause.coded.code), cause.subject.clone());
+            let tracked = self.0.entry(key).or_insert(Tracked {
                 since: now,
                 last: now,
-                finding: cause.finding.clone(),
-                place: Place::default(),
-                is_found: false,
+                found: None,
             });
             tracked.last = now;
-            (tracked.finding, tracked.place) = (cause.finding, cause.place);
-            if !tracked.is_found && now.saturating_duration_since(tracked.since) >= cause.after {
-                tracked.is_found = true;
-                changes.push(Change::Found(tracked.finding.clone()));
+            if tracked.found.is_some()
+                || now.saturating_duration_since(tracked.since) >= cause.after
+            {
+                let located = cause.located(named);
+                if tracked.found.replace(located.clone()).is_none() {
+                    changes.push(Change::Found(located));
+                }
             }
         }
         self.0.retain(|_, tracked| {
             let absent = now.saturating_duration_since(tracked.last);
-            let has_ended = !absent.is_zero() && (!tracked.is_found || absent >= GAP);
-            if has_ended && tracked.is_found {
-                changes.push(Change::Ended(tracked.finding.clone()));
-            }
+            let has_ended = !absent.is_zero() && (tracked.found.is_none() || absent >= GAP);
+            changes.extend(tracked.found.take_if(|_| has_ended).map(Change::Ended));
             !has_ended
         });
         changes
     }
 
     /// Returns the findings, the most important first.
-    pub(super) fn findings(&self) -> Vec<Finding> {
-        self.located().into_iter().map(|it| it.finding).collect()
+    pub(super) fn findings(&self) -> Vec<Located> {
+        self.0.values().filter_map(|it| it.found.clone()).collect()
     }
+}
 
-    /// Returns the same with their places.
-    pub(super) fn located(&self) -> Vec<Located> {
-        let found = self.0.values().filter(|tracked| tracked.is_found);
-        let located = found.map(|it| Located {
-            finding: it.finding.clone(),
-            place: it.place.clone(),
-        });
-        located.collect()
+#[cfg(test)]
+impl std::fmt::Display for Cause {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.located(&str::to_owned).finding.fmt(f)
     }
 }
 
@@ -158,7 +158,10 @@ mod tests {
     use super::*;
 
     fn cause(text: &str) -> Cause {
-        Cause::new(Kind::Down, "n1", text.to_owned(), "start it").after(10)
+        Cause::new(
+            "n1",
+            crate::findings::codes::host_down(text, [192, 0, 2, 1].into()),
+        )
     }
 
     #[test]
@@ -166,18 +169,22 @@ mod tests {
     fn cause_becomes_a_finding_when_it_has_lasted_and_ends_after_a_gap() {
         let (start, mut tracker) = (Instant::now(), Tracker::default());
         let mut update = |seconds, causes: &[Cause]| {
-            let changes = tracker.update(causes.to_vec(), start + Duration::from_secs(seconds));
+            let changes = tracker.update(
+                causes.to_vec(),
+                start + Duration::from_secs(seconds),
+                &str::to_owned,
+            );
             (changes, tracker.findings().len())
         };
         assert_eq!(update(0, &[cause("a")]), (vec![], 0));
         assert_eq!(update(9, &[]), (vec![], 0), "too short");
         assert_eq!(update(10, &[cause("a")]), (vec![], 0), "it begins again");
         assert_eq!(update(19, &[cause("a")]), (vec![], 0));
-        let found = Change::Found(cause("b").finding);
+        let found = Change::Found(cause("b").located(&str::to_owned));
         assert_eq!(update(20, &[cause("b")]), (vec![found], 1));
         assert_eq!(update(22, &[]), (vec![], 1), "a short gap");
         assert_eq!(update(24, &[cause("c")]), (vec![], 1));
-        let ended = Change::Ended(cause("c").finding);
+        let ended = Change::Ended(cause("c").located(&str::to_owned));
         assert_eq!(update(27, &[]), (vec![ended], 0));
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use agent::api::Kind;
+use libnetwork::fault::Coded;
 use libnetwork::hosts::{Host, Hosts};
 use libnetwork::underlay::HIDES_ROUTES;
 use libnetwork::{NetworkDefinition, Networks};
 
+use super::codes;
 use super::tracker::Cause;
 
 /// Default UDP port of VXLAN.
@@ -70,19 +71,19 @@ pub(super) fn find(networks: &Networks, hosts: &Hosts, causes: &mut Vec<Cause>) 
     let (mut facts, mut mtus, mut routes) = (UnderlayFacts::default(), Vec::new(), Vec::new());
     for network in networks.iter() {
         let (id, defined) = (network.id().to_string(), Defined::new(network, networks));
-        if let Some((text, remedy)) = mtu_problem(network, networks, hosts) {
-            mtus.push(Cause::new(Kind::Mtu, &id, text, remedy));
+        if let Some(cause) = mtu_problem(network, networks, hosts) {
+            mtus.push(Cause::new(&id, cause));
             facts.too_large.insert(id.clone());
         }
         if !network.labels.contains_key(HIDES_ROUTES)
-            && let Some(text) = hidden_routes(network.name.as_str(), network.subnets, hosts, false)
+            && let Some(cause) = hidden_routes(
+                (network.name.as_str(), &defined.argument),
+                network.subnets,
+                hosts,
+                false,
+            )
         {
-            let remedy = format!(
-                "remove the route, or remove the containers of the network and run: networkdb network rm {} && networkdb network create {}",
-                defined.argument, network.name
-            );
-            let subject = format!("{id}/routes");
-            routes.push(Cause::new(Kind::Definition, subject, text, remedy));
+            routes.push(Cause::new(format!("{id}/routes"), cause));
         }
         facts.networks.insert(id, defined);
     }
@@ -97,30 +98,33 @@ pub(super) fn find(networks: &Networks, hosts: &Hosts, causes: &mut Vec<Cause>) 
     facts
 }
 
-/// Describes a host that is too small for a network, and returns that with the remedy.
+/// Describes a host that is too small for a network.
 pub(crate) fn mtu_problem(
     network: &NetworkDefinition,
     networks: &Networks,
     hosts: &Hosts,
-) -> Option<(String, String)> {
+) -> Option<Coded> {
     let is_below_min = |(_, mtu): &(&Host, u32)| *mtu < network.mtu_min();
     let too_small = hosts.too_small_for(network);
     let (host, mtu) = too_small.or(hosts.smallest_mtu(network).filter(is_below_min))?;
-    let name = &network.name;
-    let text = match network.mtu.or(network.default_mtu()) {
-        Some(own) => format!("network {name} has the MTU {own}, but host {host} allows only {mtu}"),
-        None => format!("network {name} has a larger MTU than the {mtu} that host {host} allows"),
-    };
-    Some((text, Defined::new(network, networks).lower_mtu(mtu)))
+    let (name, advice) = (
+        &network.name,
+        Defined::new(network, networks).lower_mtu(mtu),
+    );
+    Some(match network.mtu.or(network.default_mtu()) {
+        Some(own) => codes::mtu_too_large(name, own, host, mtu, advice),
+        None => codes::mtu_too_small_on_host(name, mtu, host, advice),
+    })
 }
 
-/// Describes the routes that the subnets of a network hide. Those that are wide count only `with_wide`.
+/// Describes the routes that the subnets of a network hide. Those that are wide count only `with_wide`. Commands find the network
+/// by `target`.
 pub(crate) fn hidden_routes(
-    name: &str,
+    (name, target): (&str, &str),
     subnets: libnetwork::Subnets,
     hosts: &Hosts,
     with_wide: bool,
-) -> Option<String> {
+) -> Option<Coded> {
     let hidden = hosts.hidden_routes(subnets, with_wide);
     let named = hidden.iter().take(ROUTES_MAX);
     let named = named.map(|it| format!("to {} of host {}", it.route, it.host));
@@ -129,16 +133,15 @@ pub(crate) fn hidden_routes(
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    Some(format!(
-        "network {name} has the subnet {}, so its containers do not reach those addresses by the route {named}{more}",
-        hidden.first()?.subnet
+    Some(codes::network_hides_routes(
+        name,
+        hidden.first()?.subnet,
+        named + &more,
+        target,
     ))
 }
 
 fn other_port(host: &Host, port: u16, common: u16) -> Cause {
-    let text = format!(
-        "host {host} has the VXLAN port {port} and the cluster {common}, so their containers do not reach each other"
-    );
-    let remedy = format!("on that host, run: networkdb up --data-path-port {common}");
-    Cause::new(Kind::Tunnel, format!("{}/port", host.id), text, remedy)
+    let cause = codes::tunnel_port_differs(host, port, common);
+    Cause::new(format!("{}/port", host.id), cause).with_usual_port(common)
 }

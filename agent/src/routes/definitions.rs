@@ -213,9 +213,12 @@ async fn create_on_host(
     let hosts = all.definitions.hosts().await?;
     let own = hosts.iter().filter(|host| host.id == *all.host.db.id());
     let own = own.cloned().collect();
-    let hidden = hidden_routes(network.name.as_str(), network.subnets, &own, true);
+    let name = network.name.as_str();
+    let hidden = hidden_routes((name, name), network.subnets, &own, true);
     let mut details = NetworkDetails::from(network);
-    details.warnings.extend(hidden.as_deref().map(named));
+    details
+        .warnings
+        .extend(hidden.map(|it| it.write(it.code.text, &named)));
     Ok((status, Json(details)))
 }
 
@@ -228,11 +231,13 @@ async fn with_warnings(
     let (hosts, name) = (cluster.hosts().await?, network.name.as_str());
     let mut details = NetworkDetails::from(network.clone());
     if !network.labels.contains_key(HIDES_ROUTES) {
-        let hidden = hidden_routes(name, network.subnets, &hosts, true);
-        details.warnings.extend(hidden.as_deref().map(named));
+        let hidden = hidden_routes((name, name), network.subnets, &hosts, true);
+        details
+            .warnings
+            .extend(hidden.map(|it| it.write(it.code.text, &named)));
     }
     let mtu = mtu_problem(network, &cluster.known_networks(), &hosts);
-    let mtu = mtu.map(|(text, remedy)| format!("{}; {remedy}", named(&text)));
+    let mtu = mtu.map(|it| format!("{}; {}", it.write(it.code.text, &named), it.remedy()));
     let unstored = unstored.map(|reason| {
         format!("network {name} exists in the cluster, but is not on the disk of this host yet: {reason}")
     });

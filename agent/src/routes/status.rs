@@ -1,6 +1,6 @@
 //! `/v1/status`: the findings about this node and its host.
 
-use agent::api::Status;
+use agent::api::CodedStatus;
 use axum::extract::State;
 use diagnostic::api::{Json, OpenApiRouter, Problem, QueryParams};
 use serde::Deserialize;
@@ -28,12 +28,12 @@ pub(super) fn endpoints(monitor: &Monitor) -> OpenApiRouter {
 
 /// Returns what is not well on this node and its host, with the command that mends it.
 #[utoipa::path(get, path = "/v1/status", tag = "node", operation_id = "getStatus", params(StatusQuery), responses(
-    (status = 200, description = "The findings.", body = Status),
+    (status = 200, description = "The findings.", body = CodedStatus),
     (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn status(
     State(monitor): State<Monitor>,
     QueryParams(query): QueryParams<StatusQuery>,
-) -> Result<Json<Status>, Problem> {
+) -> Result<Json<CodedStatus>, Problem> {
     Ok(Json(monitor.ask(query.full.unwrap_or(false)).await?))
 }

@@ -48,7 +48,7 @@ pub(super) fn causes(all: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> Vec<Clust
     }
     let mut groups: BTreeMap<Key<'_>, Vec<Reported<'_>>> = BTreeMap::new();
     for reported in all {
-        let (Located { finding, place }, by) = (reported.found, reported.by);
+        let (Located { finding, place, .. }, by) = (reported.found, reported.by);
         let kind = finding.kind;
         let key = match reported.about {
             None => Key::Text(
@@ -116,7 +116,9 @@ fn merged(mut group: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> ClusterFinding
         value: value.as_deref().map(line),
         remedy: line(remedy),
     };
-    ClusterFinding::new(finding, nodes)
+    let mut merged = ClusterFinding::new(finding, nodes);
+    merged.code.clone_from(&group[0].found.code);
+    merged
 }
 
 #[cfg(test)]
@@ -135,6 +137,7 @@ pub(super) mod tests {
             host: about.map(|number| [192, 0, 2, number].into()),
             network: (!network.is_empty()).then(|| network.to_owned()),
             ports: Vec::from_iter(matches!(kind, Kind::Tunnel | Kind::Port).then_some(4_789)),
+            usual_port: None,
         };
         let finding = Finding {
             kind,
@@ -142,7 +145,11 @@ pub(super) mod tests {
             value: None,
             remedy,
         };
-        Located { finding, place }
+        Located {
+            finding,
+            place,
+            code: None,
+        }
     }
 
     /// Takes the reporting host, the kind, the other host and the network of each finding.

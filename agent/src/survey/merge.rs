@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent::api::Kind;
 use agent::api::cluster::{
     BrokenTunnel, Cluster, ClusterContainer, ClusterHost, ClusterNetwork, ClusterService, HostState,
 };
-use agent::api::{Finding, Kind};
 use libnetwork::hosts::Host;
 use libnetwork::services::ports_text;
 use libnetwork::{Networks, ServiceDefinition};
@@ -16,8 +16,8 @@ use libnetwork::{Networks, ServiceDefinition};
 use super::Report;
 use super::common::{self, Reported};
 use crate::directory::Directory;
-use crate::findings::{Located, Place};
-use crate::names::{line, shown};
+use crate::findings::{Located, codes};
+use crate::names::line;
 
 /// A host with its report, or with the reason for which it has sent none.
 #[derive(Debug)]
@@ -131,7 +131,7 @@ fn host(
             let broken = report
                 .findings
                 .iter()
-                .filter_map(|Located { finding, place }| {
+                .filter_map(|Located { finding, place, .. }| {
                     let mut tunnel = BrokenTunnel::default();
                     (tunnel.to, tunnel.network) = (node_at(place.host?)?, place.network.clone()?);
                     let is_small = finding.kind == Kind::Mtu;
@@ -228,36 +228,13 @@ fn unanswered(
         .enumerate()
         .filter(|(at, _)| !explained.contains(at));
     let findings = hosts.filter_map(|(_, host)| {
-        let (name, reason) = (shown(&host.name), host.reason.as_ref()?);
-        let (kind, state, remedy) = match host.state {
-            HostState::Old => (
-                Kind::Silent,
-                "is old",
-                format!("upgrade networkdb on {name}"),
-            ),
-            HostState::Down => (
-                Kind::Down,
-                "is down",
-                format!("on {name} run: networkdb up"),
-            ),
-            HostState::Up | HostState::Silent | _ => (
-                Kind::Silent,
-                "does not answer",
-                format!("on {name} run: networkdb status"),
-            ),
+        let (name, reason) = (&host.name, host.reason.as_ref()?);
+        let cause = match host.state {
+            HostState::Old => codes::report_of_old_host(name, reason),
+            HostState::Down => codes::report_of_down_host(name, reason),
+            HostState::Up | HostState::Silent | _ => codes::report_unanswered(name, reason),
         };
-        let text =
-            format!("{name} {state}, so its containers and findings are not known: {reason}");
-        let finding = Finding {
-            kind,
-            text,
-            value: None,
-            remedy,
-        };
-        Some(Located {
-            finding,
-            place: Place::default(),
-        })
+        Some(Located::new(&cause, &str::to_owned))
     });
     findings.collect()
 }

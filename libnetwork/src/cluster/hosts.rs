@@ -89,6 +89,16 @@ impl Definitions {
         Ok(())
     }
 
+    /// Sends a request to all hosts. One that has held up a change counts as silent until it replies to another request.
+    pub(super) async fn call_silent_hosts(&self) {
+        let (records, own) = (records(&self.node), key(self.node.id()));
+        drop(
+            records
+                .await_creation(&own, Duration::from_millis(500))
+                .await,
+        );
+    }
+
     /// Deletes the records that live hosts have left stale since the last call, which returned `before`. A host that does not
     /// know the epoch of a downgraded one would trust its record.
     pub(super) async fn delete_stale_hosts(

@@ -19,7 +19,7 @@ use super::hosts::is_predecessor;
 use super::leases::end_leases;
 use super::{Definitions, SECURITY, each_record, table, table_name};
 use crate::definitions::NetworkDefinition;
-use crate::fault::{Fault, Subject};
+use crate::fault::{Fault, Subject, codes};
 use crate::peers::{self, Candidate, Selection, Statement, Tunnel};
 
 /// Table of the attestations, by the tags of their nodes.
@@ -34,9 +34,6 @@ const WIREGUARD: &str = "wireguard";
 /// Interval between two checks while nothing changes, and after one that has failed.
 const PERIOD: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-
-/// Time after which a conflict is a fault. A machine that replaces another one has its address before that one is declared down.
-const CONFLICT_TIME: Duration = Duration::from_secs(10);
 
 /// The hosts that were removed for good.
 #[derive(Clone, Debug, Default)]
@@ -95,15 +92,6 @@ impl Definitions {
     #[must_use]
     pub fn wireguard(&self) -> Option<&WireGuard> {
         self.wireguard.get()
-    }
-
-    /// Returns a fault for each live host that claims the WireGuard address or key of another one.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn tunnel_conflicts(&self) -> Vec<Fault> {
-        let (mut all, now) = (self.tunnel_conflicts.lock().clone(), self.node.unix_time());
-        all.retain(|_, since| now.abs_diff(*since) >= CONFLICT_TIME);
-        all.into_keys().collect()
     }
 
     /// Returns what a node has signed about its keys.
@@ -248,11 +236,8 @@ impl Keeper {
         }
         let is_needed = definitions.encrypts_new_networks() || has_networks();
         let conflicts = self.selection.conflicts.iter().filter(|_| is_needed);
-        let faults = conflicts.map(|it| conflict_fault(it, &members));
-        let mut known = definitions.tunnel_conflicts.lock();
-        let since = |fault: &Fault| known.get(fault).copied().unwrap_or_else(|| db.unix_time());
-        *known = faults.map(|fault| (fault.clone(), since(&fault))).collect();
-        drop(known);
+        let faults = conflicts.map(|it| (conflict_fault(it, &members), Duration::ZERO));
+        definitions.faults.replace("wireguard", faults);
         let peers = self.selection.peers.values();
         let config = keyring.map(|_| Config {
             key: db.key().exchange_key(WIREGUARD),
@@ -281,13 +266,8 @@ fn conflict_fault(conflict: &peers::Conflict, members: &BTreeMap<NodeTag, &Membe
         member.map_or_else(|| "a host that is down".to_owned(), |it| it.id.to_string())
     };
     let (claimant, holder) = (name(conflict.claimant), name(conflict.holder));
-    let text = format!(
-        "host {claimant} claims the WireGuard address or key of {holder} at {}, so this host exchanges no encrypted traffic with it",
-        conflict.address
-    );
-    let remedy = "give each host a tunnel address of its own, or remove the one that is not yours or no longer exists: networkdb key \
-                  rotate --remove HOST";
-    Fault::new(Subject::Program("WireGuard".to_owned()), text, remedy)
+    codes::wireguard_claimed(claimant, holder, conflict.address)
+        .of(Subject::Program("WireGuard".to_owned()))
 }
 
 /// Decodes a record. Any member can write any key, so only the signature identifies the node.

@@ -18,7 +18,7 @@ mod underlay;
 mod upkeep;
 mod vips;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ pub use self::service_records::ServiceRecord;
 pub(crate) use self::service_records::services_of;
 pub use self::services::{NewService, ServiceSettings, VipRequest};
 use crate::definitions::{Conflict, InUse, Name, NetworkDefinition, Networks, OptionsError};
-use crate::fault::Fault;
+use crate::fault::Registry;
 use crate::hosts::UpgradeNeeded;
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::pool::FixedAddressError;
@@ -88,8 +88,9 @@ pub struct Definitions {
     awaited: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The device for encrypted networks, if this host has a data path.
     wireguard: Arc<OnceLock<WireGuard>>,
-    /// Live hosts whose WireGuard records conflict with those of others, each with the Unix time at which that began.
-    tunnel_conflicts: Arc<Mutex<BTreeMap<Fault, Duration>>>,
+    /// The faults of this host.
+    #[doc(hidden)]
+    pub faults: Registry,
     knowledge: Arc<Mutex<Knowledge>>,
 }
 
@@ -241,7 +242,7 @@ impl Definitions {
             local: watch::Sender::new(None),
             awaited: Arc::default(),
             wireguard: Arc::default(),
-            tunnel_conflicts: Arc::default(),
+            faults: Registry::default(),
             knowledge: Arc::new(Mutex::new(Knowledge::resume(node))),
         })
     }

@@ -81,6 +81,13 @@ impl Definitions {
         self.services.mirror("").await
     }
 
+    /// Returns the services that the data path gets.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn services_for_balancer(&self) -> DefinedServices {
+        for_balancer(&super::services(&self.node))
+    }
+
     /// Passes the services of the cluster to the data path, now and after each change.
     #[doc(hidden)]
     pub async fn serve_balancer(self, path: DataPath) {

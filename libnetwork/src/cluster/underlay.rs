@@ -20,7 +20,7 @@ use super::Definitions;
 use super::hosts::known_records;
 use crate::definitions::{NetworkDefinition, Networks};
 use crate::drivers::{Network, blocking};
-use crate::fault::{Fault, Subject};
+use crate::fault::{Fault, Subject, codes};
 use crate::underlay::{Underlay, hides};
 
 /// Interval between two checks for other members.
@@ -149,15 +149,22 @@ impl Definitions {
                 Some((subnet, routes().find(|it| hides(subnet, **it, false))?))
             })?;
             let name = &network.name;
-            let text = format!(
-                "network {name} of this host has the subnet {subnet}, which overlaps the route to {route}"
-            );
-            let remedy = format!("remove its containers, then run: networkdb network rm {name}");
-            Some(Fault::new(Subject::Network(name.to_string()), text, remedy))
+            Some(
+                codes::bridge_hides_route(name, subnet, *route)
+                    .of(Subject::Network(name.to_string())),
+            )
         };
         // The route of a plugin's network can be its own.
         let bridges = networks.iter().filter(|it| it.driver == "bridge");
         bridges.filter_map(fault).collect()
+    }
+
+    /// Sets the MTU that fits into the tunnels of this host, for simulations without a kernel.
+    #[doc(hidden)]
+    pub fn simulate_mtu(&self, mtu: u32) {
+        let mut local = Local::default();
+        local.underlay.mtu = Some(mtu);
+        self.local.send_replace(Some(local));
     }
 
     /// Returns the MTU of this host's way to the outside, `None` if it is not known.

@@ -62,6 +62,9 @@ impl Definitions {
             if let Err(error) = self.keep_encryption_default().await {
                 debug!(%error, "could not turn encryption on; trying again");
             }
+            if !status.silent.is_empty() {
+                self.call_silent_hosts().await;
+            }
             if let Err(error) = self.publish_host(status).await {
                 debug!(%error, "could not publish the record of this host; trying again");
             }

@@ -16,7 +16,7 @@ use super::plugins::Plugged;
 use super::{
     AttachError, DetachError, Endpoint, HOST, Host, NewEndpoint, NoEndpoint, PublishedPort, Stored,
 };
-use crate::drivers::{Driver, Gateway, Network, is_running};
+use crate::drivers::{Driver, Gateway, Network};
 
 /// The program that runs the container of a new endpoint.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -47,7 +47,7 @@ impl Host {
                 if is_connected && PublishedPort::fulfil(&existing.ports, &new.ports) {
                     return Ok(existing);
                 }
-                if is_connected || !is_same && is_running(&existing) {
+                if is_connected || !is_same && self.is_running(&existing) {
                     let Endpoint {
                         name, namespace, ..
                     } = existing;
@@ -56,7 +56,7 @@ impl Host {
                 // Its container has ended. The namespace of the new one can have the same number.
                 self.remove(&*driver, &existing).await?;
             }
-            // The upkeep has not removed it yet.
+            // The reconciler has not removed it yet.
             Some(Stored::Incomplete(left)) => {
                 driver.disconnect(&network.id, &left).await?;
                 self.release(&*driver, &network.id, &left).await?;
@@ -88,7 +88,7 @@ impl Host {
                 Ok(endpoint)
             }
             Err(error) => {
-                // The upkeep removes what is left.
+                // The reconciler removes what is left.
                 drop(self.remove(&*driver, &endpoint).await);
                 Err(error)
             }
@@ -281,7 +281,7 @@ impl Host {
         let (key, id) = (endpoint.key(), &endpoint.id);
         self.endpoints.begin(&key, id).await?;
         if let Err(error) = self.update_ports(endpoint).await {
-            // The upkeep repeats it.
+            // The reconciler repeats it.
             warn!(endpoint = %endpoint.name, %error, "cannot stop forwarding the ports of a container");
         }
         self.update_scope(endpoint).await;

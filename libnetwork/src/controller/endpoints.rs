@@ -144,6 +144,26 @@ impl Endpoints {
             .collect()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.known.lock().len()
+    }
+
+    /// Does the same as [`Endpoints::filter`] for `count` endpoints from a position on.
+    pub(super) fn range(
+        &self,
+        first: usize,
+        count: usize,
+        is_wanted: impl Fn(&Endpoint) -> bool,
+    ) -> Vec<Endpoint> {
+        let known = self.known.lock();
+        let attached = known
+            .values()
+            .skip(first)
+            .take(count)
+            .filter_map(Stored::attached);
+        attached.filter(|it| is_wanted(it)).cloned().collect()
+    }
+
     /// Returns the keys of a network's endpoints, incomplete ones included.
     pub(super) fn keys_in(&self, network: &NetworkId) -> Vec<String> {
         let mut keys = Vec::new();

@@ -88,7 +88,7 @@ impl Host {
                 Ok(())
             }
             Err(error) => {
-                // The upkeep removes what is left.
+                // The reconciler removes what is left.
                 drop(self.clear(&*driver, id, &key, &endpoint.id).await);
                 Err(error)
             }

@@ -225,11 +225,11 @@ impl Host {
             internal: new.internal,
             icc: new.icc,
         };
-        // The upkeep removes incomplete networks.
+        // The reconciler removes incomplete networks.
         let _lock = self.network_locks.lock(network.id.as_str()).await;
         self.networks.store(&network, false).await?;
         if let Err(error) = driver.set_up(&network, &BTreeSet::new()).await {
-            // The upkeep removes what is left.
+            // The reconciler removes what is left.
             drop(self.clear_network(&*driver, &network.id).await);
             return Err(error.into());
         }

@@ -5,28 +5,25 @@
 //!
 //! The disk decides which endpoints exist. An endpoint begins and ends as `Stored::Incomplete`, and has the state
 //! `Stored::Attached` while a successful call of `attach` promises it. So after a crash, the next start removes what was not
-//! finished. `upkeep` also follows the kernel: it removes the endpoint of a container that has ended.
+//! finished. The `reconciler` also follows the kernel: it removes the endpoint of a container that has ended.
 
 mod adopt;
 mod attach;
-mod ended;
 mod endpoints;
 mod engines;
 mod error;
 mod gateway;
 mod local;
 mod locks;
-mod mtu;
 mod names;
 mod namespaces;
 mod plugins;
 mod port_range;
 mod ports;
+mod reconciler;
 mod services;
 mod steps;
-mod upkeep;
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +31,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
 use networkdb::{Codec, Db, Key, NetworkId, Table};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use sha2::{Digest as _, Sha256};
 
 pub(crate) use self::adopt::Identity;
@@ -49,8 +46,7 @@ pub(crate) use self::locks::Locks;
 use self::names::Names;
 pub use self::names::{EndpointRecords, HeldByShim};
 #[doc(hidden)]
-pub use self::namespaces::Namespaces;
-use self::namespaces::OfKernel;
+pub use self::namespaces::{Inside, Namespaces, OfKernel};
 pub use self::plugins::PlugRequest;
 pub use self::port_range::{PortError, PortRange};
 pub use self::ports::PublishedPort;
@@ -60,10 +56,10 @@ use crate::dns::{container_key, zone_key};
 use crate::drivers::{Driver, Gateway, Network};
 use crate::endpoint::Phase;
 pub use crate::endpoint::{Endpoint, NewEndpoint, Plug};
-use crate::fault::{Fault, Faults};
+use crate::fault::{Fault, Registry};
 
 /// Network namespace of this host.
-const HOST: &str = "/proc/self/ns/net";
+pub(crate) const HOST: &str = "/proc/self/ns/net";
 
 /// Length of the random part of an id, and of the checksum after it.
 const RANDOM_BYTES: usize = 12;
@@ -71,6 +67,10 @@ const CHECK_BYTES: usize = 4;
 
 /// Name of the network through which containers of other networks reach the outside.
 const GATEWAY: &str = "networkdb-gateway";
+
+/// Parts in the registry of faults. A key of `NAMES` is an action, `/`, and the id of an endpoint or of a network.
+const NAMES: &str = "names";
+const ENDPOINTS: &str = "endpoints";
 
 /// The endpoints of this host. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -88,15 +88,9 @@ struct Host {
     /// Number of ids that were made.
     ids: AtomicU64,
     endpoints: Endpoints,
-    /// Changes each second while a container has ended and still has an endpoint.
-    ended: tokio::sync::watch::Sender<()>,
     names: Names,
-    /// The object in a key is the id of an endpoint or of a network.
-    faults: Faults,
-    /// Those of the last round of [`Controller::serve_services`].
-    service_faults: Mutex<Vec<Fault>>,
-    /// `None` until [`Controller::follow_mtus`] runs.
-    mtus: tokio::sync::Mutex<Option<mtu::Mtus>>,
+    faults: Registry,
+    reconciler: reconciler::Shared,
     /// A task that needs several locks takes them in this order.
     endpoint_locks: Locks,
     gateway_locks: Locks,
@@ -118,16 +112,17 @@ impl Controller {
         drivers: Vec<Arc<dyn Driver>>,
         shim: Option<HeldByShim>,
     ) -> Result<Self, AttachError> {
-        Self::start_in(db, drivers, shim, Arc::new(OfKernel)).await
+        Self::start_in(db, drivers, shim, Arc::new(OfKernel), Registry::default()).await
     }
 
-    /// Does the same with other namespaces than those of the kernel, for simulations.
+    /// Does the same with a registry that other parts share. Simulations have other namespaces than those of the kernel.
     #[doc(hidden)]
     pub async fn start_in(
         db: &NetworkDb,
         drivers: Vec<Arc<dyn Driver>>,
         shim: Option<HeldByShim>,
         namespaces: Arc<dyn Namespaces>,
+        faults: Registry,
     ) -> Result<Self, AttachError> {
         let networks = LocalNetworks::open(db).await?;
         let endpoints = Endpoints::open(db);
@@ -140,10 +135,8 @@ impl Controller {
         };
         let host = Arc::new(Host {
             names: Names::restore(shim, is_used),
-            faults: Faults::default(),
-            service_faults: Mutex::default(),
-            ended: tokio::sync::watch::Sender::new(()),
-            mtus: tokio::sync::Mutex::default(),
+            faults,
+            reconciler: reconciler::Shared::new(),
             held: db.typed_table(&disk::network_of(db.id()), &disk::table("held")),
             ids: AtomicU64::default(),
             namespaces,
@@ -156,8 +149,8 @@ impl Controller {
             network_locks: Locks::default(),
             name_locks: Locks::default(),
         });
-        tasks::spawn("ended", ended::watch(Arc::clone(&host)));
         let controller = Self(host);
+        tasks::spawn("endpoints", reconciler::run(controller.clone()));
         for driver in drivers {
             controller.add_driver(driver);
         }
@@ -167,7 +160,10 @@ impl Controller {
     /// Adds a driver, whose networks and endpoints are looked after from now on.
     pub fn add_driver(&self, driver: Arc<dyn Driver>) {
         self.0.drivers.write().push(Arc::clone(&driver));
-        tasks::spawn("endpoints", upkeep::run(Arc::clone(&self.0), driver));
+        tasks::spawn(
+            "driver",
+            reconciler::follow_driver(Arc::clone(&self.0), driver),
+        );
     }
 
     /// Returns true if this host has a driver.
@@ -237,29 +233,13 @@ impl Controller {
     /// Returns the networks and endpoints of this host that could not be repaired.
     #[must_use]
     pub fn faults(&self) -> Vec<Fault> {
-        let db = &self.0.db;
-        if !db.is_attached(&disk::network_of(db.id())) {
-            let text = "this host cannot attach containers: its node has left the cluster or its own network, which had its state";
-            let remedy = "run: networkdb down && networkdb up";
-            return vec![Fault::new(
-                crate::Subject::Program("agent".to_owned()),
-                text.to_owned(),
-                remedy,
-            )];
-        }
-        let mut faults = self.0.service_faults.lock().clone();
-        if self.0.faults.is_empty() {
-            return faults;
-        }
-        let mut objects = BTreeSet::new();
-        self.0.endpoints.each(|key, stored| {
-            objects.insert(stored.id().to_string());
-            objects.extend(key.split('/').next().map(str::to_owned));
-        });
-        let networks = self.0.networks.all().into_iter();
-        objects.extend(networks.map(|stored| stored.network.id.to_string()));
-        faults.extend(self.0.faults.list(|object| objects.contains(object)));
-        faults
+        self.0
+            .faults
+            .list(|part| [NAMES, ENDPOINTS].contains(&part))
+    }
+
+    pub(crate) fn registry(&self) -> &Registry {
+        &self.0.faults
     }
 
     /// Returns a stored table that only this host has.
@@ -325,6 +305,11 @@ impl Host {
     /// Returns the phase of an endpoint.
     fn phase(&self, endpoint: &Endpoint) -> Phase {
         endpoint.phase(self.namespaces.id(&endpoint.namespace))
+    }
+
+    /// Returns true if the container of an endpoint still runs. That of an engine does until the engine removes the endpoint.
+    fn is_running(&self, endpoint: &Endpoint) -> bool {
+        endpoint.is_of_engine || self.phase(endpoint) != Phase::Ended
     }
 
     /// Returns an id that no other endpoint or network has.

@@ -23,11 +23,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::{AttachError, Controller, Endpoint, GATEWAY, Host};
+use super::{AttachError, Controller, Endpoint, GATEWAY, Host, NAMES};
 use crate::cluster;
 use crate::dns::{self, EngineText, Scope, View};
 use crate::drivers::{Driver, Network, blocking, open};
-use crate::fault::{Fault, Subject};
+use crate::fault::{Coded, Subject, codes};
 
 /// Longest wait for the names of a network when its first container is attached.
 const NAMES_WAIT: Duration = Duration::from_secs(1);
@@ -203,10 +203,17 @@ impl Host {
                 .entry(endpoint.id.clone())
                 .or_insert(view);
         }
-        let fault = put
+        let cause = put
             .err()
-            .map(|error| fault_of(endpoint, "does not know the order of its networks", &error));
-        self.faults.set(&format!("view/{}", endpoint.id), fault);
+            .map(|it| codes::names_unordered(&endpoint.name, it));
+        self.report_names("view", endpoint, cause);
+    }
+
+    /// Records the result of an action on the name server of a container.
+    pub(super) fn report_names(&self, action: &str, container: &Endpoint, cause: Option<Coded>) {
+        let fault = cause.map(|it| it.of(Subject::Container(container.name.to_string())));
+        self.faults
+            .set(NAMES, &format!("{action}/{}", container.id), fault);
     }
 
     /// Returns the name server of a container, `None` if it has none.
@@ -277,10 +284,10 @@ impl Host {
                 blocking(move || intercept(&shim, &container)).await
             }
         };
-        let fault = opened
+        let cause = opened
             .err()
-            .map(|error| fault_of(container, "does not find others by name", &error));
-        self.faults.set(&format!("names/{}", container.id), fault);
+            .map(|it| codes::names_unavailable(&container.name, it));
+        self.report_names("names", container, cause);
     }
 
     /// Sets the networks whose names a container can resolve, and removes the sockets of one that has left its networks.
@@ -457,13 +464,6 @@ fn release(namespace: &Path, number: u64) -> bool {
     released.is_ok()
 }
 
-pub(super) fn fault_of(container: &Endpoint, effect: &str, error: &dyn std::error::Error) -> Fault {
-    let name = container.name.to_string();
-    let text = format!("container {name} {effect}: {error}");
-    let remedy = "the agent tries again; if this lasts, restart the container";
-    Fault::new(Subject::Container(name), text, remedy)
-}
-
 /// Passes the names of a network to the name server, now and after each change.
 async fn follow(
     host: Arc<Host>,
@@ -488,16 +488,11 @@ async fn follow(
         if published.as_ref() != Some(&lines) {
             let fault = host.names.publish(&network, &lines).err().map(|error| {
                 let name = network.name.to_string();
-                let text =
-                    format!("network {name}: the name server does not get new names: {error}");
-                Fault::new(
-                    Subject::Network(name),
-                    text,
-                    "check the memory and the open files of the agent",
-                )
+                codes::names_outdated(&name, error).of(Subject::Network(name))
             });
             published = fault.is_none().then_some(lines);
-            host.faults.set(&format!("zone/{}", network.id), fault);
+            host.faults
+                .set(NAMES, &format!("zone/{}", network.id), fault);
         }
         is_known.send_replace(true);
         let count = published.as_ref().map_or(0, Lines::len);

@@ -2,14 +2,31 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use bytes::Bytes;
+use http_body_util::Empty;
+use hyper::Request;
+use hyper::client::conn::http1::handshake;
+use hyper::header::{CONNECTION, HOST, USER_AGENT};
+use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
+use networkdb::BoxError;
 use overlay_sync::Mac;
+use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::netns::NamespaceId;
+use overlay_sync::record::Protocol;
+use parking_lot::Mutex;
+use tokio::net::TcpSocket;
 
 use super::{AttachError, Endpoint};
-use crate::drivers::{Driver, Network, open};
+use crate::drivers::{Driver, Network, blocking, open, open_container};
+
+/// Docker's bridge to the outside.
+const DOCKER_GATEWAY: &str = "docker_gwbridge";
 
 /// The network namespaces of a host.
 #[async_trait]
@@ -30,11 +47,43 @@ pub trait Namespaces: fmt::Debug + Send + Sync {
         network: &Network,
         endpoint: &Endpoint,
     ) -> Result<String, AttachError>;
+
+    /// Returns true if a namespace has an interface with a name.
+    fn has_interface(&self, path: &Path, name: &str) -> Result<bool, AttachError>;
+
+    /// Gives access to the namespace of a backend.
+    async fn enter(&self, path: &Path) -> Result<Box<dyn Inside>, AttachError>;
+
+    /// Changes the MTU of the interface that Docker has added to the container of an endpoint for the way out. `choose` gets its
+    /// present MTU. Returns that, or `None` if there is no such interface.
+    async fn change_outside_mtu(
+        &self,
+        endpoint: &Endpoint,
+        choose: Box<dyn FnOnce(u32) -> u32 + Send>,
+    ) -> Result<Option<u32>, AttachError>;
+}
+
+/// The namespace of a container in a service.
+#[async_trait]
+pub trait Inside: Send + Sync {
+    /// Routes replies to the clients of published ports through an interface. Each of its addresses has a gateway.
+    async fn reply_through(
+        &self,
+        interface: String,
+        addresses: Vec<(IpNet, IpAddr)>,
+        has_udp: bool,
+    ) -> Result<(), AttachError>;
+
+    /// Returns the ports on which its programs listen.
+    async fn open_ports(&self) -> Result<Vec<(Protocol, u16)>, AttachError>;
+
+    /// Connects to an address. With a path, also makes an HTTP request.
+    async fn check(&self, to: SocketAddr, path: Option<&str>) -> Result<(), BoxError>;
 }
 
 /// The namespaces of the kernel.
 #[derive(Debug)]
-pub(super) struct OfKernel;
+pub struct OfKernel;
 
 #[async_trait]
 impl Namespaces for OfKernel {
@@ -65,5 +114,88 @@ impl Namespaces for OfKernel {
             });
         }
         driver.connect(network, endpoint, container).await
+    }
+
+    fn has_interface(&self, path: &Path, name: &str) -> Result<bool, AttachError> {
+        let (mut namespace, _) = open(path)?;
+        Ok(!name.is_empty() && namespace.has_interface(name)?)
+    }
+
+    async fn enter(&self, path: &Path) -> Result<Box<dyn Inside>, AttachError> {
+        let path = path.to_owned();
+        let (namespace, _) = blocking(move || open(&path)).await?;
+        Ok(Box::new(Arc::new(Mutex::new(namespace))))
+    }
+
+    async fn change_outside_mtu(
+        &self,
+        endpoint: &Endpoint,
+        choose: Box<dyn FnOnce(u32) -> u32 + Send>,
+    ) -> Result<Option<u32>, AttachError> {
+        let endpoint = endpoint.clone();
+        blocking(move || {
+            let (mut host, mut container) = (Namespace::host()?, open_container(&endpoint)?);
+            let Some(port) = host.port_to(DOCKER_GATEWAY, &mut container)? else {
+                return Ok(None);
+            };
+            let found = host.mtu_of(&port)?;
+            if let Some(found) = found {
+                host.set_pair_mtu(&port, &mut container, choose(found))?;
+            }
+            Ok(found)
+        })
+        .await
+    }
+}
+
+#[async_trait]
+impl Inside for Arc<Mutex<Namespace>> {
+    async fn reply_through(
+        &self,
+        interface: String,
+        addresses: Vec<(IpNet, IpAddr)>,
+        has_udp: bool,
+    ) -> Result<(), AttachError> {
+        let namespace = Self::clone(self);
+        let set = move || {
+            namespace
+                .lock()
+                .reply_through(&interface, &addresses, has_udp)
+        };
+        Ok(blocking(set).await?)
+    }
+
+    async fn open_ports(&self) -> Result<Vec<(Protocol, u16)>, AttachError> {
+        let namespace = Self::clone(self);
+        let open = blocking(move || namespace.lock().open_ports()).await?;
+        Ok(open.into_iter().collect())
+    }
+
+    async fn check(&self, to: SocketAddr, path: Option<&str>) -> Result<(), BoxError> {
+        let namespace = Self::clone(self);
+        let socket = blocking(move || namespace.lock().tcp_socket(to.is_ipv6())).await?;
+        let stream = TcpSocket::from_std_stream(socket).connect(to).await?;
+        // Without a server, a socket that gets the port as its own connects to itself.
+        if stream.local_addr()? == to {
+            return Err("no server listens".into());
+        }
+        let Some(path) = path else {
+            return Ok(());
+        };
+        let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
+        let request = Request::get(path)
+            .header(HOST, to.to_string())
+            .header(USER_AGENT, "networkdb-check")
+            .header(CONNECTION, "close")
+            .body(Empty::<Bytes>::new())?;
+        let status = tokio::select! {
+            biased;
+            answer = sender.send_request(request) => answer?.status(),
+            Err(error) = connection => return Err(error.into()),
+        };
+        match status.is_success() || status.is_redirection() {
+            true => Ok(()),
+            false => Err(format!("status {status}").into()),
+        }
     }
 }

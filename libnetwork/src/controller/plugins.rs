@@ -11,14 +11,15 @@ use std::sync::Arc;
 use networkdb::NetworkId;
 use overlay_sync::Mac;
 
-use super::names::{fault_of, sockets_of};
+use super::names::sockets_of;
 use super::{
     AttachError, Controller, DetachError, Endpoint, Host, NewEndpoint, Owner, Plug, PublishedPort,
     gateway, run_to_end, temporary_name,
 };
 use crate::definitions::Name;
 use crate::dns;
-use crate::drivers::{Network, blocking, is_running, open};
+use crate::drivers::{Network, blocking, open};
+use crate::fault::codes;
 use crate::services::{Member, excerpt, read_labels};
 
 /// Longest name of an interface, in bytes.
@@ -117,8 +118,10 @@ impl Host {
     ) -> Result<Endpoint, AttachError> {
         let (network, _) = self.network(network).await?;
         let member = member_of(&request.labels)?;
-        let (mut namespace, _) = open(&request.namespace)?;
-        if !request.interface.is_empty() && namespace.has_interface(&request.interface)? {
+        if self
+            .namespaces
+            .has_interface(&request.namespace, &request.interface)?
+        {
             return Err(AttachError::Request(format!(
                 "the container has an interface {} already",
                 request.interface
@@ -129,7 +132,7 @@ impl Host {
             .endpoints
             .filter(|it| it.network == network.id && it.plug.is_some())
         {
-            if !is_running(&ended) {
+            if !self.is_running(&ended) {
                 self.delete_endpoint(&ended.id).await?;
             }
         }
@@ -215,10 +218,10 @@ impl Host {
         };
         let replaced =
             blocking(move || namespace.intercept_further(&servers, dns::SERVER, ports)).await;
-        let fault = replaced
+        let cause = replaced
             .err()
-            .map(|error| fault_of(container, "may not find others by name", &error));
-        self.faults.set(&format!("servers/{}", container.id), fault);
+            .map(|it| codes::names_unreliable(&container.name, it));
+        self.report_names("servers", container, cause);
     }
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::port_range::{PortError, PortRange};
 use super::{AttachError, Endpoint, GATEWAY, Host};
-use crate::drivers::{Driver, Gateway, Network, RefusedPorts, is_running};
+use crate::drivers::{Driver, Gateway, Network, RefusedPorts};
 
 /// Limit on the attempts to find a port that no other container has.
 const CHOICES_MAX: usize = 100;
@@ -164,7 +164,7 @@ impl Host {
         let others = self
             .endpoints
             .filter(|other| other.ports.iter().any(has_port));
-        for ended in others.iter().filter(|other| !is_running(other)) {
+        for ended in others.iter().filter(|other| !self.is_running(other)) {
             let (_, driver) = self.network(ended.network.as_str()).await?;
             self.remove(&*driver, ended).await?;
         }

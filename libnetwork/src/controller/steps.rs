@@ -117,7 +117,7 @@ impl Host {
             Ok(self.endpoints.set(&key, stored).await?)
         };
         if let Err(error) = created.await {
-            // The upkeep removes what is left.
+            // The reconciler removes what is left.
             drop(self.remove(&*driver, &endpoint).await);
             return Err(error);
         }

@@ -166,6 +166,11 @@ impl Driver for Bridge {
         blocking(move || Ok(Namespace::host()?.disconnect(&port)?)).await
     }
 
+    async fn set_mtu(&self, endpoint: &Endpoint, mtu: u32) -> Result<bool, AttachError> {
+        super::set_pair_mtu(crate::controller::HOST.into(), endpoint, mtu).await?;
+        Ok(true)
+    }
+
     async fn changed(&self) -> bool {
         let mut watch = self.watch.lock().await;
         let changed = match &mut *watch {

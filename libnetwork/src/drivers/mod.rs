@@ -21,7 +21,7 @@ mod remote;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -39,6 +39,8 @@ pub use self::host::HostNetwork;
 pub use self::null::Null;
 pub use self::overlay::Overlay;
 pub(crate) use self::overlay::engine_port;
+#[doc(hidden)]
+pub use self::overlay::publish_names;
 pub use self::remote::{PluginError, Remote};
 use crate::addresses::Subnets;
 use crate::controller::{AttachError, DetachError, Endpoint};
@@ -194,6 +196,12 @@ pub trait Driver: fmt::Debug + Send + Sync {
         Ok(ports.contains(&port_name(&endpoint.id)))
     }
 
+    /// Gives an MTU to the interface of an endpoint. Returns false if its network is not ready for that yet. By default the
+    /// interface keeps its MTU.
+    async fn set_mtu(&self, _endpoint: &Endpoint, _mtu: u32) -> Result<bool, AttachError> {
+        Ok(true)
+    }
+
     /// Returns the names of all containers in a network, `None` if only this host has containers there, as by default.
     async fn names(&self, _network: &NetworkId) -> Option<Mirror<EndpointRecord>> {
         None
@@ -251,7 +259,28 @@ fn built_in(name: &str, driver: &str, id_or_name: &str) -> Option<Network> {
 }
 
 /// Returns true if the container of an endpoint still runs. That of an engine does until the engine removes the endpoint.
-pub(crate) fn is_running(endpoint: &Endpoint) -> bool {
+fn is_running(endpoint: &Endpoint) -> bool {
     let found = || NamespaceId::of(&endpoint.namespace).ok();
     endpoint.is_of_engine || endpoint.phase(found()) != Phase::Ended
+}
+
+/// Opens the namespace of an endpoint's container.
+pub(crate) fn open_container(endpoint: &Endpoint) -> Result<Namespace, AttachError> {
+    let (namespace, id) = open(&endpoint.namespace)?;
+    let ended = || AttachError::Other("the container has ended".into());
+    endpoint.is_in(&id).then_some(namespace).ok_or_else(ended)
+}
+
+/// Gives an MTU to both ends of an interface whose port is in the namespace `outer`. Returns true if it had another one.
+async fn set_pair_mtu(outer: PathBuf, endpoint: &Endpoint, mtu: u32) -> Result<bool, AttachError> {
+    let endpoint = endpoint.clone();
+    blocking(move || {
+        let (mut outer, port) = (open(&outer)?.0, port_name(&endpoint.id));
+        if outer.mtu_of(&port)?.is_none_or(|found| found == mtu) {
+            return Ok(false);
+        }
+        outer.set_pair_mtu(&port, &mut open_container(&endpoint)?, mtu)?;
+        Ok(true)
+    })
+    .await
 }

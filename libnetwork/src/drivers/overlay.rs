@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
-use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch};
+use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
 use overlay_sync::driver::{Balancing, DataPathError, RegisterError};
 use overlay_sync::kernel::bridge_name;
 use overlay_sync::kernel::container::{Interface, Namespace};
@@ -157,19 +157,8 @@ impl Overlay {
         self.publish_names(endpoint).await
     }
 
-    /// Writes the records with the names of an endpoint, unless they are current.
     async fn publish_names(&self, endpoint: &Endpoint) -> Result<(), RegisterError> {
-        let names = self.names(&endpoint.network);
-        let service = endpoint.service_key();
-        let service = service.and_then(|key| self.definitions.known_service(&key));
-        for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
-            let names_of = record_of(endpoint, address.addr(), service.as_ref());
-            let (value, known) = (names_of.encode(), names.get(key.as_str()));
-            if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
-                names.put(key.as_str(), &value).await?;
-            }
-        }
-        Ok(())
+        Ok(publish_names(&self.names(&endpoint.network), &self.definitions, endpoint).await?)
     }
 
     /// Returns true if another program has announced containers of this host in a network.
@@ -355,6 +344,17 @@ impl Driver for Overlay {
         blocking(move || Ok(open(&path)?.0.disconnect(&port)?)).await
     }
 
+    async fn set_mtu(&self, endpoint: &Endpoint, mtu: u32) -> Result<bool, AttachError> {
+        let Ok(outer) = self.path.namespace(&endpoint.network).await else {
+            return Ok(false);
+        };
+        if super::set_pair_mtu(outer, endpoint, mtu).await? {
+            // A larger MTU is refused until the containers have it. This fails only if the data path has ended.
+            self.path.retry_layouts().await.ok();
+        }
+        Ok(true)
+    }
+
     async fn names(&self, network: &NetworkId) -> Option<Mirror<EndpointRecord>> {
         let table = TableName::new(ENDPOINT_TABLE).expect("a short name");
         let records = self.db.typed_table::<EndpointRecords>(network, &table);
@@ -376,6 +376,25 @@ impl Driver for Overlay {
             lost = lost.next() => lost.is_some(),
         }
     }
+}
+
+/// Writes the records with the names of an endpoint, unless they are current.
+#[doc(hidden)]
+pub async fn publish_names(
+    names: &Table<Raw>,
+    definitions: &Definitions,
+    endpoint: &Endpoint,
+) -> Result<(), WriteError> {
+    let service = endpoint.service_key();
+    let service = service.and_then(|key| definitions.known_service(&key));
+    for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
+        let names_of = record_of(endpoint, address.addr(), service.as_ref());
+        let (value, known) = (names_of.encode(), names.get(key.as_str()));
+        if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
+            names.put(key.as_str(), &value).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the record with the names of an endpoint's address, and with its service if that is defined.

@@ -13,7 +13,7 @@ use crate::cluster::{ChangeError, NetworkSettings, NewNetwork};
 use crate::controller::{Endpoint, Identity, delete};
 use crate::definitions::Name;
 use crate::endpoint::Phase;
-use crate::fault::{Fault, Subject};
+use crate::fault::{Fault, Subject, codes};
 
 /// Interval between two attempts to remove a network from the cluster, and their number. Another host may just be leaving it.
 const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
@@ -205,78 +205,36 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
     | Subject::Container(name)
     | Subject::Program(name)
     | Subject::Service(name)) = &step.subject;
-    let restart = || format!("run `{engine} restart {}`", argument(name, "CONTAINER"));
-    let retried = || "remove the cause; the agent tries again".to_owned();
-    let (text, remedy) = match &step.action {
+    let target = argument(name, "CONTAINER");
+    let cause = match &step.action {
         Action::Report(fault) => return fault.clone(),
-        Action::CreateNetwork(network) => (
-            format!("network {name} is missing in {engine}"),
-            format!(
-                "remove the cause, or run `networkdb network rm {}`",
-                network.name
-            ),
-        ),
-        Action::Swarm(change) => (failed_change(engine, name, change), retried()),
-        Action::Define(id, ..) => (
-            format!("network {name} of {engine} is missing in the cluster"),
-            format!(
-                "remove the cause, or run `{engine} network rm {}`",
-                argument(name, id)
-            ),
-        ),
-        Action::RemoveNetwork(_) | Action::RemoveConfig(_) => (
-            format!("network {name:?} cannot be removed from {engine}"),
-            retried(),
-        ),
-        Action::Undefine(..) => (
-            format!("network {name} cannot be removed from the cluster"),
-            retried(),
-        ),
-        Action::ForgetRequest(_) | Action::Hold(_) | Action::Unhold(_) | Action::ShareId(..) => (
-            format!("the state of network {name} cannot be updated"),
-            retried(),
-        ),
-        Action::Reclaim(_, (address, _), _) => (
-            format!("container {name} at {address} is not connected"),
-            restart(),
-        ),
-        Action::Replug(..) => (format!("container {name} is not connected"), restart()),
-        Action::Identify(..) | Action::SetView(..) => (
-            format!("container {name} is not found by its names"),
-            restart(),
-        ),
-        Action::RemoveEndpoint(_) => (
-            format!("the address of the ended container {name} is not free"),
-            retried(),
-        ),
-        Action::Start(id) => (
-            format!("container {name} has a restart policy, but does not start"),
-            format!(
-                "remove the cause, or run `{engine} rm {}`",
-                argument(name, id)
-            ),
-        ),
-        Action::Reconnect(_, network) => (
-            format!("the stopped container {name} has lost network {network}"),
-            "create the container again".to_owned(),
-        ),
+        Action::CreateNetwork(it) => codes::engine_network_missing(name, engine, error, &it.name),
+        Action::Swarm(SwarmChange::EnablePlugin) => codes::swarm_plugin_missing(engine, error),
+        Action::Swarm(SwarmChange::RemovePlugin) => codes::swarm_plugin_not_removed(engine, error),
+        Action::Swarm(SwarmChange::CreateGlobal(_)) => codes::swarm_network_missing(name, error),
+        Action::Swarm(SwarmChange::CreateConfig(_) | SwarmChange::CreateStandIn(_)) => {
+            codes::swarm_network_not_created(name, error)
+        }
+        Action::Define(id, ..) => {
+            codes::engine_network_undefined(name, engine, error, argument(name, id))
+        }
+        Action::RemoveNetwork(_) | Action::RemoveConfig(_) => {
+            codes::engine_network_not_removed(name, engine, error)
+        }
+        Action::Undefine(..) => codes::network_not_removed(name, error),
+        Action::ForgetRequest(_) | Action::Hold(_) | Action::Unhold(_) | Action::ShareId(..) => {
+            codes::network_not_updated(name, error)
+        }
+        Action::Reclaim(_, (address, _), _) => {
+            codes::container_not_reclaimed(format!("{name} at {address}"), error, engine, target)
+        }
+        Action::Replug(..) => codes::container_not_reclaimed(name, error, engine, target),
+        Action::Identify(..) | Action::SetView(..) => {
+            codes::container_without_names(name, error, engine, target)
+        }
+        Action::RemoveEndpoint(_) => codes::address_not_freed(name, error),
+        Action::Start(id) => codes::container_not_started(name, error, engine, argument(name, id)),
+        Action::Reconnect(_, network) => codes::container_lost_network(name, network, error),
     };
-    Fault::new(step.subject.clone(), format!("{text}: {error}"), remedy)
-}
-
-fn failed_change(engine: &str, name: &str, change: &SwarmChange) -> String {
-    match change {
-        SwarmChange::EnablePlugin => {
-            format!(
-                "tasks of swarm cannot use the networks of the cluster, because {engine} lacks our plugin"
-            )
-        }
-        SwarmChange::RemovePlugin => {
-            format!("our plugin for swarm cannot be removed from {engine}")
-        }
-        SwarmChange::CreateGlobal(_) => format!("network {name} is missing in swarm"),
-        SwarmChange::CreateConfig(_) | SwarmChange::CreateStandIn(_) => {
-            format!("network {name} for swarm is missing on this host")
-        }
-    }
+    cause.of(step.subject.clone())
 }

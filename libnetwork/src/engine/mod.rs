@@ -20,7 +20,6 @@ mod apply;
 mod plan;
 mod reconciler;
 mod requests;
-mod schedule;
 mod snapshot;
 
 use std::fmt;

@@ -14,12 +14,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::apply::fault;
-use super::plan::{Facts, Memory, Pool, Requested, plan};
-use super::schedule::Schedule;
+use super::plan::{Facts, Memory, Pool, Requested, Step, plan};
 use super::{Engine, Network, Snapshot, SwarmChange};
 use crate::cluster::Definitions;
 use crate::controller::{Controller, Endpoint, Locks};
-use crate::fault::{Fault, Subject};
+use crate::fault::{Fault, Subject, codes};
+use crate::schedule::Schedule;
 
 /// Interval between two full readings of the engine. They repair what its events have missed.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ pub(super) struct State {
     health: BTreeMap<String, super::Health>,
     /// `None` until the engine has answered.
     pub(super) pools: Option<BTreeMap<IpNet, Pool>>,
-    schedule: Schedule,
+    schedule: Schedule<Step>,
     /// Number of full readings that callers have asked for.
     asked: u64,
     /// Start of the first reading that has not succeeded, and the last error.
@@ -119,6 +119,11 @@ impl Reconciler {
         // Waits for the networks of the other hosts. After an error, they follow as changes.
         drop(self.0.definitions.networks().await);
         self.state().schedule = Schedule::default();
+        let _reporting = self
+            .0
+            .controller
+            .registry()
+            .while_running(self.0.engine.name());
         let (mut running, mut next_refresh) = (Running::new(), Duration::ZERO);
         loop {
             while let Some(ended) = running.try_join_next() {
@@ -137,6 +142,7 @@ impl Reconciler {
                     .map_or(next_refresh, |due| due.min(next_refresh)),
                 false => self.now() + RETRY_PAUSE,
             };
+            self.report();
             let is_busy = self.state().schedule.is_busy();
             self.0.progress.send_modify(|progress| {
                 progress.has_settled |= !is_busy;
@@ -160,6 +166,7 @@ impl Reconciler {
         self.state()
             .silence
             .get_or_insert((self.now(), "no answer".to_owned()));
+        self.report();
         let observed = self.0.engine.observe(refresh).await;
         let mut state = self.state();
         match observed {
@@ -199,10 +206,10 @@ impl Reconciler {
         });
         let ids: BTreeSet<_> = endpoints.into_iter().map(|(it, _)| it.id).collect();
         state.memory.update(&plan, &ids, now);
-        for (key, action) in state.schedule.update(plan.steps, now) {
+        for (key, step) in state.schedule.update(plan.steps, now) {
             let reconciler = self.clone();
             running.spawn(async move {
-                let applied = reconciler.apply(action).await;
+                let applied = reconciler.apply(step.action).await;
                 (key, applied.map_err(|error| describe(&*error)))
             });
         }
@@ -294,22 +301,26 @@ impl Reconciler {
     /// Returns the differences that last.
     #[must_use]
     pub fn faults(&self) -> Vec<Fault> {
+        let engine = self.0.engine.name();
+        self.0.controller.registry().list(|part| part == engine)
+    }
+
+    /// Passes the steps that will be faults unless they succeed to the registry.
+    fn report(&self) {
         let (state, now, engine) = (self.state(), self.now(), self.0.engine.name());
-        let overdue = state.schedule.overdue(now);
-        let mut faults: Vec<Fault> = overdue
-            .map(|(step, error)| fault(engine, step, error))
-            .collect();
-        if let Some((since, error)) = &state.silence
-            && now.saturating_sub(*since) >= SILENCE_MAX
-        {
-            let text = format!("{engine} does not list its networks and containers: {error}");
-            faults.push(Fault::new(
-                Subject::Program(engine.to_owned()),
-                text,
-                format!("check `{engine} ps`"),
-            ));
-        }
-        faults
+        let steps = state.schedule.faults();
+        let steps = steps.map(|(_, step, error, from)| (fault(engine, step, error), from));
+        let silence = state.silence.iter().map(|(since, error)| {
+            let subject = Subject::Program(engine.to_owned());
+            (
+                codes::engine_silent(engine, error).of(subject),
+                *since + SILENCE_MAX,
+            )
+        });
+        let faults = steps
+            .chain(silence)
+            .map(|(fault, from)| (fault, from.saturating_sub(now)));
+        self.0.controller.registry().replace(engine, faults);
     }
 
     /// Returns the networks of the engine when it was last read, each with the network of the cluster that it stands for.

@@ -1,16 +1,18 @@
 //! Faults that are hard to cause in a kernel. `testkit/integration/check.bats` causes the others.
 
+use libnetwork::fault::Coded;
 use overlay_sync::reconcile::rows::RowReport;
 
 use super::*;
 use crate::check::ends::tests::{cluster, wanted};
 use crate::check::ends::ways;
 use crate::check::probe::Interface;
+use crate::findings::codes;
 
 type Change = fn(&mut Observed<'_>);
 
 /// Returns the last step of `client` to `web:80`, after a change to healthy observations.
-fn last_step(change: Change) -> String {
+fn last_step(change: impl FnOnce(&mut Observed<'_>)) -> String {
     let cluster = cluster();
     let way = ways(&cluster, &wanted("client", "web:80").unwrap())
         .unwrap()
@@ -143,5 +145,62 @@ fn each_fault_has_its_step_and_host() {
     for (change, expected) in cases {
         let step = last_step(change);
         assert!(step.starts_with(expected), "{step}");
+    }
+}
+
+/// Lets the tunnel lose all packets, and gives host2 a finding as an agent of this or of an earlier version sends it.
+fn broken_tunnel(observed: &mut Observed<'_>, cause: &Coded, has_code: bool) {
+    observed.paths[0].connected = Some(Ok(Connected::Timeout));
+    for at in 0..2 {
+        received(observed, at).largest = 0;
+        side(observed, at).wireguard_port = Some(4_788);
+    }
+    let mut found = Located::new(cause, &str::to_owned);
+    found.place.usual_port = cause.argument("usual").map(|it| it.1.parse().unwrap());
+    match has_code {
+        true => (found.finding.text, found.finding.remedy) = ("reworded".into(), "reworded".into()),
+        false => (found.code, found.place.usual_port) = (None, None),
+    }
+    observed.findings.push(("h2", found));
+}
+
+#[test]
+fn verdicts_do_not_depend_on_the_wording_of_findings() {
+    let ip = [192, 0, 2, 9].into();
+    let reported = "tunnel failed host2: no packet passes between host1 and host2; host2 reports";
+    for (cause, port, expected) in [
+        (
+            codes::cannot_encrypt("no device", "install it"),
+            4_789,
+            reported,
+        ),
+        (
+            codes::tunnel_source_unknown("host1", 3, ip, ip),
+            4_789,
+            reported,
+        ),
+        (
+            codes::tunnel_port_differs("host2", 1, 4_789),
+            1,
+            "tunnel failed host2: host1 has the VXLAN port",
+        ),
+        (
+            codes::tunnel_port_differs("host1", 4_789, 1),
+            1,
+            "tunnel failed host1: host1 has the VXLAN port",
+        ),
+        (
+            codes::checksums_wrong(ip),
+            4_789,
+            "tunnel failed host2: no packet passes between host1 and host2: UDP",
+        ),
+    ] {
+        for has_code in [true, false] {
+            let step = last_step(|observed| {
+                broken_tunnel(observed, &cause, has_code);
+                side(observed, 1).tunnel_port = port;
+            });
+            assert!(step.starts_with(expected), "{cause:?}, {has_code}: {step}");
+        }
     }
 }

@@ -7,7 +7,8 @@ use agent::api::cluster::ClusterContainer;
 use super::{Judged, Observed, Path, ok, skipped};
 use crate::check::packets::Received;
 use crate::check::probe::{Connected, Side};
-use crate::findings::{CANNOT_ENCRYPT, Located};
+use crate::findings::Located;
+use crate::findings::codes::Name;
 use crate::names::shown;
 
 /// Sender and receiver of both directions, as positions in the arrays of a path.
@@ -234,16 +235,11 @@ impl<'a> Observed<'a> {
                 "{from} has the VXLAN port {port} and {to} has {}",
                 sides[receiver].tunnel_port
             );
-            let found = self.finding(ends[receiver], |it| {
-                it.finding.remedy.contains("--data-path-port")
-            });
-            let blamed = [sender, receiver].into_iter().find(|at| {
-                found.is_none_or(|it| {
-                    !it.finding
-                        .remedy
-                        .ends_with(&format!(" {}", sides[*at].tunnel_port))
-                })
-            });
+            let found = self.finding(ends[receiver], |it| it.is(Name::tunnel_port_differs));
+            let usual = found.and_then(Located::usual_port);
+            let blamed = [sender, receiver]
+                .into_iter()
+                .find(|at| usual != Some(sides[*at].tunnel_port));
             let blamed = blamed.unwrap_or(receiver);
             let remedy = format!(
                 "on {} run: networkdb up --data-path-port {}",
@@ -260,15 +256,14 @@ impl<'a> Observed<'a> {
         };
         let port = sides[receiver].wireguard_port.unwrap_or(port);
         for at in [receiver, sender] {
-            let cannot_encrypt = |it: &Located| it.finding.text.starts_with(CANNOT_ENCRYPT);
+            let cannot_encrypt = |it: &Located| it.is(Name::cannot_encrypt);
             let of_device = sides[at]
                 .wireguard_port
                 .and_then(|_| self.finding(ends[at], cannot_encrypt));
             // A rule that closes the port, or our filter that drops an unknown source.
-            let is_cause = |Located { finding, place }: &Located| {
-                let is_filter =
-                    finding.kind == Kind::Tunnel && finding.remedy.contains("--advertise-addr");
-                is_filter || finding.kind == Kind::Port && place.ports.contains(&port)
+            let is_cause = |it: &Located| {
+                it.is(Name::tunnel_source_unknown)
+                    || it.finding.kind == Kind::Port && it.place.ports.contains(&port)
             };
             if let Some(Located { finding, .. }) = self
                 .finding(ends[at], is_cause)

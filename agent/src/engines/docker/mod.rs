@@ -43,7 +43,8 @@ use anyhow::{Result, anyhow};
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::{Reconciler, SwarmChange};
-use libnetwork::{Controller, Fault, Subject};
+use libnetwork::fault::codes;
+use libnetwork::{Controller, Subject};
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::shim::{Entry, Shim};
 use parking_lot::Mutex;
@@ -96,8 +97,6 @@ pub(crate) struct Docker {
     is_connected: Arc<watch::Sender<bool>>,
     /// Held while the reconciler runs.
     running: Arc<tokio::sync::Mutex<()>>,
-    /// Why Docker cannot reach this process.
-    unreachable: Arc<Mutex<Option<String>>>,
     shim: Shim,
     /// Unix socket of the diagnostic server.
     socket: Option<PathBuf>,
@@ -140,7 +139,6 @@ impl Docker {
             is_connected: Arc::new(watch::Sender::new(is_connected)),
             running: Arc::default(),
             gateway: Arc::default(),
-            unreachable: Arc::default(),
             client,
             setting,
             shim,
@@ -158,7 +156,13 @@ impl Docker {
         let mut is_connected = self.is_connected.subscribe();
         while is_connected.wait_for(|it| *it).await.is_ok() {
             let opened = self.open().await;
-            *self.unreachable.lock() = opened.as_ref().err().map(ToString::to_string);
+            let _reporting = self.definitions.faults.while_running(DRIVER);
+            let cause = opened
+                .as_ref()
+                .err()
+                .map(|it| codes::docker_socket_unavailable(SOCKET, it));
+            let fault = cause.map(|it| it.of(Subject::Program("docker".to_owned())));
+            self.definitions.faults.set(DRIVER, "socket", fault);
             let Ok(calls) = opened else {
                 sleep(PERIOD).await;
                 continue;
@@ -317,25 +321,6 @@ impl Docker {
         if self.running.try_lock().is_err() {
             self.reconciler.settle().await;
         }
-    }
-
-    /// Returns what does not work.
-    pub(crate) fn faults(&self) -> Vec<Fault> {
-        if !*self.is_connected.borrow() {
-            return Vec::new();
-        }
-        let unreachable = self.unreachable.lock().clone().map(|error| {
-            let text = format!("Docker cannot use the networks of the cluster: {SOCKET}: {error}");
-            Fault::new(
-                Subject::Program("docker".to_owned()),
-                text,
-                "remove the cause; the agent tries again",
-            )
-        });
-        unreachable
-            .into_iter()
-            .chain(self.reconciler.faults())
-            .collect()
     }
 }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use diagnostic::Method;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Engine, EngineError, Settings, Snapshot, SwarmChange};
+use libnetwork::fault::{Reporting, codes};
 use libnetwork::{Fault, NetworkDefinition, Subject};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -20,6 +21,9 @@ use super::changes::{Files, follow_events};
 use super::describe::{self, Inspected, Listed};
 use super::network::{DRIVER, Network};
 use super::service::{self, Info, SETTINGS, get, send};
+
+/// Our part in the registry of faults.
+const PART: &str = "podman-client";
 
 /// Interval between two full readings while containers run on our networks, and otherwise.
 const PERIODS: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(600)];
@@ -43,8 +47,6 @@ pub(super) struct Client {
     /// True while the events of Podman matter.
     is_busy: watch::Sender<bool>,
     files: Option<Files>,
-    /// Those of the last reading.
-    pub(super) faults: Mutex<Vec<Fault>>,
 }
 
 /// The last answers of Podman.
@@ -93,10 +95,14 @@ impl Client {
             reading: tokio::sync::Mutex::default(),
             wanted: Mutex::default(),
             changed: Notify::new(),
-            faults: Mutex::default(),
             is_busy: watch::Sender::new(false),
             files: files.unwrap_or_default(),
         }
+    }
+
+    /// Returns a guard that ends the faults of the readings.
+    pub(super) fn reporting(&self) -> Reporting {
+        self.definitions.faults.while_running(PART)
     }
 
     /// Returns the facts about Podman, `None` if this host has none that starts plugins.
@@ -194,7 +200,8 @@ impl Client {
         self.files.iter().for_each(|it| it.watch(&info.store));
         let has_other_networks = reading.set_networks(networks, now());
         let (has_other_containers, faults) = reading.read_containers().await?;
-        *self.faults.lock() = faults;
+        let faults = faults.into_iter().map(|it| (it, Duration::ZERO));
+        self.definitions.faults.replace(PART, faults);
         reading.refreshed = refreshed.or(Some(began));
         if !has_other_networks && !has_other_containers {
             let resume = now() + ((now() - began) * PAUSE_FACTOR).min(PAUSE_MAX);
@@ -311,13 +318,8 @@ impl Reading {
 }
 
 fn not_inspected(id: &str, error: &str) -> Fault {
-    let text = format!(
-        "podman cannot inspect container {id:.12}, so its names and health are not followed: {error:.200}"
-    );
-    let remedy = format!(
-        "if Podman has refused to connect it to a network, run `podman network disconnect NETWORK {id:.12}`; else restart it"
-    );
-    Fault::new(Subject::Container(format!("{id:.12}")), text, remedy)
+    let id = format!("{id:.12}");
+    codes::podman_cannot_inspect(&id, format!("{error:.200}")).of(Subject::Container(id))
 }
 
 #[async_trait]

@@ -24,10 +24,10 @@ use std::time::Duration;
 use agent::api::engines::{Engine as Status, EngineState};
 use anyhow::{Result, anyhow};
 use ipnet::IpNet;
+use libnetwork::Controller;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
 use libnetwork::engine::{Engine as _, Health, Reconciler, RequestError};
-use libnetwork::{Controller, Fault};
 use networkdb::{Table, WriteError};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -78,6 +78,7 @@ impl Podman {
         let mut is_connected = self.is_connected.subscribe();
         while is_connected.wait_for(|it| *it).await.is_ok() {
             let _running = self.running.lock().await;
+            let _reporting = self.client.reporting();
             self.client.invalidate(None);
             tokio::select! {
                 biased;
@@ -195,13 +196,5 @@ impl Podman {
 
     pub(crate) fn health(&self, container: &str) -> Option<Health> {
         self.reconciler.health(container)
-    }
-
-    /// Returns what does not work.
-    pub(crate) fn faults(&self) -> Vec<Fault> {
-        match *self.is_connected.borrow() {
-            true => [self.reconciler.faults(), self.client.faults.lock().clone()].concat(),
-            false => Vec::new(),
-        }
     }
 }

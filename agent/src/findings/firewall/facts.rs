@@ -10,6 +10,7 @@ use networkdb::internal::tasks;
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::{Obstacle, OtherRules, Refused, generation};
 use overlay_sync::probe::report::TunnelState;
+use overlay_sync::program;
 use overlay_sync::record::Protocol;
 use rustix::process::geteuid;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -36,6 +37,7 @@ pub(in crate::findings) struct FirewallFacts {
     pub(super) files: Files,
     /// Reasons why our own rules are missing.
     pub(super) errors: Vec<String>,
+    pub(super) lacks_nft: bool,
     /// A live host whose tunnel is broken, and what the filter has dropped.
     pub(super) refused: Option<(IpAddr, Refused)>,
 }
@@ -81,6 +83,7 @@ impl Inspector {
         if let Some(source) = source {
             let errors = source.firewall.errors();
             self.facts.errors = errors.iter().map(ToString::to_string).collect();
+            self.facts.lacks_nft = !errors.is_empty() && program::find("nft").is_none();
             self.read_refused(source, facts, is_full).await;
         }
         self.facts.clone()
@@ -122,8 +125,7 @@ impl Inspector {
         let Ok(done) = timeout(left, task).await else {
             return;
         };
-        let unreported = self.read.0.is_none().then(|| now() + PERIOD);
-        self.due = next_check(*start).max(unreported);
+        let start = *start;
         self.running = None;
         match tasks::joined(done).await {
             Ok((rules, obstacles, files)) => {
@@ -137,6 +139,9 @@ impl Inspector {
             }
             Err(_) => {}
         }
+        let is_well = self.facts.obstacles.iter().all(|it| !it.is_certain);
+        let unreported = (is_well && self.read.0.is_none()).then(|| now() + PERIOD);
+        self.due = next_check(start, is_well).max(unreported);
     }
 
     async fn read_refused(&mut self, source: &DataPathSource, facts: &Facts, is_full: bool) {

@@ -6,12 +6,12 @@ mod remedy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use agent::api::Kind;
 use ipnet::IpNet;
 use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 use overlay_sync::record::Protocol;
 
 pub(super) use self::facts::{FirewallFacts, Inspector};
+use super::codes;
 use super::facts::Facts;
 use super::tracker::Cause;
 use crate::names::line;
@@ -37,39 +37,27 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     }
     for ((is_link, owner), obstacles) in groups {
         let (name, traffic) = (describe(&obstacles), list_traffic(&obstacles));
-        let (kind, text) = match is_link {
-            false => (
-                Kind::Port,
-                format!(
-                    "the firewall of this host ({name}) closes {traffic}, which the hosts of the cluster need"
-                ),
-            ),
-            true => (
-                Kind::Kernel,
-                format!(
-                    "the firewall of this host ({name}) does not forward the packets of {traffic} between containers and the outside"
-                ),
-            ),
+        let advice = remedy::open(&obstacles, &firewall.files);
+        let cause = match is_link {
+            false => codes::firewall_closes_port(name, traffic, advice),
+            true => codes::firewall_does_not_forward(name, traffic, advice),
         };
-        let remedy = remedy::open(&obstacles, &firewall.files);
         let is_repaired = is_link && matches!(owner, Owner::Iptables(_));
         let ports = obstacles.iter().filter_map(|it| match it.traffic {
             Traffic::Port(_, port) => Some(port),
             Traffic::Link(_) | _ => None,
         });
         let own = (!is_link).then(|| facts.address.advertised.ip());
-        let cause = Cause::new(kind, format!("firewall/{owner:?}"), text, remedy);
+        let cause = Cause::new(format!("firewall/{owner:?}"), cause);
         let cause = cause.about(own, &ports.collect::<Vec<_>>());
         causes.push(cause.after(if is_repaired { REPAIR_SECONDS } else { 0 }));
     }
     for (number, error) in firewall.errors.iter().enumerate() {
-        let text = format!("this host cannot {}", line(error));
-        let remedy = match error.contains("is not installed") {
-            true => format!("run: {}", install_nftables(facts)),
-            false => "remove the cause; the agent tries again".to_owned(),
+        let cause = match firewall.lacks_nft {
+            true => codes::nft_missing(error, installer(facts)),
+            false => codes::rules_not_written(error),
         };
-        let cause = Cause::new(Kind::Kernel, format!("firewall/{number}"), text, remedy);
-        causes.push(cause.after(REPAIR_SECONDS));
+        causes.push(Cause::new(format!("firewall/{number}"), cause));
     }
     refused(facts, causes);
 }
@@ -85,15 +73,11 @@ fn closed_range(range: IpNet, obstacle: &Obstacle, files: &remedy::Files) -> Cau
         .rule
         .map(|it| format!(", rule {it}"))
         .unwrap_or_default();
-    let text = format!(
-        "the firewall of this host ({name}{rule}) closes the ports of services to {clients}: it drops {range}, to which this host translates them"
-    );
     let subject = format!("firewall/{name}/{:?}/{range}", obstacle.hook);
+    let advice = remedy::open(&[obstacle], files);
     Cause::new(
-        Kind::Service,
         subject,
-        text,
-        remedy::open(&[obstacle], files),
+        codes::firewall_closes_services(name + &rule, clients, range, advice),
     )
 }
 
@@ -124,16 +108,13 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) {
         return;
     };
     let named: Vec<String> = senders.iter().map(ToString::to_string).collect();
-    let host = facts.host(*host);
-    let text = format!(
-        "the tunnel to {host} is broken, and this host has dropped {} VXLAN packets because no member has their source: {}",
+    let cause = codes::tunnel_source_unknown(
+        facts.host(*host),
         refused.packets,
-        named.join(", ")
+        named.join(", "),
+        **first,
     );
-    let remedy = format!(
-        "if a NAT gives that source to the packets of {host}, exempt them, or there run: networkdb up --advertise-addr {first}"
-    );
-    causes.push(Cause::new(Kind::Tunnel, "firewall", text, remedy));
+    causes.push(Cause::new("firewall", cause));
 }
 
 /// Names a firewall as its operator knows it.
@@ -157,7 +138,7 @@ fn list_traffic(obstacles: &[&Obstacle]) -> String {
     line(&Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", "))
 }
 
-/// Returns the command that installs `nft` on this host.
-pub(super) fn install_nftables(facts: &Facts) -> String {
-    format!("{} install -y nftables", facts.firewall.files.installer)
+/// Returns the package manager of this host.
+pub(super) fn installer(facts: &Facts) -> &'static str {
+    facts.firewall.files.installer
 }

@@ -3,28 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Empty;
-use hyper::Request;
-use hyper::client::conn::http1::handshake;
-use hyper::header::{CONNECTION, HOST, USER_AGENT};
-use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use networkdb::{BoxError, Key};
-use overlay_sync::kernel::container::Namespace;
 use overlay_sync::record::Protocol;
-use parking_lot::Mutex;
-use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use crate::controller::{AttachError, Controller, Endpoint, Identity};
+use crate::controller::{AttachError, Endpoint, Inside, Namespaces};
 use crate::definitions::{Name, NetworkDefinition};
-use crate::drivers::{blocking, open};
-use crate::fault::{Fault, Subject};
 use crate::services::{Check, ServiceDefinition};
 
 /// Interval between two checks, and the time that one may take.
@@ -41,13 +29,10 @@ const START_PERIODS: [Duration; 2] = [Duration::from_millis(20), Duration::from_
 const TARGET_WAIT: Duration = Duration::from_secs(30);
 const ANY_WAIT: Duration = Duration::from_secs(5);
 
-/// Interval at which the routes of replies are set again.
-const ROUTES_PERIOD: Duration = Duration::from_secs(60);
-
-/// All that the task of a container depends on.
+/// All that the routes and the check of a container depend on.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) struct Backend {
-    id: Key,
+pub(in crate::controller) struct Backend {
+    pub(in crate::controller) id: Key,
     name: Name,
     namespace: PathBuf,
     interface: String,
@@ -57,11 +42,9 @@ pub(super) struct Backend {
     check: Option<Check>,
 }
 
-type Shared = Arc<Mutex<Namespace>>;
-
 impl Backend {
     /// Describes a member of a service. Returns `None` until its container has the interface.
-    pub(super) fn new(
+    pub(in crate::controller) fn new(
         endpoint: &Endpoint,
         service: &ServiceDefinition,
         network: &NetworkDefinition,
@@ -88,85 +71,64 @@ impl Backend {
         })
     }
 
-    /// Runs until it is aborted.
-    pub(super) async fn run(self, controller: Controller) {
-        let mut pause = START_PERIODS[0];
+    /// Returns true if its service has published ports.
+    pub(in crate::controller) fn has_ports(&self) -> bool {
+        !self.targets.is_empty()
+    }
+
+    /// Enters the container, and lets it reply to the clients of published ports.
+    pub(in crate::controller) async fn prepare(
+        &self,
+        namespaces: &dyn Namespaces,
+    ) -> Result<Box<dyn Inside>, AttachError> {
+        let inside = namespaces.enter(&self.namespace).await?;
+        if self.has_ports() {
+            let has_udp = self.targets.iter().any(|it| it.0 == Protocol::Udp);
+            inside
+                .reply_through(self.interface.clone(), self.addresses.clone(), has_udp)
+                .await?;
+        }
+        Ok(inside)
+    }
+
+    /// Calls `report` each time that the container begins or ceases to serve. `is_serving` is the last verdict.
+    pub(in crate::controller) async fn watch(
+        &self,
+        inside: &dyn Inside,
+        mut is_serving: bool,
+        report: impl Fn(bool),
+    ) {
+        let Some(check) = &self.check else {
+            if !is_serving {
+                self.await_port(inside).await;
+            }
+            return report(true);
+        };
+        // A step for an earlier verdict may still run.
+        report(is_serving);
+        let (mut failures, mut pause) = (0_u32, START_PERIODS[1]);
         loop {
-            let Err(error) = self.serve(&controller).await;
-            // An engine configures the interface a moment after it has moved it.
-            if pause >= CHECK_PERIOD {
-                let text = format!("container {} is not in its service: {error}", self.name);
-                let remedy = "the agent tries again; if this lasts, restart the container";
-                let subject = Subject::Container(self.name.to_string());
-                self.report(&controller, Some(Fault::new(subject, text, remedy)));
+            let checked = timeout(CHECK_MAX, self.check(check, inside)).await;
+            let checked = checked.unwrap_or_else(|_| Err("no answer in time".into()));
+            failures = checked.as_ref().map_or(failures.saturating_add(1), |()| 0);
+            if is_serving != (failures == 0 || is_serving && failures < FAILURES_MAX) {
+                if let Err(error) = checked {
+                    info!(container = %self.name, %check, %error, "container fails its check");
+                }
+                is_serving = !is_serving;
+                report(is_serving);
             }
             sleep(pause).await;
-            pause = (pause * 2).min(CHECK_MAX);
+            pause = (pause + pause / 4).min(CHECK_PERIOD);
         }
-    }
-
-    pub(super) fn report(&self, controller: &Controller, fault: Option<Fault>) {
-        let key = format!("service/{}", self.id);
-        controller.0.faults.set(&key, fault);
-    }
-
-    async fn serve(
-        &self,
-        controller: &Controller,
-    ) -> Result<std::convert::Infallible, AttachError> {
-        let path = self.namespace.clone();
-        let namespace = Arc::new(Mutex::new(blocking(move || open(&path)).await?.0));
-        self.route_replies(&namespace).await?;
-        self.report(controller, None);
-        let watch = async {
-            let mut endpoint = controller.0.endpoints.with_id(&self.id).into_iter();
-            let is_serving = endpoint.any(|it| it.is_serving);
-            match &self.check {
-                Some(check) => {
-                    self.follow(check, &namespace, controller, is_serving)
-                        .await?
-                }
-                None if is_serving => {}
-                None => {
-                    self.await_port(&namespace).await;
-                    self.set_serving(controller, true).await?;
-                }
-            }
-            std::future::pending().await
-        };
-        let route = async {
-            loop {
-                sleep(ROUTES_PERIOD).await;
-                self.route_replies(&namespace).await?;
-            }
-        };
-        tokio::select! {
-            failed = watch => failed,
-            failed = route => failed,
-        }
-    }
-
-    /// Lets the container reply to the clients of published ports.
-    async fn route_replies(&self, namespace: &Shared) -> Result<(), AttachError> {
-        if self.targets.is_empty() {
-            return Ok(());
-        }
-        let has_udp = self.targets.iter().any(|it| it.0 == Protocol::Udp);
-        let (own, namespace) = (self.clone(), Arc::clone(namespace));
-        let set = move || {
-            let mut namespace = namespace.lock();
-            namespace.reply_through(&own.interface, &own.addresses, has_udp)
-        };
-        Ok(blocking(set).await?)
     }
 
     /// Waits until the container has opened a port, but not for ever: it may wait for its own name.
-    async fn await_port(&self, namespace: &Shared) {
+    async fn await_port(&self, inside: &dyn Inside) {
         let opened = async {
             let mut pause = START_PERIODS[0];
             loop {
-                let namespace = Arc::clone(namespace);
-                let open = blocking(move || namespace.lock().open_ports()).await;
+                let open = inside.open_ports().await;
                 let is_target = |port| self.targets.is_empty() || self.targets.contains(port);
                 if open.unwrap_or_default().iter().any(is_target) {
                     return;
@@ -183,75 +145,10 @@ impl Backend {
         drop(timeout(limit, opened).await);
     }
 
-    /// Checks the container again and again.
-    async fn follow(
-        &self,
-        check: &Check,
-        namespace: &Shared,
-        controller: &Controller,
-        mut is_serving: bool,
-    ) -> Result<(), AttachError> {
-        let (mut failures, mut pause) = (0_u32, START_PERIODS[1]);
-        loop {
-            let checked = timeout(CHECK_MAX, self.check(check, namespace)).await;
-            let checked = checked.unwrap_or_else(|_| Err("no answer in time".into()));
-            failures = checked.as_ref().map_or(failures.saturating_add(1), |()| 0);
-            match checked {
-                Ok(()) if !is_serving => self.set_serving(controller, true).await?,
-                Err(error) if is_serving && failures >= FAILURES_MAX => {
-                    info!(container = %self.name, %check, %error, "container fails its check");
-                    self.set_serving(controller, false).await?;
-                }
-                Ok(()) | Err(_) => {}
-            }
-            is_serving = failures == 0 || is_serving && failures < FAILURES_MAX;
-            sleep(pause).await;
-            pause = (pause + pause / 4).min(CHECK_PERIOD);
-        }
-    }
-
     /// Connects to the container's address in the network, so a server on its loopback device fails.
-    async fn check(&self, check: &Check, namespace: &Shared) -> Result<(), BoxError> {
+    async fn check(&self, check: &Check, inside: &dyn Inside) -> Result<(), BoxError> {
         let (net, _) = self.addresses.first().ok_or("it has no address")?;
-        let (to, namespace) = (
-            SocketAddr::new(net.addr(), check.port),
-            Arc::clone(namespace),
-        );
-        let socket = blocking(move || namespace.lock().tcp_socket(to.is_ipv6())).await?;
-        let stream = TcpSocket::from_std_stream(socket).connect(to).await?;
-        // Without a server, a socket that gets the port as its own connects to itself.
-        if stream.local_addr()? == to {
-            return Err("no server listens".into());
-        }
-        let Some(path) = &check.path else {
-            return Ok(());
-        };
-        let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-        let request = Request::get(path)
-            .header(HOST, to.to_string())
-            .header(USER_AGENT, "networkdb-check")
-            .header(CONNECTION, "close")
-            .body(Empty::<Bytes>::new())?;
-        let status = tokio::select! {
-            biased;
-            answer = sender.send_request(request) => answer?.status(),
-            Err(error) = connection => return Err(error.into()),
-        };
-        match status.is_success() || status.is_redirection() {
-            true => Ok(()),
-            false => Err(format!("status {status}").into()),
-        }
-    }
-
-    async fn set_serving(
-        &self,
-        controller: &Controller,
-        is_serving: bool,
-    ) -> Result<(), AttachError> {
-        let identity = Identity {
-            is_serving: Some(is_serving),
-            ..Identity::default()
-        };
-        controller.identify(&self.id, identity).await
+        let to = SocketAddr::new(net.addr(), check.port);
+        inside.check(to, check.path.as_deref()).await
     }
 }

@@ -8,28 +8,28 @@ use overlay_sync::record::PortConfig;
 use crate::cluster::ServiceSettings;
 use crate::definitions::{Name, Networks};
 use crate::endpoint::Endpoint;
-use crate::fault::{Fault, Subject};
+use crate::fault::{Coded, Fault, Subject, codes};
 use crate::services::{
     HostPort, ServiceDefinition, host_port, host_port_text, port_owners, ports_text,
 };
 
 /// The services of the cluster.
 #[derive(Debug, Default)]
-pub(super) struct Known {
-    pub(super) by_key: BTreeMap<String, ServiceDefinition>,
+pub(in crate::controller) struct Known {
+    pub(in crate::controller) by_key: BTreeMap<String, ServiceDefinition>,
     /// Keys of the services that labels have defined.
-    pub(super) of_labels: Vec<String>,
+    pub(in crate::controller) of_labels: Vec<String>,
     /// Keys of the services with published ports.
-    pub(super) published: BTreeSet<String>,
+    pub(in crate::controller) published: BTreeSet<String>,
     owners: BTreeMap<HostPort, String>,
 }
 
 /// The ports in the records of all containers, by the key of their service. A network is missing unless all are known.
-pub(super) type Census = BTreeMap<NetworkId, BTreeMap<String, Vec<Vec<PortConfig>>>>;
+pub(in crate::controller) type Census = BTreeMap<NetworkId, BTreeMap<String, Vec<Vec<PortConfig>>>>;
 
 /// A change of a service that labels define.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) enum Step {
+pub(in crate::controller) enum Step {
     Define(NetworkId, Name, ServiceSettings),
     SetPorts(Vec<PortConfig>),
     /// It has no containers.
@@ -37,14 +37,14 @@ pub(super) enum Step {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(in crate::controller) struct Plan {
     /// At most one step for each key of a service.
-    pub(super) steps: BTreeMap<String, Step>,
-    pub(super) faults: Vec<Fault>,
+    pub(in crate::controller) steps: BTreeMap<String, Step>,
+    pub(in crate::controller) faults: Vec<Fault>,
 }
 
 impl Known {
-    pub(super) fn new(services: Vec<ServiceDefinition>) -> Self {
+    pub(in crate::controller) fn new(services: Vec<ServiceDefinition>) -> Self {
         let keys = |is_wanted: fn(&ServiceDefinition) -> bool| {
             let wanted = services.iter().filter(move |it| is_wanted(it));
             wanted.map(ServiceDefinition::key)
@@ -66,13 +66,13 @@ impl Known {
 }
 
 /// Returns the name of a network, or its id.
-pub(super) fn network_name(networks: &Networks, id: &NetworkId) -> String {
+pub(in crate::controller) fn network_name(networks: &Networks, id: &NetworkId) -> String {
     let found = networks.find(id.as_str());
     found.map_or_else(|| id.to_string(), |it| it.name.to_string())
 }
 
 /// Compares the services with the labels of this host's `members`.
-pub(super) fn plan(
+pub(in crate::controller) fn plan(
     known: &Known,
     networks: &Networks,
     members: &[Endpoint],
@@ -93,14 +93,12 @@ pub(super) fn plan(
         let mut ports = service.published();
         if let Some((port, rival)) = ports.find_map(|it| Some((it, known.rival(key, it)?))) {
             let (name, network) = (&service.name, network_name(networks, &service.network));
-            let taken = taken(networks, port, rival);
-            let text = format!("service {name} of network {network} lacks a port: {taken}");
-            let port = host_port_text(host_port(port));
-            let remedy = format!(
-                "run: networkdb service update --network {network} --publish-rm {port} {name}"
+            let (port, of) = (
+                host_port_text(host_port(port)),
+                network_name(networks, &rival.network),
             );
-            let subject = Subject::Service(key.clone());
-            plan.faults.push(Fault::new(subject, text, remedy));
+            let cause = codes::service_port_taken(name, network, port, &rival.name, of);
+            plan.faults.push(cause.of(Subject::Service(key.clone())));
         }
     }
     plan
@@ -122,17 +120,21 @@ impl Plan {
         };
         let (container, name) = (&endpoint.name, &member.service);
         let network = network_name(networks, &endpoint.network);
-        let mut report = |cause: String, remedy: String| {
-            let text = format!(
-                "service {name} of network {network} lacks a port of container {container}: {cause}"
-            );
-            let subject = Subject::Service(key.clone());
-            self.faults.push(Fault::new(subject, text, remedy));
-        };
+        let mut report = |cause: Coded| self.faults.push(cause.of(Subject::Service(key.clone())));
         let mut ports = labels.ports.iter();
         if let Some((port, rival)) = ports.find_map(|it| Some((it, known.rival(&key, it)?))) {
-            let remedy = "correct its label networkdb.publish, or remove the other service";
-            report(taken(networks, port, rival), remedy.to_owned());
+            let (port, of) = (
+                host_port_text(host_port(port)),
+                network_name(networks, &rival.network),
+            );
+            report(codes::label_port_taken(
+                name,
+                &network,
+                container,
+                port,
+                &rival.name,
+                of,
+            ));
         }
         let mut wanted = labels.ports.clone();
         wanted.retain(|port| known.rival(&key, port).is_none());
@@ -162,21 +164,12 @@ impl Plan {
             } else {
                 "the service"
             };
-            let remedy = format!(
-                "correct the labels, or run: networkdb service update --network {network} --publish-add {own} {name}"
-            );
-            report(
-                format!("its label asks for {own}, {by} for {others}"),
-                remedy,
-            );
+            let others = format!("{by} for {others}");
+            report(codes::label_ports_differ(
+                name, network, container, own, others,
+            ));
         }
     }
-}
-
-fn taken(networks: &Networks, port: &PortConfig, rival: &ServiceDefinition) -> String {
-    let (port, network) = (host_port(port), network_name(networks, &rival.network));
-    let (port, name) = (host_port_text(port), &rival.name);
-    format!("port {port} belongs to service {name} of network {network}")
 }
 
 /// Returns ports without their names and order.

@@ -12,7 +12,7 @@ use crate::controller::{Endpoint, Identity, Plug, PlugRequest};
 use crate::dns::View;
 use crate::endpoint::Phase;
 use crate::engine::{Attachment, Container, Network};
-use crate::fault::{Fault, Subject};
+use crate::fault::{Subject, codes};
 
 /// Reason why a container does not work.
 const UNDEFINED: &str = "the cluster does not have that network";
@@ -151,15 +151,8 @@ fn report_way_out(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
         return;
     };
     let (Container { id, name, .. }, engine) = (container, facts.engine);
-    let text = format!(
-        "container {name} does not reach the outside and publishes no ports: {engine} uses the gateway of the internal network {}",
-        internal.name
-    );
-    let remedy = format!(
-        "run `{engine} network connect bridge {}`, or upgrade to Docker 25",
-        argument(name, id)
-    );
-    let fault = Fault::new(Subject::Container(name.clone()), text, remedy);
+    let cause = codes::container_without_gateway(name, engine, &internal.name, argument(name, id));
+    let fault = cause.of(Subject::Container(name.clone()));
     plan.report(format!("way-out/{id}"), fault, SHORTLY);
 }
 
@@ -300,14 +293,11 @@ impl Claim<'_> {
 
     fn report(&self, facts: Facts<'_>, reason: &str, plan: &mut Plan) {
         let (Container { id, name, .. }, network) = (self.container, &self.attachment.network_name);
-        let text = format!(
-            "container {name} at {} does not work in network {network}: {reason}",
-            self.address
-        );
-        let remedy = format!("run `{} restart {}`", facts.engine, argument(name, id));
+        let (engine, target) = (facts.engine, argument(name, id));
+        let cause = codes::container_unusable(name, self.address, network, reason, engine, target);
         plan.report(
             format!("claim/{id}/{network}"),
-            Fault::new(self.subject(), text, remedy),
+            cause.of(self.subject()),
             LATE,
         );
     }

@@ -3,7 +3,7 @@
 use super::{Facts, Plan, SHORTLY};
 use crate::definitions::Name;
 use crate::engine::{Attachment, Container};
-use crate::fault::{Fault, Subject};
+use crate::fault::{Subject, codes};
 use crate::services::{LABEL_PREFIX, Labels, Member, read_labels};
 
 /// Returns the place of a container in a service of one of its networks. It has one in each, but publishes ports only in the
@@ -34,9 +34,8 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
         errors.push("it is in no network of the cluster, so it is in no service".to_owned());
     }
     if !errors.is_empty() {
-        let text = format!("container {}: {}", container.name, errors.join("; "));
-        let remedy = "correct its labels, and create it again";
-        let fault = Fault::new(Subject::Service(container.name.clone()), text, remedy);
+        let fault = codes::labels_invalid(&container.name, errors.join("; "))
+            .of(Subject::Service(container.name.clone()));
         plan.report(format!("labels/{}", container.id), fault, SHORTLY);
     }
 }

@@ -11,6 +11,7 @@ mod swarm;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -173,6 +174,20 @@ pub(super) fn plan(facts: Facts<'_>) -> Plan {
     networks::plan(facts, &mut plan);
     containers::plan(facts, &mut plan);
     plan
+}
+
+impl crate::schedule::Step for Step {
+    fn after(&self) -> Duration {
+        self.after
+    }
+
+    fn is_report(&self) -> bool {
+        matches!(self.action, Action::Report(_))
+    }
+
+    fn is_like(&self, other: &Self) -> bool {
+        discriminant(&self.action) == discriminant(&other.action)
+    }
 }
 
 impl Plan {

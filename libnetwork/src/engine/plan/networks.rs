@@ -13,14 +13,7 @@ use super::swarm::{self, is_for_swarm};
 use super::{Action, CREATION, Facts, LATE, Plan, Pool, Requested, SHORTLY, UNFINISHED, argument};
 use crate::definitions::{Name, NetworkDefinition};
 use crate::engine::{Container, Network, Settings};
-use crate::fault::{Fault, Subject};
-
-/// Remedy for a network whose settings differ from those that its user wants.
-const EVERYWHERE: &str =
-    "to change a network, remove its containers and the network on all hosts first";
-
-/// Remedy for a network that is replaced as soon as it is unused.
-const RECREATE: &str = "remove its containers on this host, and create them again";
+use crate::fault::{Coded, Subject, codes};
 
 /// A network of our driver in the engine.
 #[derive(Clone, Copy, Debug)]
@@ -109,15 +102,9 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
 fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Plan) {
     let (engine, local_name, id) = (facts.engine, definition.local_name(), definition.id());
     let name = local_name.as_str();
-    let mut missing = |reason: String, remedy: String| {
-        let text = format!("network {name} is missing in {engine}: {reason}");
-        plan.report(key(name), Fault::new(subject(name), text, remedy), SHORTLY);
-    };
+    let mut missing = |cause: Coded| plan.report(key(name), cause.of(subject(name)), SHORTLY);
     let Some(pool) = Settings::from(definition).pool() else {
-        let remedy = format!(
-            "create it with an IPv4 subnet, too, or run `networkdb engine remove` if {engine} needs no networks"
-        );
-        return missing("it has no IPv4 subnet".to_owned(), remedy);
+        return missing(codes::engine_needs_ipv4(name, engine));
     };
     let mut networks = facts.snapshot.networks.iter();
     let has_pool =
@@ -127,12 +114,11 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
             true => format!("{engine} has another network with that name"),
             false => format!("its network {:?} has the subnet {pool}", other.name),
         };
-        let ours = format!("`networkdb network rm {}`", definition.name);
-        let remedy = match (other.is_permanent, argument(&other.name, &other.id)) {
-            (true, _) => format!("run {ours}, and create it with another name"),
-            (false, other) => format!("run `{engine} network rm {other}` on this host, or {ours}"),
-        };
-        return missing(reason, remedy);
+        let (ours, target) = (&definition.name, argument(&other.name, &other.id));
+        return missing(match other.is_permanent {
+            true => codes::engine_network_reserved(name, engine, reason, ours),
+            false => codes::engine_network_taken(name, engine, reason, ours, target),
+        });
     }
     let memory = facts.memory;
     let mut earlier = memory
@@ -165,15 +151,10 @@ fn gateway_overlaps(facts: Facts<'_>, plan: &mut Plan) {
         {
             if let Some((own, theirs)) = network.settings.overlap(&gateway.settings.subnets) {
                 let (name, other) = (&network.name, &gateway.name);
-                let text = format!(
-                    "containers cannot start in network {name}: its subnet {own} overlaps {theirs} of {other}"
-                );
-                let remedy = format!(
-                    "stop the containers in {other}, and run `{engine} network rm {other}`; it returns with another subnet"
-                );
+                let cause = codes::engine_gateway_overlaps(name, own, theirs, other, engine);
                 plan.report(
                     format!("gateway/{name}"),
-                    Fault::new(subject(name), text, remedy),
+                    cause.of(subject(name)),
                     Duration::ZERO,
                 );
             }
@@ -240,20 +221,17 @@ impl<'a> Found<'a> {
     ) -> bool {
         let (network, wanted) = (self.network, Settings::from(definition));
         let (engine, name, own) = (facts.engine, &network.name, &network.settings);
-        let differs =
-            |what: &str| format!("network {name} has {what} in {engine} than in the cluster");
+        let differs = |what: &str| codes::engine_network_differs(name, what, engine);
         if own.options.encrypted && !wanted.options.encrypted {
-            let text = format!("network {name} is encrypted in {engine}, but not in the cluster");
-            let remedy = format!(
-                "run: networkdb network update {} --encrypted",
-                definition.name
+            self.refuse(
+                codes::engine_network_not_encrypted(name, engine, &definition.name),
+                plan,
             );
-            self.refuse(text, remedy, plan);
             return false;
         }
         if let Some(requested) = self.requested {
             if let Some(what) = conflict(own, &wanted, requested) {
-                self.refuse(differs(what), EVERYWHERE.to_owned(), plan);
+                self.refuse(differs(what), plan);
                 return false;
             }
             let forget = Action::ForgetRequest(network.id.clone());
@@ -266,30 +244,20 @@ impl<'a> Found<'a> {
         plan.bound.insert(network.id.clone(), id.clone());
         let remove = Action::RemoveNetwork(network.id.clone());
         if let Some(reason) = &network.unsupported {
-            self.report(
-                format!("network {name}: {reason}"),
-                EVERYWHERE.to_owned(),
-                plan,
-            );
+            self.report(codes::engine_option_unsupported(name, reason), plan);
         } else if is_second {
             self.plan_second(engine, plan);
         } else if !self.is_used && (has_lost_name || own.internal != wanted.internal) {
             self.add(remove, Duration::ZERO, plan);
         } else if wanted.internal && !own.internal {
-            let text = format!(
-                "network {name} is internal, but its containers in {engine} reach the outside"
-            );
-            self.refuse(text, RECREATE.to_owned(), plan);
+            self.refuse(codes::engine_network_not_internal(name, engine), plan);
             return true;
         } else if let Some(what) = ignored(own, &wanted) {
-            self.report(differs(what), EVERYWHERE.to_owned(), plan);
+            self.report(differs(what), plan);
         } else if !self.is_used && !is_copy(own, &wanted) {
             self.add(remove, LATE, plan);
         } else if self.keeps_old_settings(facts, id) {
-            let text = format!(
-                "network {name} was removed here while other hosts used it, so it has returned with its old settings"
-            );
-            self.report(text, format!("nothing if its settings are unchanged: this ends after 10 minutes; {EVERYWHERE}"), plan);
+            self.report(codes::engine_network_returned(name), plan);
         }
         // Requests for a new network with the same subnet would look like those for this one.
         let is_rival = |it: &Network| {
@@ -310,8 +278,7 @@ impl<'a> Found<'a> {
     fn plan_second(self, engine: &str, plan: &mut Plan) {
         let Network { id, name, .. } = self.network;
         if self.is_pinned {
-            let text = format!("network {name} exists twice in {engine}");
-            return self.report(text, RECREATE.to_owned(), plan);
+            return self.report(codes::engine_network_twice(name, engine), plan);
         }
         self.add(Action::RemoveNetwork(id.clone()), Duration::ZERO, plan);
     }
@@ -347,15 +314,11 @@ impl<'a> Found<'a> {
                 self.wait(plan);
             }
             Err(reason) => {
-                let text = format!(
-                    "the cluster cannot have network {:?} of {engine}: {reason}",
-                    network.name
+                let (name, target) = (&network.name, argument(&network.name, &network.id));
+                self.refuse(
+                    codes::engine_network_invalid(name, engine, reason, target),
+                    plan,
                 );
-                let remedy = format!(
-                    "run `{engine} network rm {}`",
-                    argument(&network.name, &network.id)
-                );
-                self.refuse(text, remedy, plan);
             }
         }
     }
@@ -365,19 +328,16 @@ impl<'a> Found<'a> {
         plan.add(key(name), subject(name), action, after);
     }
 
-    fn report(self, text: String, remedy: String, plan: &mut Plan) {
+    fn report(self, cause: Coded, plan: &mut Plan) {
         let name = &self.network.name;
-        plan.report(
-            key(name),
-            Fault::new(subject(name), text, remedy),
-            Duration::ZERO,
-        );
+        plan.report(key(name), cause.of(subject(name)), Duration::ZERO);
     }
 
     /// Reports it, and gives its containers no addresses.
-    fn refuse(self, text: String, remedy: String, plan: &mut Plan) {
-        self.answer(Pool::Refused(format!("{text}; {remedy}")), plan);
-        self.report(text, remedy, plan);
+    fn refuse(self, cause: Coded, plan: &mut Plan) {
+        let reason = format!("{}; {}", cause.text(), cause.remedy());
+        self.answer(Pool::Refused(reason), plan);
+        self.report(cause, plan);
     }
 
     /// Lets requests for addresses wait for its step.

@@ -17,7 +17,7 @@ use super::networks::{key, subject, uses};
 use super::{Action, Facts, LATE, Plan, SHORTLY, UNFINISHED, argument};
 use crate::definitions::{NetworkDefinition, SwarmNetwork};
 use crate::engine::{Network, Role, SwarmChange};
-use crate::fault::{Fault, Subject};
+use crate::fault::{Coded, Subject, codes};
 
 /// A network of the cluster that swarm uses.
 #[derive(Debug)]
@@ -100,8 +100,7 @@ fn plan_plugin(facts: Facts<'_>, has_networks: bool, plan: &mut Plan) {
         return;
     }
     if let Some(error) = &swarm.error {
-        let text = format!("{engine} does not say whether it is in a swarm: {error}");
-        let fault = Fault::new(subject(), text, format!("check `{engine} info`"));
+        let fault = codes::swarm_role_unknown(engine, error).of(subject());
         plan.report("role".to_owned(), fault, LATE);
     }
     let managers = swarm
@@ -109,11 +108,7 @@ fn plan_plugin(facts: Facts<'_>, has_networks: bool, plan: &mut Plan) {
         .iter()
         .filter(|it| it.1 == Role::Manager);
     for (name, _) in managers {
-        let text = format!(
-            "the manager {name} of swarm lacks our plugin: while it leads, no task starts on networks of the cluster"
-        );
-        let remedy = "add that host to the cluster, or run `networkdb status` there";
-        let fault = Fault::new(subject(), text, remedy);
+        let fault = codes::swarm_manager_without_plugin(name).of(subject());
         plan.report(format!("manager/{name}"), fault, UNFINISHED);
     }
 }
@@ -147,10 +142,8 @@ impl<'a> Wanted<'a> {
         if let Some(other) = named().find(|it| !self.is(it)) {
             // Those of our driver have steps of their own.
             if !other.is_ours || is_used(facts, other) {
-                let (engine, other) = (facts.engine, argument(name, &other.id));
-                let reason = format!("{engine} has another network with that name");
-                let remedy = format!("run `{engine} network rm {other}` on this host");
-                self.report(&reason, remedy, SHORTLY, plan);
+                let taken = codes::swarm_name_taken(name, facts.engine, argument(name, &other.id));
+                self.report(taken, SHORTLY, plan);
             }
             return;
         }
@@ -164,9 +157,7 @@ impl<'a> Wanted<'a> {
             (Role::Outside, Some(it)) if self.has_settings(it) => {}
             (_, Some(it)) if is_used(facts, it) => {
                 let local = self.definition.local_name();
-                let remedy = format!("create these containers again, in network {local}");
-                let reason = "containers use an earlier, local network with that name";
-                self.report(reason, remedy, Duration::ZERO, plan);
+                self.report(codes::swarm_name_in_use(name, local), Duration::ZERO, plan);
             }
             (_, Some(it)) => self.add(Action::RemoveNetwork(it.id.clone()), plan),
             (_, None) => self.plan_node(facts, named().next(), plan),
@@ -190,10 +181,8 @@ impl<'a> Wanted<'a> {
                 self.add(Action::ShareId(self.id.clone(), it.id.clone()), plan);
             }
             (Role::Worker, None) if self.swarm.ids.is_empty() => {
-                let remedy = "add the managers to the cluster, or run `networkdb status` there";
                 self.report(
-                    "no manager has created it",
-                    remedy.to_owned(),
+                    codes::swarm_without_manager(&self.swarm.name),
                     UNFINISHED,
                     plan,
                 );
@@ -222,11 +211,9 @@ impl<'a> Wanted<'a> {
         plan.add(key(name), subject(name), action, Duration::ZERO);
     }
 
-    fn report(&self, reason: &str, remedy: String, after: Duration, plan: &mut Plan) {
+    fn report(&self, cause: Coded, after: Duration, plan: &mut Plan) {
         let name = self.swarm.name.as_str();
-        let text = format!("network {name} for swarm is missing on this host: {reason}");
-        let fault = Fault::new(subject(name), text, remedy);
-        plan.report(format!("swarm/{name}"), fault, after);
+        plan.report(format!("swarm/{name}"), cause.of(subject(name)), after);
     }
 }
 

@@ -26,7 +26,8 @@ impl Services {
     }
 
     /// Replaces the defined services, by id. Returns true if the desired state changed.
-    pub(crate) fn define(&mut self, all: BTreeMap<String, DefinedService>, now: Instant) -> bool {
+    #[doc(hidden)]
+    pub fn define(&mut self, all: BTreeMap<String, DefinedService>, now: Instant) -> bool {
         let before = std::mem::replace(&mut self.defined, all);
         let ids = before.keys().chain(self.defined.keys());
         let touched = ids.filter(|id| before.get(*id) != self.defined.get(*id));

@@ -15,76 +15,99 @@ use libnetwork::engine::{Attachment, Container, Network};
 use libnetwork::{Fault, Networks, Subject};
 use networkdb::{NetworkId, TableName};
 
+use super::balancing::{Connection, check_mtu, check_services};
 use super::engine::REFUSED_NAME;
 use super::host::{Host, Run};
-use super::kernel::NAMES;
+use super::kernel::{Link, NAMES};
 
-/// Checks all hosts, and returns the number of running containers that work.
-pub(super) fn check(hosts: &[Host], is_harsh: bool) -> Result<usize, String> {
+/// Checks all hosts. Returns the number of running containers that work, and that of the backends of all hosts.
+pub(super) fn check(hosts: &[Host], is_harsh: bool) -> Result<[usize; 2], String> {
     let runs: Vec<&Run> = hosts.iter().filter_map(|it| it.run.as_ref()).collect();
-    let (mut working, mut addresses) = (0, BTreeSet::new());
+    let on = |host: &Host, run: &Run, why| {
+        format!("{why}, on {} with the faults {:?}", host.name, run.faults())
+    };
+    let (mut all, mut backends) = (Vec::new(), 0);
     for (host, run) in hosts.iter().zip(&runs) {
-        let (faults, known) = (run.faults(), run.driver.agent.definitions.known_networks());
-        let fail = |why: String| format!("{why}, on {} with the faults {faults:?}", host.name);
-        let state = host.engine.state.lock();
-        check_networks(&state.now.networks, &known, &faults).map_err(fail)?;
-        let mut connections = 0;
-        for container in &state.now.containers {
-            let is_named = names(&faults, &Subject::Container(container.name.clone()));
-            if container.is_refused
-                && !is_named
-                && container
-                    .attachments
-                    .iter()
-                    .all(|it| state.network_of(it).is_some())
-            {
-                return Err(fail(format!("C5: {} is down", container.name)));
-            }
-            for attachment in &container.attachments {
-                let Some(network) = state.network_of(attachment).filter(|it| it.is_ours) else {
-                    continue;
-                };
-                if !container.is_running {
-                    check_attached(run, network, &known, &faults).map_err(fail)?;
-                    continue;
-                }
-                connections += 1;
-                match works(run, &runs, container, attachment) {
-                    Ok(network) if addresses.insert((network.clone(), attachment.address)) => {
-                        working += 1
-                    }
-                    Ok(_) => {
-                        return Err(fail(format!("C1: {} shares its address", container.name)));
-                    }
-                    Err(_) if is_named && is_harsh => {}
-                    Err(why) => {
-                        return Err(fail(format!(
-                            "C1: {} in {}: {why}",
-                            container.name, network.name
-                        )));
-                    }
-                }
-            }
+        all.extend(check_host(host, (run, &runs), is_harsh).map_err(|why| on(host, run, why))?);
+    }
+    let mut addresses = BTreeSet::new();
+    for (connection, link) in all.iter().filter_map(|it| Some((it, it.link.as_ref()?))) {
+        if !addresses.insert((&link.network, connection.address)) {
+            return Err(format!(
+                "C1: {} shares its address",
+                connection.container.name
+            ));
         }
-        let (endpoints, db) = (run.controller.endpoints(), &run.driver.agent.db);
-        // The data path reports what is left in other networks.
-        let links = host.engine.kernel.links.lock().clone();
-        let links = links
-            .values()
-            .filter(|it| db.is_attached(&it.network))
-            .count();
-        let records = db
-            .networks()
-            .into_iter()
-            .flat_map(|it| lines(run, &it, true))
-            .count();
-        if endpoints.len().max(links).max(records) > connections {
-            return Err(fail(format!(
-                "C4: {links} interfaces, {records} names and {endpoints:?} for {connections} connections"
-            )));
+        check_mtu(connection)?;
+    }
+    for (host, run) in hosts.iter().zip(&runs) {
+        backends += check_services(run, &all).map_err(|why| on(host, run, why))?;
+    }
+    Ok([addresses.len(), backends])
+}
+
+/// Checks a host, and returns the connections of its running containers.
+fn check_host<'a>(
+    host: &'a Host,
+    (run, runs): (&Run, &[&Run]),
+    is_harsh: bool,
+) -> Result<Vec<Connection<'a>>, String> {
+    let (faults, known) = (run.faults(), run.driver.agent.definitions.known_networks());
+    let (containers, state) = (host.containers(), host.engine.state.lock());
+    check_networks(&state.now.networks, &known, &faults)?;
+    let mut connections = Vec::new();
+    for container in &containers {
+        let is_named = names(&faults, &Subject::Container(container.name.clone()));
+        let mut attachments = container.attachments.iter();
+        if container.is_refused && !is_named && attachments.all(|it| state.network_of(it).is_some())
+        {
+            return Err(format!("C5: {} is down", container.name));
+        }
+        for attachment in &container.attachments {
+            match state.network_of(attachment).filter(|it| it.is_ours) {
+                Some(network) if !container.is_running => {
+                    check_attached(run, network, &known, &faults)?;
+                    continue;
+                }
+                None if !host.plugged.contains(container) => continue,
+                Some(_) | None => {}
+            }
+            let link = match works(run, runs, container, attachment) {
+                Ok(link) => Some(link),
+                Err(_) if is_named && is_harsh => None,
+                Err(why) => {
+                    return Err(format!(
+                        "C1: {} in {}: {why}",
+                        container.name, attachment.network_name
+                    ));
+                }
+            };
+            connections.push(Connection {
+                container: container.clone(),
+                address: attachment.address,
+                host,
+                link,
+            });
         }
     }
-    Ok(working)
+    let (endpoints, db) = (run.controller.endpoints(), &run.driver.agent.db);
+    // The data path reports what is left in other networks.
+    let links = host.engine.kernel.links.lock().clone();
+    let links = links
+        .values()
+        .filter(|it| db.is_attached(&it.network))
+        .count();
+    let records = db
+        .networks()
+        .into_iter()
+        .flat_map(|it| lines(run, &it, true));
+    let (records, count) = (records.count(), connections.len());
+    if endpoints.len().max(links).max(records) > count {
+        return Err(format!(
+            "C4: {links} interfaces, {records} names and {endpoints:?} for {count} connections"
+        ));
+    }
+    Ok(connections)
 }
 
 fn check_networks(networks: &[Network], known: &Networks, faults: &[Fault]) -> Result<(), String> {
@@ -129,13 +152,13 @@ fn check_attached(
     }
 }
 
-/// Returns the network of the cluster in which a running container has its interface and its names.
+/// Returns the interface of a running container if it has that, its address and its names.
 fn works(
     run: &Run,
     all: &[&Run],
     container: &Container,
     attachment: &Attachment,
-) -> Result<NetworkId, String> {
+) -> Result<Link, String> {
     let address = attachment.address.ok_or("no address")?;
     let link = {
         let links = run.driver.kernel.links.lock();
@@ -151,7 +174,8 @@ fn works(
         let (links, endpoints) = (run.driver.kernel.links.lock(), run.controller.endpoints());
         format!("no interface for {container:?} among {links:?} of {endpoints:?}")
     };
-    let network = link.ok_or_else(missing)?.network;
+    let link = link.ok_or_else(missing)?;
+    let network = link.network.clone();
     let mut leased = run.driver.agent.addresses.endpoints().into_iter();
     if !leased.any(|it| it.network == network && it.addresses[0].addr() == address) {
         return Err(format!("the host does not have {address}"));
@@ -171,7 +195,7 @@ fn works(
             ));
         }
     }
-    Ok(network)
+    Ok(link)
 }
 
 /// Returns the names that a host has in a network: all, or its own.

@@ -103,6 +103,11 @@ impl MemoryEngine {
         result
     }
 
+    /// Changes a container.
+    pub(super) fn edit(&self, id: &str, edit: impl FnOnce(&mut Container)) {
+        self.change(|state| state.container(id).map(edit));
+    }
+
     fn driver(&self) -> Result<Reconciler, String> {
         let driver = self.state.lock().driver.clone();
         driver.ok_or_else(|| "the agent does not answer".to_owned())
@@ -204,7 +209,11 @@ impl MemoryEngine {
                 started = self.join(attachment, &path, offset).await;
             }
         }
-        (container.is_running, container.is_refused) = (true, false);
+        (
+            container.is_running,
+            container.is_ready,
+            container.is_refused,
+        ) = (true, true, false);
         if let Err(error) = &started {
             self.disconnect(&mut container, true);
             container.is_refused =
@@ -264,7 +273,7 @@ impl MemoryEngine {
     }
 
     fn disconnect(&self, container: &mut Container, releases: bool) {
-        container.is_running = false;
+        (container.is_running, container.is_ready) = (false, false);
         if let Some(path) = container.namespace.take() {
             for attachment in &mut container.attachments {
                 self.leave(attachment, &path, releases);

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use libnetwork::cluster::Definitions;
-use libnetwork::engine::Reconciler;
+use libnetwork::engine::{Container, Reconciler};
+use libnetwork::fault::Registry;
 use libnetwork::{Controller, Fault};
 use networkdb::Db;
 use networkdb::test::{Cluster, Disk};
@@ -19,9 +20,16 @@ pub(super) struct Host {
     pub(super) name: String,
     pub(super) engine: MemoryEngine,
     pub(super) run: Option<Run>,
+    /// The running containers of a runtime that only calls the plugin.
+    pub(super) plugged: Vec<Container>,
+    /// The MTU that fits into its tunnels.
+    pub(super) mtu: u32,
     empty: Disk,
     backup: Disk,
 }
+
+/// The MTUs that the tunnels of a host can have.
+pub(super) const MTUS: [u32; 3] = [1_450, 1_400, 1_300];
 
 /// A running agent.
 #[derive(Debug)]
@@ -45,7 +53,9 @@ impl Host {
         let db = cluster.start(&name).await;
         let (engine, empty) = (MemoryEngine::default(), cluster.disk(&name));
         Self {
-            run: Some(Run::start(db, &engine).await),
+            run: Some(Run::start(db, &engine, MTUS[0]).await),
+            plugged: Vec::new(),
+            mtu: MTUS[0],
             backup: empty.clone(),
             name,
             engine,
@@ -77,26 +87,44 @@ impl Host {
             State::Backup => cluster.restore(&self.name, self.backup.clone()).await,
             State::Lost => cluster.restore(&self.name, self.empty.clone()).await,
         };
-        self.run = Some(Run::start(db, &self.engine).await);
+        // No engine knows them, so they would stay forgotten.
+        if !matches!(state, State::Current) {
+            for path in self.plugged.drain(..).filter_map(|it| it.namespace) {
+                self.engine.kernel.end_namespace(&path);
+            }
+        }
+        self.run = Some(Run::start(db, &self.engine, self.mtu).await);
+    }
+
+    /// Returns all its containers.
+    pub(super) fn containers(&self) -> Vec<Container> {
+        [&self.engine.state.lock().now.containers[..], &self.plugged].concat()
     }
 }
 
 impl Run {
-    async fn start(db: Db, engine: &MemoryEngine) -> Self {
+    async fn start(db: Db, engine: &MemoryEngine, mtu: u32) -> Self {
         let driver = Arc::new(Overlay {
             agent: Agent::start(db).await.expect("the node runs"),
             kernel: Arc::clone(&engine.kernel),
             has_crashed: AtomicBool::default(),
         });
         let agent = &driver.agent;
-        let controller =
-            Controller::start_in(&agent.db, vec![driver.clone()], None, driver.clone());
+        let controller = Controller::start_in(
+            &agent.db,
+            vec![driver.clone()],
+            None,
+            driver.clone(),
+            Registry::default(),
+        );
         let controller = controller.await.expect("the node runs");
         let reconciler = Reconciler::new(Arc::new(engine.clone()), &controller, &agent.definitions);
         engine.state.lock().driver = Some(reconciler.clone());
         let (running, engine) = (reconciler.clone(), engine.clone());
+        let (following, definitions) = (controller.clone(), agent.definitions.clone());
+        definitions.simulate_mtu(mtu);
         let task = tokio::spawn(async move {
-            tokio::join!(biased; running.run(), engine.pass_releases());
+            tokio::join!(biased; running.run(), engine.pass_releases(), following.follow_cluster(&definitions, true));
         });
         Self {
             task: task.abort_handle(),

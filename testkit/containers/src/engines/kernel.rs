@@ -2,21 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
-use libnetwork::controller::{AttachError, DetachError, Endpoint, Namespaces};
-use libnetwork::drivers::{Driver, Gateway, Network, RefusedPorts, port_name};
-use networkdb::{Key, NetworkId, Raw, Table, TableName, WriteError};
+use libnetwork::controller::{AttachError, DetachError, Endpoint, Inside, Namespaces};
+use libnetwork::drivers::{Driver, Gateway, Network, RefusedPorts, port_name, publish_names};
+use networkdb::{BoxError, Key, NetworkId, Raw, Table, TableName, WriteError};
 use overlay_sync::Mac;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::netns::NamespaceId;
-use overlay_sync::record::{PEER_TABLE, PeerRecord};
+use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE, PeerRecord, Protocol};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -29,6 +29,9 @@ pub(super) const HOST: &str = "/proc/self/ns/net";
 /// Table with the address and the names of each endpoint, separated by spaces.
 pub(super) const NAMES: &str = "names";
 
+/// MTU of a new interface, and of the one that the engine adds for the way out.
+const NEW_MTU: u32 = 1_500;
+
 /// State that outlives an agent.
 #[derive(Debug, Default)]
 pub(super) struct Kernel {
@@ -36,7 +39,11 @@ pub(super) struct Kernel {
     namespaces: Mutex<BTreeMap<PathBuf, u64>>,
     /// The interfaces, by the names of their ports.
     pub(super) links: Mutex<BTreeMap<String, Link>>,
-    changed: Notify,
+    /// The namespaces in which no server listens.
+    pub(super) deaf: Mutex<BTreeSet<PathBuf>>,
+    /// The MTUs of the interfaces to the outside that were changed, by namespace.
+    outside: Mutex<BTreeMap<PathBuf, u32>>,
+    pub(super) changed: Notify,
 }
 
 /// An interface in a network.
@@ -45,7 +52,15 @@ pub(super) struct Link {
     pub(super) network: NetworkId,
     pub(super) mac: Mac,
     pub(super) namespace: PathBuf,
+    address: IpNet,
+    pub(super) mtu: u32,
+    /// Replies to the clients of published ports leave through it.
+    pub(super) has_reply_route: bool,
 }
+
+/// The namespace of a backend.
+#[derive(Debug)]
+struct Entered(Arc<Kernel>, PathBuf);
 
 /// The driver for networks of the cluster, during one run of an agent.
 #[derive(Debug)]
@@ -63,9 +78,19 @@ impl Kernel {
         namespaces.insert(path.to_owned(), free.unwrap_or_default());
     }
 
+    /// Ends the processes of a namespace. The sockets of its name server keep its interfaces, so the kernel reports nothing.
+    pub(super) fn abandon_namespace(&self, path: &Path) {
+        self.namespaces.lock().remove(path);
+    }
+
+    /// Returns the MTU of a container's interface to the outside.
+    pub(super) fn outside_mtu(&self, path: &Path) -> u32 {
+        self.outside.lock().get(path).copied().unwrap_or(NEW_MTU)
+    }
+
     /// Ends a namespace with its interfaces.
     pub(super) fn end_namespace(&self, path: &Path) {
-        self.namespaces.lock().remove(path);
+        self.abandon_namespace(path);
         self.links.lock().retain(|_, link| link.namespace != path);
         self.changed.notify_one();
     }
@@ -95,13 +120,24 @@ impl Overlay {
         self.agent.db.typed_table(network, &name)
     }
 
+    fn check_running(&self) -> Result<(), WriteError> {
+        match self.has_crashed.load(Ordering::Relaxed) {
+            true => Err(WriteError::Closed),
+            false => Ok(()),
+        }
+    }
+
+    /// Writes the records that balancers read, with the code of the real driver.
+    async fn publish(&self, endpoint: &Endpoint) -> Result<(), WriteError> {
+        let records = self.table(&endpoint.network, ENDPOINT_TABLE);
+        publish_names(&records, &self.agent.definitions, endpoint).await
+    }
+
     fn change_links(
         &self,
         change: impl FnOnce(&mut BTreeMap<String, Link>),
     ) -> Result<(), WriteError> {
-        if self.has_crashed.load(Ordering::Relaxed) {
-            return Err(WriteError::Closed);
-        }
+        self.check_running()?;
         change(&mut self.kernel.links.lock());
         self.kernel.changed.notify_one();
         Ok(())
@@ -142,9 +178,75 @@ impl Namespaces for Overlay {
             network: network.id.clone(),
             mac: endpoint.mac(),
             namespace: endpoint.namespace.clone(),
+            address: endpoint.addresses[0],
+            mtu: NEW_MTU,
+            has_reply_route: false,
         };
         self.change_links(|links| drop(links.insert(port_name(&endpoint.id), link)))?;
         Ok("eth0".to_owned())
+    }
+
+    fn has_interface(&self, path: &Path, _: &str) -> Result<bool, AttachError> {
+        self.open(path)?;
+        Ok(self
+            .kernel
+            .links
+            .lock()
+            .values()
+            .any(|it| it.namespace == path))
+    }
+
+    async fn enter(&self, path: &Path) -> Result<Box<dyn Inside>, AttachError> {
+        self.open(path)?;
+        Ok(Box::new(Entered(Arc::clone(&self.kernel), path.to_owned())))
+    }
+
+    async fn change_outside_mtu(
+        &self,
+        endpoint: &Endpoint,
+        choose: Box<dyn FnOnce(u32) -> u32 + Send>,
+    ) -> Result<Option<u32>, AttachError> {
+        self.check_running()?;
+        let (path, found) = (
+            endpoint.namespace.clone(),
+            self.kernel.outside_mtu(&endpoint.namespace),
+        );
+        self.kernel.outside.lock().insert(path, choose(found));
+        Ok(Some(found))
+    }
+}
+
+#[async_trait]
+impl Inside for Entered {
+    async fn reply_through(
+        &self,
+        _: String,
+        addresses: Vec<(IpNet, IpAddr)>,
+        _: bool,
+    ) -> Result<(), AttachError> {
+        let mut links = self.0.links.lock();
+        let mut own = links
+            .values_mut()
+            .filter(|it| it.namespace == self.1)
+            .peekable();
+        own.peek()
+            .ok_or(AttachError::Other("no such interface".into()))?;
+        own.for_each(|link| {
+            link.has_reply_route |= addresses.iter().any(|it| it.0 == link.address)
+        });
+        Ok(())
+    }
+
+    async fn open_ports(&self) -> Result<Vec<(Protocol, u16)>, AttachError> {
+        let is_deaf = self.0.deaf.lock().contains(&self.1);
+        Ok(Vec::from_iter((!is_deaf).then_some((Protocol::Tcp, 80))))
+    }
+
+    async fn check(&self, _: SocketAddr, _: Option<&str>) -> Result<(), BoxError> {
+        match self.0.deaf.lock().contains(&self.1) {
+            true => Err("connection refused".into()),
+            false => Ok(()),
+        }
     }
 }
 
@@ -165,7 +267,8 @@ impl Driver for Overlay {
             name: definition.name.clone(),
             driver: self.name().to_owned(),
             subnets: Some(definition.subnets),
-            internal: definition.internal,
+            // The simulation has no gateway network.
+            internal: true,
             icc: true,
         }))
     }
@@ -237,6 +340,8 @@ impl Driver for Overlay {
             };
             peers.put(id.as_str(), &record.encode()).await?;
             self.rename(endpoint).await?;
+        } else if self.agent.db.is_attached(network) {
+            self.publish(endpoint).await?;
         }
         Ok(true)
     }
@@ -246,11 +351,11 @@ impl Driver for Overlay {
         line.extend(endpoint.aliases.iter().map(|alias| format!(" {alias}")));
         let names = self.table(&endpoint.network, NAMES);
         names.put(endpoint.id.as_str(), &line.into_bytes()).await?;
-        Ok(())
+        Ok(self.publish(endpoint).await?)
     }
 
     async fn disconnect(&self, network: &NetworkId, endpoint: &Key) -> Result<(), DetachError> {
-        for table in [NAMES, PEER_TABLE] {
+        for table in [NAMES, ENDPOINT_TABLE, PEER_TABLE] {
             match self.table(network, table).delete(endpoint.as_str()).await {
                 Ok(_) | Err(WriteError::Missing { .. } | WriteError::NotAttached { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -271,6 +376,14 @@ impl Driver for Overlay {
 
     async fn remove_port(&self, _: &Network, port: &str) -> Result<(), AttachError> {
         Ok(self.change_links(|links| drop(links.remove(port)))?)
+    }
+
+    async fn set_mtu(&self, endpoint: &Endpoint, mtu: u32) -> Result<bool, AttachError> {
+        self.check_running()?;
+        if let Some(link) = self.kernel.links.lock().get_mut(&port_name(&endpoint.id)) {
+            link.mtu = mtu;
+        }
+        Ok(true)
     }
 
     async fn changed(&self) -> bool {

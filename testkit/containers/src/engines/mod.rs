@@ -1,8 +1,10 @@
 //! Hosts whose reconciler and controller run against an engine and a kernel in memory.
 //!
-//! Users create, start, stop, rename and remove at random, while agents crash or lose their state, engines are late, refuse
-//! calls and restart, and a host is cut off. After every 40 operations the faults end, and `check` has the invariants.
+//! Users create, start, stop, rename and remove at random, and `backends` has their services, health checks and MTUs. Meanwhile agents crash or lose their state, engines are late, refuse
+//! calls and restart, and a host is cut off. After every 40 operations the faults end, and `check` and `balancing` have the invariants.
 
+mod backends;
+mod balancing;
 mod check;
 mod engine;
 mod host;
@@ -74,18 +76,19 @@ pub fn run_engines(seed: u64, steps: usize) -> Result<String, Failure> {
             have_taken_turns: false,
             history,
         };
-        let mut running = 0;
+        let (mut running, mut backends) = (0, 0);
         for step in 1..=steps {
             world.step().await;
             if step % ROUND == 0 || step == steps {
                 world.end_faults().await;
                 let checked = check::check(&world.hosts, world.is_harsh || world.have_taken_turns);
                 let history = world.history.clone();
-                running += checked.map_err(|why| Failure { why, history })?;
+                let counts = checked.map_err(|why| Failure { why, history })?;
+                (running, backends) = (running + counts[0], backends + counts[1]);
             }
         }
         Ok(format!(
-            "{} engines, {running} containers checked",
+            "{} engines, {running} containers and {backends} backends checked",
             world.hosts.len()
         ))
     })
@@ -97,8 +100,9 @@ impl World {
         let engine = self.hosts[index].engine.clone();
         let is_down = engine.state.lock().is_down;
         let was_absent = self.hosts[index].run.is_none();
-        let done = match self.rng.random_range(0..10) {
+        let done = match self.rng.random_range(0..14) {
             0..2 => self.fault(index).await,
+            10..14 => self.change_backend(index).await,
             _ if is_down => self.restart_engine(&engine).await,
             2..5 => self.change_network(index, &engine).await,
             _ => self.change_container(index, &engine).await,
@@ -179,8 +183,10 @@ impl World {
                 return self.change_network(index, engine).await;
             }
             let id = engine.create_container(&name, &networks, self.rng.random_bool(0.5));
+            let labels = self.labels();
+            engine.edit(&id, |it| it.labels.clone_from(&labels));
             return format!(
-                "run {name} in {networks:?}: {}",
+                "run {name} in {networks:?} with {labels:?}: {}",
                 self.start(index, &id).await
             );
         };

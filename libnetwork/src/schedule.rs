@@ -1,10 +1,7 @@
-//! Decides when the steps of a plan run, and which of them are faults. Times are durations since the start of the reconciler.
+//! Decides when the steps of a plan run, and which of them are faults. Times are durations since the start of a reconciler.
 
 use std::collections::BTreeMap;
-use std::mem::discriminant;
 use std::time::Duration;
-
-use super::plan::{Action, Step};
 
 /// Pause before the second attempt. It doubles with each further one.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -16,13 +13,25 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// The same for a step whose first attempt has not ended, or that has succeeded without an effect.
 const LONG_PATIENCE: Duration = Duration::from_secs(20);
 
+/// A part of a plan.
+pub(crate) trait Step: Clone + PartialEq {
+    /// Returns the time for which all plans must have it before it is due.
+    fn after(&self) -> Duration;
+
+    /// Returns true if it is a fault as soon as it is due, and nothing can be done.
+    fn is_report(&self) -> bool;
+
+    /// Returns true if another step is of the same sort. One that replaces it does not wait again.
+    fn is_like(&self, other: &Self) -> bool;
+}
+
 /// The steps of the last plan, and those that still run.
-#[derive(Debug, Default)]
-pub(super) struct Schedule(BTreeMap<String, Entry>);
+#[derive(Debug)]
+pub(crate) struct Schedule<S>(BTreeMap<String, Entry<S>>);
 
 #[derive(Debug)]
-struct Entry {
-    step: Step,
+struct Entry<S> {
+    step: S,
     /// Time of the first plan with an action of this kind.
     since: Duration,
     /// Time of the first attempt of this very action.
@@ -34,13 +43,15 @@ struct Entry {
     is_running: bool,
 }
 
-impl Schedule {
+impl<S> Default for Schedule<S> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<S: Step> Schedule<S> {
     /// Replaces the plan, and returns the steps to start now. A step that runs is not replaced.
-    pub(super) fn update(
-        &mut self,
-        steps: BTreeMap<String, Step>,
-        now: Duration,
-    ) -> Vec<(String, Action)> {
+    pub(crate) fn update(&mut self, steps: BTreeMap<String, S>, now: Duration) -> Vec<(String, S)> {
         self.0
             .retain(|key, entry| entry.is_running || steps.contains_key(key));
         let mut due = Vec::new();
@@ -52,7 +63,7 @@ impl Schedule {
             if entry.is_running {
                 continue;
             }
-            if discriminant(&entry.step.action) != discriminant(&step.action) {
+            if !entry.step.is_like(&step) {
                 *entry = Entry::new(step, now);
             } else if entry.step != step {
                 *entry = Entry::new(step, entry.since);
@@ -60,14 +71,14 @@ impl Schedule {
             if entry.due().is_some_and(|due| due <= now) {
                 entry.is_running = true;
                 entry.first.get_or_insert(now);
-                due.push((key, entry.step.action.clone()));
+                due.push((key, entry.step.clone()));
             }
         }
         due
     }
 
     /// Records the end of an attempt.
-    pub(super) fn finish(&mut self, key: &str, result: Result<(), String>, now: Duration) {
+    pub(crate) fn finish(&mut self, key: &str, result: Result<(), String>, now: Duration) {
         if let Some(entry) = self.0.get_mut(key) {
             let pause = PAUSE_MIN.saturating_mul(2_u32.saturating_pow(entry.attempts));
             entry.retry = now + pause.min(PAUSE_MAX);
@@ -77,45 +88,54 @@ impl Schedule {
         }
     }
 
+    /// Records the end of an attempt after which the same step would be a new one.
+    pub(crate) fn forget(&mut self, key: &str) {
+        self.0.remove(key);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Forgets the steps that do not run, because the engine has stopped.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.0.retain(|_, entry| entry.is_running);
     }
 
     /// Returns the time at which the next step is due.
-    pub(super) fn next_due(&self) -> Option<Duration> {
+    pub(crate) fn next_due(&self) -> Option<Duration> {
         self.0.values().filter_map(Entry::due).min()
     }
 
     /// Returns true while the first attempt of a step runs.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.0.values().any(|it| it.is_running && it.attempts == 0)
     }
 
     /// Returns the error of a step's last attempt.
-    pub(super) fn error(&self, key: &str) -> Option<&str> {
+    pub(crate) fn error(&self, key: &str) -> Option<&str> {
         self.0.get(key)?.error.as_deref()
     }
 
-    /// Returns the steps that are faults, each with its error.
-    pub(super) fn overdue(&self, now: Duration) -> impl Iterator<Item = (&Step, &str)> {
-        self.0.values().filter_map(move |entry| {
+    /// Returns the steps that have not had their effect, each with its key, its error and the time from which it is a fault.
+    pub(crate) fn faults(&self) -> impl Iterator<Item = (&str, &S, &str, Duration)> {
+        self.0.iter().filter_map(|(key, entry)| {
             let (error, patience) = match (&entry.error, entry.attempts) {
                 (Some(error), _) => (error.as_str(), PATIENCE),
                 (None, 0) => ("the attempt has not ended", LONG_PATIENCE),
                 (None, _) => ("the attempts have no effect", LONG_PATIENCE),
             };
-            let time = match entry.is_report() {
-                true => entry.since + entry.step.after,
+            let time = match entry.step.is_report() {
+                true => entry.since + entry.step.after(),
                 false => entry.first? + patience,
             };
-            (time <= now).then_some((&entry.step, error))
+            Some((key.as_str(), &entry.step, error, time))
         })
     }
 }
 
-impl Entry {
-    fn new(step: Step, since: Duration) -> Self {
+impl<S: Step> Entry<S> {
+    fn new(step: S, since: Duration) -> Self {
         Self {
             step,
             since,
@@ -127,39 +147,41 @@ impl Entry {
         }
     }
 
-    fn is_report(&self) -> bool {
-        matches!(self.step.action, Action::Report(_))
-    }
-
     /// Returns the time of the next attempt, `None` if there is nothing to start.
     fn due(&self) -> Option<Duration> {
-        let is_idle = !self.is_running && !self.is_report();
-        is_idle.then(|| self.retry.max(self.since + self.step.after))
+        let is_idle = !self.is_running && !self.step.is_report();
+        is_idle.then(|| self.retry.max(self.since + self.step.after()))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Subject;
+
+    /// A step that is due after so many seconds.
+    impl Step for u64 {
+        fn after(&self) -> Duration {
+            seconds(*self)
+        }
+
+        fn is_report(&self) -> bool {
+            false
+        }
+
+        fn is_like(&self, _: &Self) -> bool {
+            true
+        }
+    }
 
     fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
-    fn plan(names: &[&str], after: u64) -> BTreeMap<String, Step> {
-        let step = |name: &&str| {
-            let step = Step {
-                subject: Subject::Network((*name).to_owned()),
-                action: Action::RemoveNetwork((*name).to_owned()),
-                after: seconds(after),
-            };
-            ((*name).to_owned(), step)
-        };
-        names.iter().map(step).collect()
+    fn plan(names: &[&str], after: u64) -> BTreeMap<String, u64> {
+        names.iter().map(|it| ((*it).to_owned(), after)).collect()
     }
 
-    fn keys(due: Vec<(String, Action)>) -> Vec<String> {
+    fn keys(due: Vec<(String, u64)>) -> Vec<String> {
         due.into_iter().map(|(key, _)| key).collect()
     }
 
@@ -186,13 +208,14 @@ mod tests {
             keys(schedule.update(plan(&["a", "b", "c"], 0), seconds(1))),
             ["a", "c"]
         );
-        assert_eq!(schedule.overdue(seconds(1)).count(), 0);
         let errors = |now| {
             schedule
-                .overdue(seconds(now))
-                .map(|(_, error)| error)
+                .faults()
+                .filter(|it| it.3 <= seconds(now))
+                .map(|it| it.2)
                 .collect::<Vec<_>>()
         };
+        assert!(errors(1).is_empty());
         assert_eq!(errors(2), ["no"]);
         assert_eq!(errors(20), ["no", "the attempt has not ended"]);
     }

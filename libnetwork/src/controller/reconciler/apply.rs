@@ -1,0 +1,216 @@
+//! Performs the steps of a plan, and describes those that fail.
+
+use std::sync::Arc;
+
+use networkdb::internal::tasks::named;
+use networkdb::{BoxError, Key, NetworkId};
+use tokio::task::JoinSet;
+use tracing::info;
+
+use super::plan::{Action, Prepared};
+use crate::cluster::{self, Definitions, NewService, VipRequest};
+use crate::controller::services::{Backend, HOLDER, Step, network_name};
+use crate::controller::{AttachError, Controller, GATEWAY, Host, Identity, Stored};
+use crate::fault::{Fault, Subject, codes};
+use crate::hosts::{Capability, Hosts};
+use crate::services::{ServiceDefinition, ServiceOptions};
+
+impl Controller {
+    /// Performs an action, and notes its effect in the memory.
+    pub(super) async fn apply(&self, action: Action) -> Result<(), BoxError> {
+        let (host, shared) = (&self.0, &self.0.reconciler);
+        let definitions = shared.definitions.lock().clone();
+        let definitions = || definitions.ok_or("this host does not follow the cluster");
+        match action {
+            Action::Inspect(network) => {
+                let _permit = shared.inspections.acquire().await?;
+                // A change from now on needs another inspection.
+                shared.memory.lock().uninspected.remove(&network);
+                if let Err(error) = host.inspect(&network).await {
+                    shared.memory.lock().uninspected.insert(network);
+                    return Err(error.into());
+                }
+            }
+            Action::Repair(key) => {
+                let _permit = shared.repairs.acquire().await?;
+                host.repair_key(&key).await?;
+            }
+            Action::Fit(wanted) => host.fit(&wanted).await?,
+            Action::Announce(id, service) => {
+                if let Some((endpoint, _lock)) = host.lock_current(&id).await {
+                    let driver = host.driver_of(&endpoint.network).await?;
+                    driver.announce(&endpoint).await?;
+                }
+                shared.memory.lock().announced.insert(id, service);
+            }
+            Action::Prepare(backend) => {
+                let _permit = shared.repairs.acquire().await?;
+                host.prepare(backend).await?;
+            }
+            Action::SetServing(id, is_serving) => {
+                let identity = Identity {
+                    is_serving: Some(is_serving),
+                    ..Identity::default()
+                };
+                self.identify(&id, identity).await?;
+            }
+            Action::Change(key, step, service) => {
+                let _lock = shared.service_lock.lock().await;
+                change_service(&definitions()?, &key, step, service).await?;
+            }
+            Action::Hold(network) => self.hold(HOLDER, &network).await?,
+            Action::Unhold(network) => self.unhold(HOLDER, &network).await?,
+            Action::FindOldHosts => {
+                let hosts = definitions()?.hosts().await?;
+                let up: Hosts = hosts.iter().filter(|it| it.is_up).cloned().collect();
+                let old = up.require(Capability::Services).err();
+                shared.memory.lock().old_hosts = Some((shared.now(), old.map(|it| it.host_list())));
+            }
+            Action::Report(..) => {}
+        }
+        Ok(())
+    }
+}
+
+impl Host {
+    /// Sets the routes of a backend, and starts its check unless that runs.
+    async fn prepare(self: &Arc<Self>, backend: Backend) -> Result<(), AttachError> {
+        let (shared, id) = (&self.reconciler, backend.id.clone());
+        let inside = backend.prepare(&*self.namespaces).await?;
+        let (mut memory, routed) = (shared.memory.lock(), Some(shared.now()));
+        if let Some(known) = memory
+            .backends
+            .get_mut(&id)
+            .filter(|it| it.backend == backend)
+        {
+            known.routed = routed;
+            return Ok(());
+        }
+        let prepared = Prepared {
+            backend: backend.clone(),
+            verdict: None,
+            routed,
+        };
+        memory.backends.insert(id.clone(), prepared);
+        let is_serving = self.endpoints.any(|it| it.id == id && it.is_serving);
+        let (host, own, mut task) = (Arc::downgrade(self), backend.clone(), JoinSet::new());
+        task.spawn(named("backend-check", async move {
+            let report = |verdict| {
+                let Some(host) = host.upgrade() else {
+                    return;
+                };
+                host.reconciler.report(|memory| {
+                    let known = memory.backends.get_mut(&own.id);
+                    if let Some(known) = known.filter(|it| it.backend == own) {
+                        known.verdict = Some(verdict);
+                    }
+                });
+            };
+            own.watch(&*inside, is_serving, report).await;
+        }));
+        shared.checks.lock().insert(id, (backend, task));
+        Ok(())
+    }
+
+    /// Describes a step that has no effect. `has_failed` is false if its attempts have not ended with an error.
+    pub(super) fn fault(
+        &self,
+        action: &Action,
+        (error, has_failed): (&str, bool),
+    ) -> Option<Fault> {
+        let name_of = |id: &Key| Some(self.endpoints.with_id(id)?.name.to_string());
+        let container = |name: &str| Subject::Container(name.to_owned());
+        Some(match action {
+            Action::Inspect(id) => {
+                let name = self.network_name(id);
+                codes::network_broken(&name, error).of(Subject::Network(name))
+            }
+            Action::Repair(key) => {
+                let (network, name) = key.split_once('/')?;
+                let network = self.network_name(&NetworkId::new(network).ok()?);
+                let is_attached = matches!(self.endpoints.get(key)?, Stored::Attached(it) if it.engine().is_none());
+                // A restart keeps a fixed address, which another container may have.
+                let cause = match is_attached && network != GATEWAY {
+                    true => codes::attached_not_connected(name, network, error),
+                    false => codes::container_not_connected(name, network, error),
+                };
+                cause.of(container(name))
+            }
+            // Without an error it waits for the data path, which reports why it does not run.
+            Action::Fit(wanted) => {
+                let name = has_failed.then_some(wanted.endpoint.name.as_str())?;
+                codes::container_mtu(name, wanted.mtu, error).of(container(name))
+            }
+            Action::Announce(id, _) => codes::backend_not_announced(name_of(id)?, error)
+                .of(Subject::Service(id.to_string())),
+            Action::Prepare(Backend { id, .. }) | Action::SetServing(id, _) => {
+                let name = name_of(id)?;
+                codes::backend_not_prepared(&name, error).of(container(&name))
+            }
+            Action::Change(key, ..) => codes::labels_not_applied(key.rsplit('/').next()?, error)
+                .of(Subject::Service(key.clone())),
+            Action::Hold(id) | Action::Unhold(id) => {
+                codes::ports_not_followed(self.network_name(id), error)
+                    .of(Subject::Service(id.to_string()))
+            }
+            // It fails only when the node has stopped.
+            Action::FindOldHosts => return None,
+            Action::Report(fault, _) => fault.clone(),
+        })
+    }
+
+    fn network_name(&self, id: &NetworkId) -> String {
+        match self.networks.stored(id) {
+            Some(stored) => stored.network.name.to_string(),
+            None => network_name(&cluster::networks(&self.db), id),
+        }
+    }
+}
+
+/// Makes a service follow the labels of its containers.
+async fn change_service(
+    definitions: &Definitions,
+    key: &str,
+    step: Step,
+    service: Option<ServiceDefinition>,
+) -> Result<(), BoxError> {
+    match (step, service) {
+        (Step::Define(network, name, settings), _) => {
+            let new = NewService {
+                network: network.to_string(),
+                vip: VipRequest::Any,
+                settings,
+                name,
+            };
+            let options = ServiceOptions {
+                is_from_labels: true,
+                ..ServiceOptions::default()
+            };
+            if definitions
+                .create_service_with(&new, &options)
+                .await?
+                .is_new
+            {
+                info!(
+                    service = key,
+                    "service defined by the labels of a container"
+                );
+            }
+        }
+        (Step::SetPorts(ports), Some(service)) => {
+            let changed = ServiceDefinition {
+                ports,
+                ..service.clone()
+            };
+            definitions
+                .replace_service(&service, Some(&changed))
+                .await?;
+        }
+        (Step::End, Some(service)) => {
+            definitions.replace_service(&service, None).await?;
+            info!(service = key, "service has ended with its last container");
+        }
+        (Step::SetPorts(_) | Step::End, None) => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,394 @@
+//! Keeps the networks, endpoints and services of this host as they should be.
+//!
+//! One loop gathers the facts, lets the pure `plan` compare them, and starts the steps that are due (`apply`). The
+//! [schedule](crate::schedule) repeats a step that fails, and makes it a fault. Other tasks only report: a driver that the
+//! kernel has changed, the cluster that a definition has, and the check of a backend its verdict.
+
+mod apply;
+mod mtu;
+mod plan;
+mod repair;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use networkdb::internal::tasks;
+use networkdb::{Closed, Key, NetworkId};
+use overlay_sync::DataPath;
+use overlay_sync::pace::until_beat;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::debug;
+
+use self::plan::{Action, Facts, Memory, Services};
+use super::services::{Backend, Counter, HOLDER, Known};
+use super::{Controller, ENDPOINTS, Host, NAMES};
+use crate::cluster::leases::disk;
+use crate::cluster::{Definitions, services_of};
+use crate::drivers::Driver;
+use crate::schedule::Schedule;
+
+/// Interval between two looks at what nothing reports: ended containers, and the records of other hosts.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Number of ticks between two plans while a service has published ports, and between two attempts to open a name server.
+const SLOW_TICKS: usize = 5;
+
+/// Number of ticks between two inspections of all networks, for each [`ENDPOINTS_PER_TICK`] endpoints.
+const INSPECTION_TICKS: usize = 30;
+
+/// Number of containers of which one tick finds out whether they have ended. More of them take turns.
+const ENDPOINTS_PER_TICK: usize = 32;
+
+/// Pause after a driver has reported a change. Changes in the meantime lead to one inspection.
+const CHANGE_PAUSE: Duration = Duration::from_millis(100);
+
+/// Number of steps of one sort that use the kernel at the same time.
+const PARALLEL: usize = 4;
+
+/// What the loop shares with its steps and with the tasks that report.
+#[derive(Debug)]
+pub(super) struct Shared {
+    memory: Mutex<Memory>,
+    /// `None` until the controller follows the cluster.
+    definitions: Mutex<Option<Definitions>>,
+    /// The services of the cluster, and true if this host balances them. `None` until they are known.
+    services: Mutex<Option<(Arc<Known>, bool)>>,
+    /// The check of each backend. It ends when its set is dropped.
+    checks: Mutex<BTreeMap<Key, (Backend, JoinSet<()>)>>,
+    /// Ends the wait for the next plan.
+    wake: Notify,
+    inspections: Semaphore,
+    repairs: Semaphore,
+    /// Held while a service or an MTU is changed.
+    service_lock: tokio::sync::Mutex<()>,
+    mtu_lock: tokio::sync::Mutex<()>,
+    start: Instant,
+}
+
+/// State of the loop.
+#[derive(Debug)]
+struct Reconciler {
+    controller: Controller,
+    schedule: Schedule<Action>,
+    running: JoinSet<Ended>,
+    counter: Counter,
+    ticks: usize,
+    /// The tick of the last inspection of all networks.
+    inspected: usize,
+}
+
+/// The key of a step, true if it is one that plans repeat, and its result.
+type Ended = (String, bool, Result<(), String>);
+
+impl Shared {
+    pub(super) fn new() -> Self {
+        Self {
+            memory: Mutex::default(),
+            definitions: Mutex::default(),
+            services: Mutex::default(),
+            checks: Mutex::default(),
+            wake: Notify::new(),
+            inspections: Semaphore::new(PARALLEL),
+            repairs: Semaphore::new(PARALLEL),
+            service_lock: tokio::sync::Mutex::default(),
+            mtu_lock: tokio::sync::Mutex::default(),
+            start: now(),
+        }
+    }
+
+    /// Changes the memory, and asks for another plan.
+    fn report(&self, change: impl FnOnce(&mut Memory)) {
+        change(&mut self.memory.lock());
+        self.wake.notify_one();
+    }
+
+    fn now(&self) -> Duration {
+        now() - self.start
+    }
+}
+
+/// Reconciles until the node stops.
+pub(super) async fn run(controller: Controller) {
+    let host = Arc::clone(&controller.0);
+    let (shared, mut endpoints) = (&host.reconciler, host.endpoints.watch());
+    let mut reconciler = Reconciler {
+        schedule: Schedule::default(),
+        running: JoinSet::new(),
+        counter: Counter::default(),
+        ticks: 0,
+        inspected: 0,
+        controller,
+    };
+    let next_tick = || now() + until_beat(host.db.unix_time(), TICK);
+    let mut tick = next_tick();
+    loop {
+        while let Some(ended) = reconciler.running.try_join_next() {
+            reconciler.finish(ended).await;
+        }
+        endpoints.mark_unchanged();
+        if reconciler.round().await.is_err() {
+            return;
+        }
+        let due = reconciler.schedule.next_due().map(|due| shared.start + due);
+        loop {
+            tokio::select! {
+                biased;
+                _ = host.db.stopped() => return,
+                () = sleep_until(tick) => {
+                    tick = next_tick();
+                    if !reconciler.tick() {
+                        continue;
+                    }
+                }
+                Some(ended) = reconciler.running.join_next() => reconciler.finish(ended).await,
+                () = shared.wake.notified() => {}
+                _ = endpoints.changed() => {}
+                () = sleep_until(due.unwrap_or(tick)), if due.is_some() => {}
+            }
+            break;
+        }
+    }
+}
+
+/// Has the networks of a driver inspected, now and after each change that it reports.
+pub(super) async fn follow_driver(host: Arc<Host>, driver: Arc<dyn Driver>) {
+    let follow = async {
+        loop {
+            let mut own = Vec::new();
+            for network in host.used_networks() {
+                let found = host.driver_of(&network).await;
+                own.extend(
+                    found
+                        .is_ok_and(|it| it.name() == driver.name())
+                        .then_some(network),
+                );
+            }
+            host.reconciler.report(|it| it.uninspected.extend(own));
+            sleep(CHANGE_PAUSE).await;
+            if !driver.changed().await {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = host.db.stopped() => {}
+        () = follow => {}
+    }
+}
+
+impl Reconciler {
+    /// Plans, starts the steps that are due, and reports those that are faults.
+    async fn round(&mut self) -> Result<(), Closed> {
+        let (controller, host) = (&self.controller, &self.controller.0);
+        let shared = &host.reconciler;
+        let definitions = shared.definitions.lock().clone();
+        let known = shared.services.lock().clone();
+        let mut services = None;
+        if let Some((definitions, (known, balances))) = definitions.as_ref().zip(known.as_ref()) {
+            services = Some(Services {
+                census: self.counter.count((&host.db, definitions), known).await?,
+                held: controller.held(HOLDER),
+                attached: controller.attached(),
+                balances: *balances,
+                known,
+            });
+        }
+        let (networks, now) = (
+            definitions.as_ref().map(Definitions::known_networks),
+            shared.now(),
+        );
+        let (networks, endpoints) = (
+            networks.unwrap_or_default(),
+            host.endpoints.filter(|_| true),
+        );
+        let facts = Facts {
+            has_left: host.has_left(),
+            endpoints: &endpoints,
+            mtus: definitions
+                .map(|it| host.wanted_mtus(&it, &endpoints))
+                .unwrap_or_default(),
+            networks: &networks,
+            services,
+            now,
+        };
+        let steps = {
+            let mut memory = shared.memory.lock();
+            let steps = plan::plan(&facts, &mut memory);
+            let is_current = |id: &Key, it: &Backend| {
+                memory
+                    .backends
+                    .get(id)
+                    .is_some_and(|known| known.backend == *it)
+            };
+            shared
+                .checks
+                .lock()
+                .retain(|id, (backend, _)| is_current(id, backend));
+            steps
+        };
+        for (key, action) in self.schedule.update(steps, now) {
+            let controller = controller.clone();
+            self.running.spawn(async move {
+                let is_periodic = action.is_periodic();
+                let applied = controller.apply(action).await;
+                (key, is_periodic, applied.map_err(|it| it.to_string()))
+            });
+        }
+        // While there are steps, each tick has a round.
+        let due = self
+            .schedule
+            .faults()
+            .filter(|(.., from)| *from <= now + TICK);
+        let faults = due.filter_map(|(key, action, error, from)| {
+            let has_failed = self.schedule.error(key).is_some();
+            let fault = host.fault(action, (error, has_failed))?;
+            Some((fault, from.saturating_sub(now)))
+        });
+        host.faults.replace(ENDPOINTS, faults.collect::<Vec<_>>());
+        Ok(())
+    }
+
+    async fn finish(&mut self, ended: Result<Ended, JoinError>) {
+        let (key, is_periodic, result) = tasks::joined(ended).await;
+        if let Err(error) = &result {
+            debug!(step = key, error, "step failed; trying again");
+        }
+        match is_periodic && result.is_ok() {
+            true => self.schedule.forget(&key),
+            false => self
+                .schedule
+                .finish(&key, result, self.controller.0.reconciler.now()),
+        }
+    }
+
+    /// Looks at what nothing reports. Returns true if that needs another plan.
+    fn tick(&mut self) -> bool {
+        let host = &self.controller.0;
+        self.ticks += 1;
+        let is_slow = self.ticks.is_multiple_of(SLOW_TICKS);
+        let turns = host.endpoints.len().div_ceil(ENDPOINTS_PER_TICK).max(1);
+        let lacks_names = host.prune_name_faults();
+        let is_due =
+            self.ticks - self.inspected >= INSPECTION_TICKS * turns || is_slow && lacks_names;
+        // The sockets of its name server keep the namespace of a container that has ended, so the kernel reports nothing.
+        let first = self.ticks % turns * ENDPOINTS_PER_TICK;
+        let own = host.endpoints.range(first, ENDPOINTS_PER_TICK, |it| {
+            !it.is_of_engine && !it.is_starting
+        });
+        let ended = own.iter().filter(|it| !host.is_running(it));
+        let ended: Vec<_> = ended
+            .flat_map(|it| host.endpoints.filter(|other| other.is_in(&it.namespace_id)))
+            .collect();
+        let services = host.reconciler.services.lock().clone();
+        let has_services = services
+            .is_some_and(|(it, _)| !it.of_labels.is_empty() || is_slow && !it.published.is_empty());
+        let mut memory = host.reconciler.memory.lock();
+        memory
+            .suspects
+            .extend(ended.iter().map(super::Endpoint::key));
+        if is_due {
+            self.inspected = self.ticks;
+            memory.uninspected.extend(host.used_networks());
+        }
+        is_due || has_services || !ended.is_empty() || !self.schedule.is_empty() || host.has_left()
+    }
+}
+
+impl Controller {
+    /// Makes the interfaces of running containers follow the MTU of their networks and of this host, while the node runs.
+    /// [`Definitions::serve_data_path`] has to run as well.
+    pub async fn follow_mtus(self, definitions: Definitions, _path: DataPath) {
+        self.follow_networks(&definitions).await.unwrap_or_default();
+    }
+
+    /// Does the same, and serves the services of the cluster. If this host `balances`, it stays in the networks with published ports.
+    #[doc(hidden)]
+    pub async fn follow_cluster(&self, definitions: &Definitions, balances: bool) {
+        tokio::select! {
+            biased;
+            Err(Closed) = self.follow_networks(definitions) => {}
+            Err(Closed) = self.follow_services(definitions, balances) => {}
+        }
+    }
+
+    async fn follow_networks(&self, definitions: &Definitions) -> Result<(), Closed> {
+        let shared = &self.0.reconciler;
+        let (mut networks, mut local) = (
+            definitions.watch_networks().await?,
+            definitions.local.subscribe(),
+        );
+        *shared.definitions.lock() = Some(definitions.clone());
+        loop {
+            shared.wake.notify_one();
+            tokio::select! {
+                biased;
+                changed = networks.changed() => changed?,
+                _ = local.changed() => {}
+            }
+        }
+    }
+
+    async fn follow_services(
+        &self,
+        definitions: &Definitions,
+        balances: bool,
+    ) -> Result<(), Closed> {
+        // Waits for those of the other hosts. After an error, they follow as changes.
+        drop(definitions.services().await);
+        let (shared, mut services) = (&self.0.reconciler, definitions.watch_services().await?);
+        loop {
+            let known = Arc::new(Known::new(services_of(&services)));
+            *shared.services.lock() = Some((known, balances));
+            shared.wake.notify_one();
+            services.changed().await?;
+        }
+    }
+}
+
+impl Host {
+    fn has_left(&self) -> bool {
+        !self.db.is_attached(&disk::network_of(self.db.id()))
+    }
+
+    /// Returns the networks of this host, those with its endpoints, and those that it stays in without any. After a loss of
+    /// state, the last ones can have the interfaces of containers that have stopped since.
+    fn used_networks(&self) -> BTreeSet<NetworkId> {
+        let network_of = |key: &str| NetworkId::new(key.split('/').next()?).ok();
+        let mut used = BTreeSet::new();
+        self.endpoints.each(|key, _| used.extend(network_of(key)));
+        used.extend(
+            self.held
+                .iter()
+                .filter_map(|it| network_of(it.key.as_str())),
+        );
+        used.extend(self.networks.all().into_iter().map(|it| it.network.id));
+        used
+    }
+
+    /// Forgets the faults of name servers whose endpoint or network is gone. Returns true if some remain.
+    fn prune_name_faults(&self) -> bool {
+        let mut remains = false;
+        self.faults.retain(NAMES, |key| {
+            let object = key.split_once('/').map_or("", |(_, object)| object);
+            let exists = self
+                .endpoints
+                .any(|it| it.id.as_str() == object || it.network.as_str() == object);
+            remains |= exists;
+            exists
+        });
+        remains
+    }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one place at which the reconciler reads the clock"
+)]
+fn now() -> Instant {
+    Instant::now()
+}

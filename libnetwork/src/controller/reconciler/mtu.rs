@@ -1,0 +1,179 @@
+//! Keeps the MTU of running containers in line with their networks and with this host.
+//!
+//! An interface in a network of the cluster has the MTU of that network. An interface to the outside has that of the host's way
+//! out, at most 1,500, and no more than the operator has set for a network of the container. Otherwise servers send packets that
+//! are lost on the way.
+//!
+//! The port of an interface shows what was set last. So a container that changes its own end keeps that until the next change.
+
+use std::collections::BTreeMap;
+
+use networkdb::Key;
+
+use crate::cluster::Definitions;
+use crate::controller::{AttachError, Endpoint, GATEWAY, Host};
+use crate::endpoint::Phase;
+
+/// MTU of Ethernet, which a bridge has by default.
+const ETHERNET: u32 = 1_500;
+
+/// Number of searches for Docker's interface to the outside, in about 10 s. It comes after ours, and not at all in an internal
+/// network.
+const SEARCHES_MAX: u32 = 9;
+
+/// An interface of a container, by the id of an endpoint.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) enum Interface {
+    /// That of the endpoint.
+    Own(Key),
+    /// The one that Docker has added for the way out.
+    OfDocker(Key),
+}
+
+/// An interface with the MTU that it should have.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Wanted {
+    pub(super) interface: Interface,
+    pub(super) endpoint: Endpoint,
+    pub(super) mtu: u32,
+}
+
+/// What was done to an interface.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Fitted {
+    /// The wanted MTU that the interface has followed last, with the number of its namespace.
+    followed: Option<(u32, u64)>,
+    /// MTU that Docker gave to an interface that was lowered.
+    original: Option<u32>,
+    searches: u32,
+}
+
+impl Wanted {
+    fn new(interface: fn(Key) -> Interface, endpoint: &Endpoint, mtu: u32) -> Self {
+        Self {
+            interface: interface(endpoint.id.clone()),
+            endpoint: endpoint.clone(),
+            mtu,
+        }
+    }
+
+    fn target(&self) -> (u32, u64) {
+        (self.mtu, self.endpoint.namespace_id.number())
+    }
+
+    pub(super) fn is_met(&self, fitted: &BTreeMap<Interface, Fitted>) -> bool {
+        fitted.get(&self.interface).and_then(|it| it.followed) == Some(self.target())
+    }
+}
+
+impl Host {
+    /// Sets the MTUs of a new container before its program starts, unless it has the usual way out.
+    pub(in crate::controller) async fn fit_new(&self, endpoint: &Endpoint) {
+        let Some(definitions) = self.reconciler.definitions.lock().clone() else {
+            return;
+        };
+        let networks = definitions.known_networks();
+        let set = networks
+            .find(endpoint.network.as_str())
+            .and_then(|it| it.mtu);
+        let mut limits = set.into_iter().chain(definitions.outside_mtu());
+        if limits.any(|mtu| mtu < ETHERNET) {
+            let own = self.endpoints.filter(|it| it.is_in(&endpoint.namespace_id));
+            for wanted in self.wanted_mtus(&definitions, &own) {
+                // The reconciler tries again, and reports it.
+                drop(self.fit(&wanted).await);
+            }
+        }
+    }
+
+    /// Gives an interface its MTU, unless that was done. Does nothing if the interface may still appear.
+    pub(super) async fn fit(&self, wanted: &Wanted) -> Result<(), AttachError> {
+        let (shared, endpoint) = (&self.reconciler, &wanted.endpoint);
+        let _lock = shared.mtu_lock.lock().await;
+        let known = shared.memory.lock().mtus.get(&wanted.interface).copied();
+        let mut fitted = known.unwrap_or_default();
+        let done = match wanted.interface {
+            _ if fitted.followed == Some(wanted.target()) => return Ok(()),
+            Interface::Own(_) => {
+                self.driver_of(&endpoint.network)
+                    .await?
+                    .set_mtu(endpoint, wanted.mtu)
+                    .await
+            }
+            Interface::OfDocker(_) => self.fit_docker(wanted, &mut fitted).await,
+        };
+        if self.phase(endpoint) == Phase::Ended || done? {
+            (fitted.followed, fitted.searches) = (Some(wanted.target()), 0);
+        }
+        shared
+            .memory
+            .lock()
+            .mtus
+            .insert(wanted.interface.clone(), fitted);
+        Ok(())
+    }
+
+    /// Limits the MTU of Docker's interface to the outside. It never gets a larger one than Docker gave it.
+    async fn fit_docker(&self, wanted: &Wanted, fitted: &mut Fitted) -> Result<bool, AttachError> {
+        let (limit, original) = (wanted.mtu, fitted.original);
+        if (limit == ETHERNET && original.is_none()) || fitted.searches >= SEARCHES_MAX {
+            return Ok(true);
+        }
+        let choose = Box::new(move |found| match (original.unwrap_or(found), limit) {
+            (original, ETHERNET) => original,
+            (original, limit) => original.min(limit),
+        });
+        let found = self
+            .namespaces
+            .change_outside_mtu(&wanted.endpoint, choose)
+            .await?;
+        (fitted.original, fitted.searches) = (original.or(found), fitted.searches + 1);
+        Ok(found.is_some())
+    }
+
+    /// Returns the interfaces of endpoints with the MTUs that they should have.
+    pub(super) fn wanted_mtus(
+        &self,
+        definitions: &Definitions,
+        endpoints: &[Endpoint],
+    ) -> Vec<Wanted> {
+        let endpoints = endpoints.iter().filter(|it| !it.is_starting);
+        let Some(local) = definitions.local.borrow().clone() else {
+            return Vec::new();
+        };
+        let (defined, own) = (definitions.known_networks(), self.networks.list());
+        let outside = local.outside_mtu.unwrap_or(ETHERNET).min(ETHERNET);
+        let (mut wanted, mut limits) = (Vec::new(), BTreeMap::new());
+        for endpoint in endpoints.clone() {
+            let Some(network) = defined.find(endpoint.network.as_str()) else {
+                continue;
+            };
+            // A smaller MTU would remove the IPv6 addresses of the container.
+            let mtu = local
+                .mtu_of(network)
+                .filter(|mtu| *mtu >= network.mtu_min());
+            wanted.extend(mtu.map(|mtu| Wanted::new(Interface::Own, endpoint, mtu)));
+            let container = endpoint.namespace_id.number();
+            let (limit, _) = limits.entry(container).or_insert((outside, endpoint));
+            *limit = network
+                .mtu
+                .filter(|_| !network.internal)
+                .map_or(*limit, |it| it.min(*limit));
+        }
+        for (limit, endpoint) in limits.values().filter(|(_, it)| it.is_of_engine) {
+            wanted.push(Wanted::new(Interface::OfDocker, endpoint, *limit));
+        }
+        for endpoint in endpoints {
+            let network = own.iter().find(|it| it.id == endpoint.network);
+            let Some(network) = network.filter(|it| it.driver == "bridge" && !it.internal) else {
+                continue;
+            };
+            let limit = limits.get(&endpoint.namespace_id.number());
+            let limit = limit.filter(|_| network.name.as_str() == GATEWAY);
+            let min = network.subnets.map_or(0, |it| it.mtu_min());
+            let mtu = limit.map_or(outside, |(limit, _)| *limit).max(min);
+            wanted.push(Wanted::new(Interface::Own, endpoint, mtu));
+        }
+        wanted
+    }
+}

@@ -1,0 +1,256 @@
+//! Decides which steps the endpoints of this host need. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
+use std::time::Duration;
+
+use networkdb::{Key, NetworkId};
+
+use super::mtu::{Fitted, Interface, Wanted};
+use crate::controller::services::{self, Backend, Census, Known};
+use crate::definitions::Networks;
+use crate::endpoint::Endpoint;
+use crate::fault::{Fault, Subject, codes};
+use crate::schedule::Step;
+use crate::services::ServiceDefinition;
+
+/// Time without containers after which a service of labels ends. One that is replaced in time keeps its VIP.
+const END_DELAY: Duration = Duration::from_secs(5);
+
+/// Interval at which the routes of replies are set again.
+const ROUTES_PERIOD: Duration = Duration::from_secs(60);
+
+/// Shortest interval between two looks at the versions of the hosts. One that restarts looks like an old one for a moment.
+const HOSTS_PERIOD: Duration = Duration::from_secs(4);
+
+/// All that a plan depends on, besides the memory.
+#[derive(Debug)]
+pub(super) struct Facts<'a> {
+    /// The node is not attached to the network with the state of this host.
+    pub(super) has_left: bool,
+    pub(super) endpoints: &'a [Endpoint],
+    pub(super) mtus: Vec<Wanted>,
+    pub(super) networks: &'a Networks,
+    /// `None` while they are not known. Nothing is decided about services then.
+    pub(super) services: Option<Services<'a>>,
+    pub(super) now: Duration,
+}
+
+/// Facts about the services of the cluster.
+#[derive(Debug)]
+pub(super) struct Services<'a> {
+    pub(super) known: &'a Known,
+    pub(super) census: &'a Census,
+    /// This host opens published ports.
+    pub(super) balances: bool,
+    /// Networks that this host stays in for their published ports.
+    pub(super) held: BTreeSet<NetworkId>,
+    pub(super) attached: BTreeSet<NetworkId>,
+}
+
+/// What was reported, and what steps have done. After a restart, all steps are repeated.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    /// Networks that may differ from the kernel.
+    pub(super) uninspected: BTreeSet<NetworkId>,
+    /// Keys of the endpoints whose container has ended, or whose repair has failed.
+    pub(super) suspects: BTreeSet<String>,
+    /// The service in the records of each member.
+    pub(super) announced: BTreeMap<Key, Option<ServiceDefinition>>,
+    pub(super) backends: BTreeMap<Key, Prepared>,
+    pub(super) mtus: BTreeMap<Interface, Fitted>,
+    /// The time of the last look at the hosts, and those whose version opens no ports.
+    pub(super) old_hosts: Option<(Duration, Option<String>)>,
+}
+
+/// A container that was prepared for the requests of its service.
+#[derive(Debug)]
+pub(super) struct Prepared {
+    pub(super) backend: Backend,
+    /// The time at which the routes of its replies were set, `None` if its interface is newer.
+    pub(super) routed: Option<Duration>,
+    /// True if it serves requests, `None` until its check has found out.
+    pub(super) verdict: Option<bool>,
+}
+
+/// A step.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Action {
+    /// Compare a network and its endpoints with the kernel, and repair them.
+    Inspect(NetworkId),
+    /// Repair the endpoint with a key, or remove it if its container has ended.
+    Repair(String),
+    /// Give an interface its MTU.
+    Fit(Box<Wanted>),
+    /// Write the records of a member with its service.
+    Announce(Key, Option<ServiceDefinition>),
+    /// Let a backend reply to clients, and check it from now on.
+    Prepare(Backend),
+    /// Store and announce the verdict of a check.
+    SetServing(Key, bool),
+    /// Change the service with a key, which has this definition now.
+    Change(String, services::Step, Option<ServiceDefinition>),
+    /// Keep this host in a network with published ports.
+    Hold(NetworkId),
+    /// Let this host leave such a network.
+    Unhold(NetworkId),
+    /// Find the hosts whose version opens no ports.
+    FindOldHosts,
+    /// Only the operator can repair this. It counts after the given time.
+    Report(Fault, Duration),
+}
+
+type Steps = BTreeMap<String, Action>;
+
+impl Action {
+    /// Returns true if a later plan can have the same step again although it has had its effect.
+    pub(super) fn is_periodic(&self) -> bool {
+        matches!(
+            self,
+            Self::Inspect(_) | Self::Repair(_) | Self::FindOldHosts
+        )
+    }
+}
+
+impl Step for Action {
+    fn after(&self) -> Duration {
+        if let Self::Report(_, after) = self {
+            return *after;
+        }
+        match matches!(self, Self::Change(_, services::Step::End, _)) {
+            true => END_DELAY,
+            false => Duration::ZERO,
+        }
+    }
+
+    fn is_report(&self) -> bool {
+        matches!(self, Self::Report(..))
+    }
+
+    fn is_like(&self, other: &Self) -> bool {
+        discriminant(self) == discriminant(other) && self.after() == other.after()
+    }
+}
+
+/// Returns the steps by their keys, and forgets what the memory has about things that are gone.
+pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
+    let mut steps = Steps::new();
+    if facts.has_left {
+        let fault = codes::controller_left().of(Subject::Program("agent".to_owned()));
+        return [("left".to_owned(), Action::Report(fault, Duration::ZERO))].into();
+    }
+    for network in &memory.uninspected {
+        steps.insert(
+            format!("network/{network}"),
+            Action::Inspect(network.clone()),
+        );
+    }
+    for key in &memory.suspects {
+        steps.insert(format!("endpoint/{key}"), Action::Repair(key.clone()));
+    }
+    let interfaces: BTreeSet<&Interface> = facts.mtus.iter().map(|it| &it.interface).collect();
+    memory.mtus.retain(|it, _| interfaces.contains(it));
+    for wanted in facts.mtus.iter().filter(|it| !it.is_met(&memory.mtus)) {
+        let action = Action::Fit(Box::new(wanted.clone()));
+        steps.insert(format!("mtu/{:?}", wanted.interface), action);
+    }
+    if let Some(services) = &facts.services {
+        let members = facts.endpoints.iter().filter(|it| it.member.is_some());
+        let members: Vec<Endpoint> = members.cloned().collect();
+        plan_members(facts, services.known, &members, memory, &mut steps);
+        let plan = services::plan(services.known, facts.networks, &members, services.census);
+        for (key, step) in plan.steps {
+            let service = services.known.by_key.get(&key).cloned();
+            steps.insert(format!("service/{key}"), Action::Change(key, step, service));
+        }
+        for (number, fault) in plan.faults.into_iter().enumerate() {
+            steps.insert(
+                format!("labels/{number}"),
+                Action::Report(fault, Duration::ZERO),
+            );
+        }
+        plan_ports(facts, services, memory, &mut steps);
+    }
+    steps
+}
+
+/// Keeps the records and the checks of this host's containers in line with their services.
+fn plan_members(
+    facts: &Facts<'_>,
+    known: &Known,
+    members: &[Endpoint],
+    memory: &mut Memory,
+    steps: &mut Steps,
+) {
+    let (mut ids, mut backends) = (BTreeSet::new(), BTreeSet::new());
+    for endpoint in members {
+        let id = &endpoint.id;
+        ids.insert(id);
+        let service = endpoint
+            .service_key()
+            .and_then(|key| known.by_key.get(&key));
+        if memory.announced.get(id).map(Option::as_ref) != Some(service) {
+            steps.insert(
+                format!("records/{id}"),
+                Action::Announce(id.clone(), service.cloned()),
+            );
+        }
+        let defined = service.zip(facts.networks.find(endpoint.network.as_str()));
+        let Some(backend) = defined.and_then(|(it, of)| Backend::new(endpoint, it, of)) else {
+            continue;
+        };
+        let prepared = memory.backends.get(id).filter(|it| it.backend == backend);
+        backends.extend(prepared.map(|_| id));
+        if let Some(verdict) = prepared
+            .and_then(|it| it.verdict)
+            .filter(|it| *it != endpoint.is_serving)
+        {
+            steps.insert(
+                format!("serving/{id}"),
+                Action::SetServing(id.clone(), verdict),
+            );
+        }
+        let is_old = |time| backend.has_ports() && facts.now >= time + ROUTES_PERIOD;
+        if prepared.and_then(|it| it.routed).is_none_or(is_old) {
+            steps.insert(format!("backend/{id}"), Action::Prepare(backend));
+        }
+    }
+    memory.announced.retain(|id, _| ids.contains(id));
+    memory.backends.retain(|id, _| backends.contains(id));
+}
+
+/// Keeps this host in exactly the networks with published ports, and reports the hosts whose version opens none.
+fn plan_ports(facts: &Facts<'_>, services: &Services<'_>, memory: &Memory, steps: &mut Steps) {
+    let Services { known, held, .. } = services;
+    let published = known.published.iter().map(|key| &known.by_key[key]);
+    let wanted = published.clone().map(|it| it.network.clone());
+    let wanted =
+        wanted.filter(|id| services.balances && facts.networks.find(id.as_str()).is_some());
+    let wanted: BTreeSet<NetworkId> = wanted.collect();
+    for id in held.union(&wanted) {
+        let action = match wanted.contains(id) {
+            true if held.contains(id) && services.attached.contains(id) => continue,
+            true => Action::Hold(id.clone()),
+            false => Action::Unhold(id.clone()),
+        };
+        steps.insert(format!("hold/{id}"), action);
+    }
+    let Some(first) = published.clone().next() else {
+        return;
+    };
+    let looked = memory.old_hosts.as_ref();
+    if looked.is_none_or(|(time, _)| facts.now >= *time + HOSTS_PERIOD) {
+        steps.insert("hosts".to_owned(), Action::FindOldHosts);
+    }
+    if let Some((_, Some(hosts))) = looked {
+        let names = match published.len() - 1 {
+            0 => first.name.to_string(),
+            more => format!("{} and {more} more", first.name),
+        };
+        let fault = codes::ports_on_old_hosts(names, hosts).of(Subject::Service(String::new()));
+        steps.insert(
+            "old-hosts".to_owned(),
+            Action::Report(fault, HOSTS_PERIOD + super::TICK * 2),
+        );
+    }
+}

@@ -1,0 +1,171 @@
+//! The cause of a fault is a code with typed arguments. It becomes a sentence only when a person is to read it.
+
+use networkdb::internal::input::{is_plain, one_line, shell_word};
+
+/// Largest number of characters of a name in a line.
+const SHOWN_MAX: usize = 128;
+
+/// A sort of fault. [`codes!`](crate::codes) defines them.
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Code {
+    /// Name of the function that creates it. Programs and alerts rely on it, so it never changes.
+    pub function: &'static str,
+    /// The kind of its findings.
+    pub kind: &'static str,
+    /// Seconds for which it must last to become a finding.
+    pub after: u64,
+    /// Names of its arguments.
+    pub parameters: &'static [&'static str],
+    /// What does not work. `{parameter}` stands for an argument.
+    pub text: &'static str,
+    /// The action that repairs it, in the same form.
+    pub remedy: &'static str,
+}
+
+/// The type of an argument, which decides how it is written.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Role {
+    /// A name or an id. It is written in quotes, and an id is replaced by its name.
+    Id,
+    /// Any text, such as an error. The ids in it are replaced by names.
+    Text,
+    /// One argument of a command. It is quoted for the shell.
+    Word,
+    /// A part of a command that is quoted already.
+    Command,
+    /// A count, a size or a port.
+    Number,
+    /// An IP address.
+    Ip,
+    /// A subnet.
+    Net,
+}
+
+/// A code with its arguments.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Coded {
+    /// The code.
+    pub code: &'static Code,
+    /// One for each of its parameters.
+    pub arguments: Vec<(Role, String)>,
+}
+
+impl Code {
+    /// Returns the name that users see.
+    #[must_use]
+    pub fn name(&self) -> String {
+        self.function.replace('_', "-")
+    }
+}
+
+impl Coded {
+    /// Returns what does not work, with ids.
+    #[must_use]
+    pub fn text(&self) -> String {
+        self.write(self.code.text, &str::to_owned)
+    }
+
+    /// Returns the action that repairs it, with ids.
+    #[must_use]
+    pub fn remedy(&self) -> String {
+        self.write(self.code.remedy, &str::to_owned)
+    }
+
+    /// Returns the argument for a parameter.
+    #[must_use]
+    pub fn argument(&self, parameter: &str) -> Option<&(Role, String)> {
+        let mut parameters = self.code.parameters.iter();
+        self.arguments
+            .get(parameters.position(|it| *it == parameter)?)
+    }
+
+    /// Fills in a sentence of its code. `named` replaces the ids in an argument by names.
+    pub fn write(&self, sentence: &str, named: &dyn Fn(&str) -> String) -> String {
+        let mut parts = sentence.split('{');
+        let mut written = parts.next().unwrap_or_default().to_owned();
+        for (parameter, rest) in parts.filter_map(|part| part.split_once('}')) {
+            written += &match self.argument(parameter) {
+                Some((Role::Id, id)) => shown(&named(id)),
+                Some((Role::Text, text)) => one_line(&named(text)),
+                Some((Role::Word, word)) => shell_word(word),
+                Some((Role::Command | Role::Number | Role::Ip | Role::Net, it)) => one_line(it),
+                None => format!("{{{parameter}}}"),
+            };
+            written += rest;
+        }
+        written
+    }
+}
+
+/// Returns a name in quotes; control characters are escaped.
+#[must_use]
+pub fn shown(name: &str) -> String {
+    let mut text = String::from("\"");
+    for (index, c) in name.chars().enumerate() {
+        match c {
+            _ if index == SHOWN_MAX => return text + "...\"",
+            '"' | '\\' => text.extend(['\\', c]),
+            _ if is_plain(c) => text.push(c),
+            _ => text.extend(c.escape_unicode()),
+        }
+    }
+    text + "\""
+}
+
+/// Defines codes: for each one a function that returns its [`Coded`], and the list `ALL`. The name of the function is the code.
+///
+/// An entry is `code(parameter: Role, ...) in "kind" after SECONDS: "text", "remedy";`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! codes {
+    (@type Number) => { impl Copy + TryInto<u64> + ToString };
+    (@type Ip) => { std::net::IpAddr };
+    (@type Net) => { ipnet::IpNet };
+    (@type $text:ident) => { impl ToString };
+    ($visibility:vis $($code:ident($($parameter:ident: $role:ident),*) in $kind:literal $(after $after:literal)?:
+        $text:literal, $remedy:expr;)*) => {
+        $visibility const ALL: &[$crate::fault::Code] = &[$($crate::fault::Code {
+            function: stringify!($code),
+            kind: $kind,
+            after: 0 $(+ $after)?,
+            parameters: &[$(stringify!($parameter)),*],
+            text: $text,
+            remedy: $remedy,
+        }),*];
+
+        /// The codes, as positions in `ALL`.
+        #[allow(non_camel_case_types, reason = "they have the names of the functions")]
+        #[derive(Clone, Copy, Debug)]
+        $visibility enum Name { $($code),* }
+
+        $(
+            #[allow(clippy::needless_pass_by_value, reason = "callers pass values and references")]
+            $visibility fn $code($($parameter: $crate::codes!(@type $role)),*) -> $crate::fault::Coded {
+                $crate::fault::Coded {
+                    code: &ALL[Name::$code as usize],
+                    arguments: vec![$(($crate::fault::Role::$role, $parameter.to_string())),*],
+                }
+            }
+        )*
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    crate::codes! {
+        pub(super)
+        sample(host: Id, error: Text, network: Word) in "kernel": "{host} fails: {error}", "run: rm {network}";
+    }
+
+    #[test]
+    fn arguments_stay_text_and_get_names_except_in_commands() {
+        let cause = sample("a1", "a1 says {network}\n", "a1; reboot");
+        let named = |text: &str| text.replace("a1", "\"web");
+        let written = [cause.code.text, cause.code.remedy].map(|it| cause.write(it, &named));
+        let expected = [
+            r#""\"web" fails: "web says {network}\u{a}"#,
+            "run: rm 'a1; reboot'",
+        ];
+        assert_eq!(written, expected);
+    }
+}

@@ -1,0 +1,167 @@
+//! The codes of the faults of containers, their networks and their engines.
+
+/// Remedy of a fault whose text has the cause.
+pub const RETRIED: &str = "remove the cause; the agent tries again";
+
+const RETRIED_OR_RESTART: &str = "the agent tries again; if this lasts, restart the container";
+const EVERYWHERE: &str =
+    "to change a network, remove its containers and the network on all hosts first";
+const RECREATE: &str = "remove its containers on this host, and create them again";
+const RESTART: &str = "run `{engine} restart {target}`";
+
+crate::codes! {
+    pub
+    other(text: Text, remedy: Command) in "endpoint" after 1: "{text}", "{remedy}";
+
+    // The start of the controller and of engines.
+    controller_failed(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", "restart the agent";
+    addresses_unavailable(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", RETRIED;
+    driver_missing(network: Text, error: Text) in "definition" after 1:
+        "network {network} has no driver: {error}", "start its plugin";
+    docker_socket_unavailable(socket: Text, error: Text) in "endpoint" after 1:
+        "Docker cannot use the networks of the cluster: {socket}: {error}", RETRIED;
+    podman_cannot_inspect(container: Word, error: Text) in "endpoint" after 1:
+        "podman cannot inspect container {container}, so its names and health are not followed: {error}",
+        "if Podman has refused to connect it to a network, run `podman network disconnect NETWORK {container}`; else restart it";
+
+    // The controller.
+    controller_left() in "endpoint" after 1:
+        "this host cannot attach containers: its node has left the cluster or its own network, which had its state",
+        "run: networkdb down && networkdb up";
+    network_broken(network: Text, error: Text) in "definition" after 1:
+        "network {network} does not work on this host: {error}", RETRIED;
+    bridge_hides_route(network: Word, subnet: Net, route: Net) in "definition" after 1:
+        "network {network} of this host has the subnet {subnet}, which overlaps the route to {route}",
+        "remove its containers, then run: networkdb network rm {network}";
+    attached_not_connected(container: Word, network: Word, error: Text) in "endpoint" after 1:
+        "container {container} is not connected to network {network}: {error}",
+        "if this lasts, attach it again after you run: networkdb detach --network {network} {container}";
+    container_not_connected(container: Text, network: Text, error: Text) in "endpoint" after 1:
+        "container {container} is not connected to network {network}: {error}",
+        "if this lasts, restart the container, or create it again if it has a fixed address";
+    container_mtu(container: Text, mtu: Number, error: Text) in "endpoint" after 1:
+        "container {container} does not get the MTU {mtu}: {error}", "restart the container";
+    names_unavailable(container: Text, error: Text) in "endpoint" after 1:
+        "container {container} does not find others by name: {error}", RETRIED_OR_RESTART;
+    names_unreliable(container: Text, error: Text) in "endpoint" after 1:
+        "container {container} may not find others by name: {error}", RETRIED_OR_RESTART;
+    names_unordered(container: Text, error: Text) in "endpoint" after 1:
+        "container {container} does not know the order of its networks: {error}", RETRIED_OR_RESTART;
+    names_outdated(network: Text, error: Text) in "definition" after 1:
+        "network {network}: the name server does not get new names: {error}",
+        "check the memory and the open files of the agent";
+    wireguard_claimed(claimant: Text, holder: Text, address: Ip) in "endpoint" after 10:
+        "host {claimant} claims the WireGuard address or key of {holder} at {address}, so this host exchanges no encrypted traffic with it",
+        "give each host a tunnel address of its own, or remove the one that is not yours or no longer exists: networkdb key rotate --remove HOST";
+
+    // Services.
+    backend_not_announced(container: Text, error: Text) in "service" after 1:
+        "container {container} is not in its service: {error}", RETRIED;
+    backend_not_prepared(container: Text, error: Text) in "endpoint" after 1:
+        "container {container} is not in its service: {error}", RETRIED_OR_RESTART;
+    labels_invalid(container: Text, errors: Text) in "service" after 1:
+        "container {container}: {errors}", "correct its labels, and create it again";
+    labels_not_applied(service: Text, error: Text) in "service" after 1:
+        "service {service} does not follow the labels of its containers: {error}", RETRIED;
+    label_port_taken(service: Text, network: Text, container: Text, port: Text, owner: Text, owner_network: Text)
+        in "service" after 1:
+        "service {service} of network {network} lacks a port of container {container}: port {port} belongs to service {owner} of network {owner_network}",
+        "correct its label networkdb.publish, or remove the other service";
+    label_ports_differ(service: Word, network: Word, container: Text, ports: Command, others: Text) in "service" after 1:
+        "service {service} of network {network} lacks a port of container {container}: its label asks for {ports}, {others}",
+        "correct the labels, or run: networkdb service update --network {network} --publish-add {ports} {service}";
+    service_port_taken(service: Word, network: Word, port: Command, owner: Text, owner_network: Text) in "service" after 1:
+        "service {service} of network {network} lacks a port: port {port} belongs to service {owner} of network {owner_network}",
+        "run: networkdb service update --network {network} --publish-rm {port} {service}";
+    ports_not_followed(network: Text, error: Text) in "service" after 1:
+        "this host does not follow the published ports of network {network}: {error}", RETRIED;
+    ports_on_old_hosts(services: Text, hosts: Text) in "service" after 1:
+        "the ports of service {services} are closed on hosts with an older version: {hosts}",
+        "upgrade networkdb on those hosts";
+
+    // The networks of an engine.
+    engine_silent(engine: Word, error: Text) in "endpoint" after 1:
+        "{engine} does not list its networks and containers: {error}", "check `{engine} ps`";
+    engine_network_missing(network: Text, engine: Word, error: Text, ours: Word) in "definition" after 1:
+        "network {network} is missing in {engine}: {error}", "remove the cause, or run `networkdb network rm {ours}`";
+    engine_needs_ipv4(network: Text, engine: Word) in "definition" after 1:
+        "network {network} is missing in {engine}: it has no IPv4 subnet",
+        "create it with an IPv4 subnet, too, or run `networkdb engine remove` if {engine} needs no networks";
+    engine_network_reserved(network: Text, engine: Word, reason: Text, ours: Word) in "definition" after 1:
+        "network {network} is missing in {engine}: {reason}",
+        "run `networkdb network rm {ours}`, and create it with another name";
+    engine_network_taken(network: Text, engine: Word, reason: Text, ours: Word, other: Word) in "definition" after 1:
+        "network {network} is missing in {engine}: {reason}",
+        "run `{engine} network rm {other}` on this host, or `networkdb network rm {ours}`";
+    engine_gateway_overlaps(network: Text, subnet: Net, theirs: Net, other: Word, engine: Word) in "definition" after 1:
+        "containers cannot start in network {network}: its subnet {subnet} overlaps {theirs} of {other}",
+        "stop the containers in {other}, and run `{engine} network rm {other}`; it returns with another subnet";
+    engine_network_not_encrypted(network: Text, engine: Word, ours: Word) in "definition" after 1:
+        "network {network} is encrypted in {engine}, but not in the cluster",
+        "run: networkdb network update {ours} --encrypted";
+    engine_network_differs(network: Text, setting: Text, engine: Word) in "definition" after 1:
+        "network {network} has {setting} in {engine} than in the cluster", EVERYWHERE;
+    engine_option_unsupported(network: Text, reason: Text) in "definition" after 1:
+        "network {network}: {reason}", EVERYWHERE;
+    engine_network_not_internal(network: Text, engine: Word) in "definition" after 1:
+        "network {network} is internal, but its containers in {engine} reach the outside", RECREATE;
+    engine_network_returned(network: Text) in "definition" after 1:
+        "network {network} was removed here while other hosts used it, so it has returned with its old settings",
+        "nothing if its settings are unchanged: this ends after 10 minutes; to change a network, remove its containers and the network on all hosts first";
+    engine_network_twice(network: Text, engine: Word) in "definition" after 1:
+        "network {network} exists twice in {engine}", RECREATE;
+    engine_network_invalid(network: Id, engine: Word, reason: Text, target: Word) in "definition" after 1:
+        "the cluster cannot have network {network} of {engine}: {reason}", "run `{engine} network rm {target}`";
+    engine_network_undefined(network: Text, engine: Word, error: Text, target: Word) in "definition" after 1:
+        "network {network} of {engine} is missing in the cluster: {error}",
+        "remove the cause, or run `{engine} network rm {target}`";
+    engine_network_not_removed(network: Id, engine: Word, error: Text) in "definition" after 1:
+        "network {network} cannot be removed from {engine}: {error}", RETRIED;
+    network_not_removed(network: Text, error: Text) in "definition" after 1:
+        "network {network} cannot be removed from the cluster: {error}", RETRIED;
+    network_not_updated(network: Text, error: Text) in "definition" after 1:
+        "the state of network {network} cannot be updated: {error}", RETRIED;
+
+    // The containers of an engine.
+    container_not_reclaimed(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
+        "container {container} is not connected: {error}", RESTART;
+    container_without_names(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
+        "container {container} is not found by its names: {error}", RESTART;
+    container_unusable(container: Text, address: Ip, network: Text, reason: Text, engine: Word, target: Word)
+        in "endpoint" after 1:
+        "container {container} at {address} does not work in network {network}: {reason}", RESTART;
+    container_without_gateway(container: Text, engine: Word, network: Text, target: Word) in "endpoint" after 1:
+        "container {container} does not reach the outside and publishes no ports: {engine} uses the gateway of the internal network {network}",
+        "run `{engine} network connect bridge {target}`, or upgrade to Docker 25";
+    container_not_started(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
+        "container {container} has a restart policy, but does not start: {error}",
+        "remove the cause, or run `{engine} rm {target}`";
+    container_lost_network(container: Text, network: Text, error: Text) in "endpoint" after 1:
+        "the stopped container {container} has lost network {network}: {error}", "create the container again";
+    address_not_freed(container: Text, error: Text) in "endpoint" after 1:
+        "the address of the ended container {container} is not free: {error}", RETRIED;
+
+    // Swarm.
+    swarm_role_unknown(engine: Word, error: Text) in "endpoint" after 1:
+        "{engine} does not say whether it is in a swarm: {error}", "check `{engine} info`";
+    swarm_manager_without_plugin(manager: Text) in "endpoint" after 1:
+        "the manager {manager} of swarm lacks our plugin: while it leads, no task starts on networks of the cluster",
+        "add that host to the cluster, or run `networkdb status` there";
+    swarm_plugin_missing(engine: Word, error: Text) in "endpoint" after 1:
+        "tasks of swarm cannot use the networks of the cluster, because {engine} lacks our plugin: {error}", RETRIED;
+    swarm_plugin_not_removed(engine: Word, error: Text) in "endpoint" after 1:
+        "our plugin for swarm cannot be removed from {engine}: {error}", RETRIED;
+    swarm_network_missing(network: Text, error: Text) in "definition" after 1:
+        "network {network} is missing in swarm: {error}", RETRIED;
+    swarm_network_not_created(network: Text, error: Text) in "definition" after 1:
+        "network {network} for swarm is missing on this host: {error}", RETRIED;
+    swarm_name_taken(network: Text, engine: Word, other: Word) in "definition" after 1:
+        "network {network} for swarm is missing on this host: {engine} has another network with that name",
+        "run `{engine} network rm {other}` on this host";
+    swarm_name_in_use(network: Text, local: Text) in "definition" after 1:
+        "network {network} for swarm is missing on this host: containers use an earlier, local network with that name",
+        "create these containers again, in network {local}";
+    swarm_without_manager(network: Text) in "definition" after 1:
+        "network {network} for swarm is missing on this host: no manager has created it",
+        "add the managers to the cluster, or run `networkdb status` there";
+}
