@@ -70,7 +70,7 @@ struct Agent {
     data_path: Option<RunningDataPath>,
     monitor: Monitor,
     /// The parts that run as tasks. They end with the node.
-    parts: JoinSet<()>,
+    running: JoinSet<()>,
 }
 
 /// Why an agent has ended.
@@ -131,7 +131,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let loaded = loading.end();
     data_path.iter().for_each(|path| path.follow(&known));
     let (started, receiver) = watch::channel(Started::default());
-    let host = Parts {
+    let parts = Parts {
         db: db.clone(),
         keys: Keys::new(&db, &known, settings.key_file),
         definitions: known,
@@ -142,34 +142,34 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     };
     let for_containers = |it: &mut RunningDataPath| (it.parts.path.clone(), it.take_shim());
     let path = data_path.as_mut().map(for_containers);
-    let (mut parts, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
+    let (mut running, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
     let joining = (join.clone(), settings.networks, attached);
-    let serving = join_and_serve(host.clone(), joining, path, started);
-    parts.spawn(named("start", serving));
-    parts.spawn(named("firewall", firewall::run(host.clone())));
-    let encryption = encryption::run(host.clone(), settings.encrypted);
-    parts.spawn(named("encryption", encryption));
+    let serving = join_and_serve(parts.clone(), joining, path, started);
+    running.spawn(named("start", serving));
+    running.spawn(named("firewall", firewall::run(parts.clone())));
+    let encryption = encryption::run(parts.clone(), settings.encrypted);
+    running.spawn(named("encryption", encryption));
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
-    let monitor = Monitor::start(&host, join, address.state());
-    let rpc = Rpc::new(&host, &monitor);
-    parts.spawn(named("host-requests", rpc.clone().serve()));
-    let extras = routes::all(&info, &monitor, &host, &Survey::new(&rpc));
+    let monitor = Monitor::start(&parts, join, address.state());
+    let rpc = Rpc::new(&parts, &monitor);
+    running.spawn(named("host-requests", rpc.clone().serve()));
+    let extras = routes::all(&info, &monitor, &parts, &Survey::new(&rpc));
     let has_data_path = data_path.is_some();
     let diagnostics = DiagnosticServer::start(db.clone(), extras, has_data_path, socket, server);
     let mut agent = Agent {
         diagnostics,
         data_path,
         monitor,
-        parts,
+        running,
         db,
         log,
         info,
-        keys: host.keys.clone(),
+        keys: parts.keys.clone(),
     };
     // The servers have built and dropped their OpenAPI documents.
     diagnostic::release_memory();
-    loaded.report(host.ready());
+    loaded.report(parts.ready());
     agent.serve(flags, &mut signals, address).await
 }
 
@@ -264,7 +264,7 @@ impl Agent {
 
     async fn stop_data_path(&mut self) {
         self.monitor.stop();
-        self.parts.abort_all();
+        self.running.abort_all();
         if let Some(path) = self.data_path.take() {
             path.stop().await;
         }
@@ -300,37 +300,37 @@ fn name_flags(error: StartError) -> anyhow::Error {
 
 /// Joins the cluster through `members`, attaches to `networks`, and runs the parts that need the other hosts.
 async fn join_and_serve(
-    host: Parts,
+    parts: Parts,
     (members, networks, attached): (Vec<String>, Vec<NetworkId>, oneshot::Sender<()>),
     path: Option<(DataPath, Option<HeldByShim>)>,
     started: watch::Sender<Started>,
 ) {
-    let mut joined = tasks::spawn("join", report_join(host.db.clone(), members));
+    let mut joined = tasks::spawn("join", report_join(parts.db.clone(), members));
     // Attach even if no member has responded yet; joining continues in the background.
     drop(timeout(JOIN_WAIT, &mut joined).await);
     let attach = async {
-        attach(host.db.clone(), networks).await;
+        attach(parts.db.clone(), networks).await;
         drop(attached);
     };
     let serve = async {
-        if let Err(error) = serve_containers(&host, path, &started).await {
+        if let Err(error) = serve_containers(&parts, path, &started).await {
             report_start(
-                &host.definitions,
+                &parts.definitions,
                 Some(codes::controller_failed(format!("{error:#}"))),
             );
         }
     };
-    let definitions = named("definitions", host.definitions.clone().maintain());
+    let definitions = named("definitions", parts.definitions.clone().maintain());
     tokio::join!(definitions, serve, attach);
 }
 
 /// Starts addresses, controller and engines, and runs the engines.
 async fn serve_containers(
-    host: &Parts,
+    parts: &Parts,
     path: Option<(DataPath, Option<HeldByShim>)>,
     started: &watch::Sender<Started>,
 ) -> Result<()> {
-    let (db, definitions) = (&host.db, &host.definitions);
+    let (db, definitions) = (&parts.db, &parts.definitions);
     let addresses = loop {
         match Addresses::start(db).await {
             Ok(addresses) => break addresses,
@@ -363,11 +363,11 @@ async fn serve_containers(
     let services = controller.follow_cluster(definitions, balances);
     let docker = of_docker.map(|(shim, held)| {
         (
-            Docker::new(&controller, definitions, shim, host.socket.clone()),
+            Docker::new(&controller, definitions, shim, parts.socket.clone()),
             held,
         )
     });
-    let plugged = Plugged::new(&controller, definitions, host.socket.as_deref());
+    let plugged = Plugged::new(&controller, definitions, parts.socket.as_deref());
     started.send_modify(|it| {
         it.plugged = Some(plugged.clone());
         it.controller = Some(controller.clone());
