@@ -2,8 +2,8 @@
 //!
 //! A file has at most 600 lines before its tests, `engine/mod.rs` at most 500. Reminders in the code name their issue.
 //! `networkdb/src/engine` does not name the I/O layer below it, only one folder names `foca`, and only files in
-//! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. The modules in some directories import each other
-//! without a cycle, see [`cycles`]. Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
+//! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. The tasks of the agent have an owner. The modules
+//! in some directories import each other without a cycle, see [`cycles`]. Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
 //!
 //! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`]. `cargo xtask released`: see [`released`].
 
@@ -55,6 +55,18 @@ const NETLINK: [&str; 3] = [
 
 /// Paths that may name the netlink libraries.
 const NETLINK_PATHS: [&str; 2] = ["overlay-sync/src/kernel/", "diagnostic/src/socket_owner.rs"];
+
+/// Calls that start a task whose panic no one learns of.
+const UNOWNED: [&str; 3] = ["tokio::spawn", "thread::spawn", "thread::Builder"];
+
+/// Directories whose tasks must have an owner, and the paths in them that do not run in the agent, or not for long.
+const OWNED: [&str; 2] = ["agent/src/", "libnetwork/src/"];
+const NOT_OWNED: [&str; 4] = [
+    "agent/src/commands/",
+    "agent/src/engines/docker/plugin.rs",
+    "agent/src/process/systemd.rs",
+    "libnetwork/src/dns/",
+];
 
 /// Directories whose top-level modules must import each other without a cycle.
 const ACYCLIC: [&str; 1] = ["agent/src"];
@@ -170,6 +182,7 @@ fn check(name: &str, text: &str) -> Vec<String> {
             format!("{lines} lines before the tests, the limit is {limit}"),
         );
     }
+    let is_below = |paths: &[&str]| paths.iter().any(|path| name.starts_with(path));
     let in_engine = name.starts_with("networkdb/src/engine/");
     let in_source = name.starts_with("networkdb/") && name.contains("/src/");
     let part = name.strip_prefix("networkdb/src/engine/");
@@ -206,8 +219,14 @@ fn check(name: &str, text: &str) -> Vec<String> {
                 format!("only {} may name foca", FOCA_FILES.join(" and ")),
             );
         }
-        let may_name_netlink = NETLINK_PATHS.iter().any(|path| name.starts_with(path));
-        if !may_name_netlink && NETLINK.iter().any(|word| names(code, word)) {
+        if is_below(&OWNED)
+            && !is_below(&NOT_OWNED)
+            && !in_tests
+            && UNOWNED.iter().any(|it| names(code, it))
+        {
+            find(number, "start tasks with networkdb::internal::tasks".into());
+        }
+        if !is_below(&NETLINK_PATHS) && NETLINK.iter().any(|word| names(code, word)) {
             let paths = NETLINK_PATHS.join(" and ");
             find(number, format!("only {paths} may name netlink"));
         }
@@ -341,5 +360,12 @@ mod tests {
         let findings = tidy(root.path(), &[]).unwrap();
         assert_eq!(findings.len(), 2);
         assert!(findings[0].starts_with("nested/two/src/lib.rs:1: "));
+    }
+
+    #[test]
+    fn task_of_the_agent_needs_an_owner() {
+        let text = "tokio::spawn(run());\n";
+        assert_eq!(check("agent/src/shim.rs", text).len(), 1);
+        assert!(check("agent/src/commands/demo.rs", text).is_empty());
     }
 }

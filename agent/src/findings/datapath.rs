@@ -144,7 +144,7 @@ fn network(report: &NetworkReport, path: &DataPathFacts, causes: &mut Vec<Cause>
     if let Some(error) = report.syncs.as_ref().and_then(|it| it.last_error.as_ref()) {
         add("error", codes::change_refused(id, error));
     }
-    if path.meddled.contains(id) {
+    if path.changed_externally.contains(id) {
         add("drift", codes::changed_externally(id));
     }
     for fault in &report.faults {

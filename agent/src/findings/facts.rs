@@ -53,7 +53,7 @@ const DATA_PATH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of seconds in the last half minute in which another program has changed the kernel state. Single acts are repaired
 /// and forgotten.
-const MEDDLED: usize = 10;
+const EXTERNAL_CHANGES: usize = 10;
 
 /// Number of comparisons with the kernel before a difference counts, and the pause between them. It is longer than a change
 /// takes to reach the kernel.
@@ -109,7 +109,7 @@ pub(super) struct DataPathFacts {
     /// Networks with a namespace on this host, but without a data path.
     pub(super) leftovers: BTreeSet<NetworkId>,
     /// Networks whose kernel state another program keeps changing.
-    pub(super) meddled: BTreeSet<String>,
+    pub(super) changed_externally: BTreeSet<String>,
     pub(super) differences: Vec<Difference>,
     /// The tunnel address, if this host has tunnels and keeps receiving UDP packets with wrong checksums.
     pub(super) wrong_checksums: Option<IpAddr>,
@@ -238,8 +238,8 @@ impl Reader {
     }
 
     /// Returns true if no counter of faults has grown lately.
-    pub(super) fn is_calm(&self) -> bool {
-        self.history.is_calm()
+    pub(super) fn is_idle(&self) -> bool {
+        self.history.is_idle()
     }
 
     /// Reads the facts. With `is_full`, also makes the checks that take long.
@@ -406,13 +406,13 @@ impl Reader {
             }
             self.leftovers_due = next_check_by(start, LEFTOVERS_FACTOR);
         }
-        facts.meddled.clear();
+        facts.changed_externally.clear();
         for report in &facts.networks {
             let drift = &report.counts.drift;
             let count = drift.fdb + drift.neighbours + drift.devices + drift.learned;
             let name = format!("drift of {}", report.network);
-            if self.history.growths(name, count, start) >= MEDDLED {
-                facts.meddled.insert(report.network.clone());
+            if self.history.growths(name, count, start) >= EXTERNAL_CHANGES {
+                facts.changed_externally.insert(report.network.clone());
             }
         }
         let mut tunnels = facts

@@ -38,7 +38,7 @@ impl History {
     }
 
     /// Returns true if no counter had grown lately when it was last seen.
-    pub(super) fn is_calm(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.counters.values().all(|it| it.grown.is_empty())
     }
 }

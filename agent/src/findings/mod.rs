@@ -154,8 +154,8 @@ impl Watcher {
             Some(host) => directory.rename(text, |key| host.endpoint_name(key)),
             None => text.to_owned(),
         };
-        let is_calm = causes.is_empty() && self.reader.is_calm() && !facts.others().any(is_silent);
-        let networks = facts.data_path.as_ref().filter(|_| is_calm);
+        let is_idle = causes.is_empty() && self.reader.is_idle() && !facts.others().any(is_silent);
+        let networks = facts.data_path.as_ref().filter(|_| is_idle);
         self.pause = PERIOD * calm_factor(networks.map_or(0, |it| it.networks.len()));
         for change in self.tracker.update(causes, now(), &named) {
             match change {
