@@ -58,6 +58,12 @@ impl Known {
         }
     }
 
+    /// Returns the ports that no other service has.
+    fn free(&self, key: &str, ports: &[PortConfig]) -> Vec<PortConfig> {
+        let free = ports.iter().filter(|it| self.rival(key, it).is_none());
+        free.cloned().collect()
+    }
+
     /// Returns the other service that has a port.
     fn rival(&self, key: &str, port: &PortConfig) -> Option<&ServiceDefinition> {
         let owner = self.owners.get(&host_port(port))?;
@@ -136,8 +142,8 @@ impl Plan {
                 of,
             ));
         }
-        let mut wanted = labels.ports.clone();
-        wanted.retain(|port| known.rival(&key, port).is_none());
+        let free = |ports: &[PortConfig]| known.free(&key, ports);
+        let wanted = free(&labels.ports);
         let Some(service) = known.by_key.get(&key) else {
             let settings = ServiceSettings {
                 aliases: labels.aliases.clone(),
@@ -149,11 +155,22 @@ impl Plan {
         };
         let (held, is_from_labels) = (numbers(&service.ports), service.options().is_from_labels);
         let records = census.get(&endpoint.network).and_then(|it| it.get(&key));
+        // Only containers with a record have a say. Otherwise two of them would change the ports back and forth for ever.
+        let has_record = |records: &&Vec<Vec<PortConfig>>| {
+            records
+                .iter()
+                .any(|it| numbers(it) == numbers(&labels.ports))
+        };
+        let asks_for_held =
+            |ports: &Vec<PortConfig>| numbers(ports) == held || numbers(&free(ports)) == held;
         // The ports follow the labels as soon as no container asks for the old ones.
-        let is_outdated = records.is_some_and(|records| match wanted.is_empty() {
-            true => records.iter().all(Vec::is_empty),
-            false => held.is_empty() || records.iter().all(|ports| numbers(ports) != held),
-        });
+        let is_outdated =
+            records
+                .filter(has_record)
+                .is_some_and(|records| match wanted.is_empty() {
+                    true => records.iter().all(Vec::is_empty),
+                    false => held.is_empty() || !records.iter().any(asks_for_held),
+                });
         if is_from_labels && is_outdated && numbers(&wanted) != held {
             self.steps.entry(key).or_insert(Step::SetPorts(wanted));
         } else if !numbers(&wanted).is_subset(&held) {

@@ -80,7 +80,16 @@ pub(super) fn check_services(run: &Run, all: &[Connection<'_>]) -> Result<usize,
         };
         let (key, members) = (service.key(), all.iter().filter(|it| it.is_in(service)));
         if members.clone().chain(broken()).next().is_none() {
-            return Err(format!("C8: {key} has no containers"));
+            let records = |it: &Connection<'_>| {
+                it.host
+                    .definitions()?
+                    .service_records(&service.network)?
+                    .remove(&key)
+            };
+            return Err(format!(
+                "C8: {key} has no containers; records: {:?}",
+                all.iter().find_map(records)
+            ));
         }
         let has_ports = !service.ports.is_empty();
         let mut unrouted = members

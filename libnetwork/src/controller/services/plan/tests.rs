@@ -108,3 +108,16 @@ fn port_of_two_services_stays_with_one() {
     let expected = "service api of network app lacks a port: port 80/tcp belongs to service web of network app";
     assert_eq!(planned(&both, &[], None).1, expected);
 }
+
+#[test]
+fn ports_do_not_change_back_and_forth() {
+    let (step, _) = planned(&[service("web", "", true)], &[member("81:1")], Some(&[""]));
+    assert_eq!(step, None, "the container has no record");
+    let services = [service("web", "80:1", true), service("db", "90:1", false)];
+    let (step, _) = planned(
+        &services,
+        &[member("81:1,90:1")],
+        Some(&["80:1,90:1", "81:1,90:1"]),
+    );
+    assert_eq!(step, None, "another container has got all its free ports");
+}
