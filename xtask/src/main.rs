@@ -2,7 +2,8 @@
 //!
 //! A file has at most 600 lines before its tests, `engine/mod.rs` at most 500. Reminders in the code name their issue.
 //! `networkdb/src/engine` does not name the I/O layer below it, only one folder names `foca`, and only files in
-//! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
+//! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. The modules in some directories import each other
+//! without a cycle, see [`cycles`]. Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
 //!
 //! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`]. `cargo xtask released`: see [`released`].
 
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 mod api;
+mod cycles;
 mod dist;
 #[expect(
     clippy::wildcard_enum_match_arm,
@@ -53,6 +55,9 @@ const NETLINK: [&str; 3] = [
 
 /// Paths that may name the netlink libraries.
 const NETLINK_PATHS: [&str; 2] = ["overlay-sync/src/kernel/", "diagnostic/src/socket_owner.rs"];
+
+/// Directories whose top-level modules must import each other without a cycle.
+const ACYCLIC: [&str; 0] = [];
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args().skip(1).collect();
@@ -98,7 +103,7 @@ fn print_api() -> ExitCode {
 /// Prints what [`tidy`] finds.
 fn print_findings() -> ExitCode {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    match tidy(&root) {
+    match tidy(&root, &ACYCLIC) {
         Ok(findings) if findings.is_empty() => finish(0, "tidy: clean"),
         Ok(findings) => finish(1, &findings.join("\n")),
         Err(error) => finish(1, &format!("tidy: {error}")),
@@ -113,8 +118,8 @@ fn finish(code: u8, text: &str) -> ExitCode {
     }
 }
 
-/// Checks every Rust file of the workspace, sorted by path.
-fn tidy(root: &Path) -> io::Result<Vec<String>> {
+/// Checks every Rust file of the workspace, sorted by path, and then the imports in the `acyclic` directories.
+fn tidy(root: &Path, acyclic: &[&str]) -> io::Result<Vec<String>> {
     let mut files = Vec::new();
     collect(root, &mut files)?;
     files.sort();
@@ -123,6 +128,9 @@ fn tidy(root: &Path) -> io::Result<Vec<String>> {
         let text = fs::read_to_string(&file)?;
         let name = file.strip_prefix(root).unwrap_or(&file);
         findings.extend(check(&name.to_string_lossy(), &text));
+    }
+    for dir in acyclic {
+        findings.extend(cycles::check(root, dir)?);
     }
     Ok(findings)
 }
@@ -330,7 +338,7 @@ mod tests {
             fs::create_dir_all(&source).unwrap();
             fs::write(source.join("lib.rs"), concat!("// TO", "DO")).unwrap();
         }
-        let findings = tidy(root.path()).unwrap();
+        let findings = tidy(root.path(), &[]).unwrap();
         assert_eq!(findings.len(), 2);
         assert!(findings[0].starts_with("nested/two/src/lib.rs:1: "));
     }
