@@ -57,7 +57,7 @@ const NETLINK: [&str; 3] = [
 const NETLINK_PATHS: [&str; 2] = ["overlay-sync/src/kernel/", "diagnostic/src/socket_owner.rs"];
 
 /// Directories whose top-level modules must import each other without a cycle.
-const ACYCLIC: [&str; 0] = [];
+const ACYCLIC: [&str; 1] = ["overlay-sync/src/kernel"];
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args().skip(1).collect();

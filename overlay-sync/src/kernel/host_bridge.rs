@@ -2,119 +2,23 @@
 //!
 //! Their rules are in [`firewall`].
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 
-use super::container::Namespace;
+use super::KernelError;
+use super::containers::namespace::Namespace;
 use super::firewall::{self, flows, forwarding, host};
-use super::links::{self, Link};
-use super::netlink::kernel_error;
-use super::relay::Relay;
-use super::reserved::ReservedPort;
-use super::socket::{Request, RequestError, Socket};
-use super::{KernelError, addresses, netns};
+use super::sys::links::{self, Link};
+use super::sys::socket::{Request, RequestError, Socket, kernel_error};
+use super::sys::{addresses, netns};
 use crate::mac::Mac;
-use crate::record::Protocol;
+
+pub use super::firewall::bridge::HostBridge;
+pub use super::host::ports::{ForwardedPort, PortReservation, free_port, is_free_port};
 
 /// Is 1 if the rules for IPv4 also apply to packets from port to port of a bridge.
 const BRIDGE_FILTER: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
-
-/// A bridge of the host.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub struct HostBridge {
-    /// Its name.
-    pub name: String,
-    /// Its addresses, which containers use as their gateways.
-    pub gateways: Vec<IpNet>,
-    /// Containers reach nothing outside of the network.
-    pub is_internal: bool,
-    /// Containers do not reach each other, except through published ports.
-    pub is_isolating: bool,
-    /// Ports of the host that are forwarded to containers.
-    pub ports: BTreeSet<ForwardedPort>,
-}
-
-/// Port of the host that is forwarded to a container.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub struct ForwardedPort {
-    /// Transport protocol.
-    pub protocol: Protocol,
-    /// Address of the host; `None` for all.
-    pub host_ip: Option<IpAddr>,
-    /// Port of the host.
-    pub host_port: u16,
-    /// Address and port of the container.
-    pub to: SocketAddr,
-}
-
-/// Keeps other programs from using a port of the host while it is forwarded.
-#[derive(Debug)]
-pub struct PortReservation {
-    _reserved: Option<ReservedPort>,
-    _relay: Option<Relay>,
-}
-
-impl ForwardedPort {
-    /// Reserves the port in the namespace of this process. Fails if another program uses it.
-    pub fn reserve(&self) -> Result<PortReservation, KernelError> {
-        let addr = self.host_addr();
-        let reserved = match self.needs_relay() {
-            true => Relay::start(self.protocol, addr, self.to).map(|relay| (None, Some(relay))),
-            false => ReservedPort::new(self.protocol, addr).map(|port| (Some(port), None)),
-        };
-        let what = || format!("publish port {}/{}", self.host_port, self.protocol.name());
-        let (reserved, relay) = reserved.map_err(|error| kernel_error(what(), error))?;
-        Ok(PortReservation {
-            _reserved: reserved,
-            _relay: relay,
-        })
-    }
-
-    /// Leaves it to a container engine to reserve the port. Fails if only this process could pass its data on.
-    pub fn leave_unreserved(&self) -> Result<PortReservation, KernelError> {
-        if self.needs_relay() {
-            let what = format!("publish port {}", self.host_addr());
-            let reason = "no rule forwards it to the container; use an IPv4 address of the host";
-            return Err(kernel_error(what, RequestError::custom(reason)));
-        }
-        Ok(PortReservation {
-            _reserved: None,
-            _relay: None,
-        })
-    }
-
-    /// Returns true if no rule can forward the port, so that this process passes its data on.
-    pub(super) fn needs_relay(&self) -> bool {
-        let is_beyond_rules = |ip: IpAddr| ip.is_ipv6() && (self.to.is_ipv4() || ip.is_loopback());
-        self.host_ip.is_some_and(is_beyond_rules)
-    }
-
-    fn host_addr(&self) -> SocketAddr {
-        let any = match self.to {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        (self.host_ip.unwrap_or(any), self.host_port).into()
-    }
-}
-
-/// Returns a port that no program uses on an address of this host, or on any. The kernel chooses it from its ephemeral ports.
-pub fn free_port(protocol: Protocol, ip: Option<IpAddr>) -> Result<u16, KernelError> {
-    let ip = ip.filter(|ip| !ip.is_unspecified());
-    let addr = (ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0).into();
-    let port = ReservedPort::new(protocol, addr).and_then(|reserved| reserved.port());
-    port.map_err(|error| kernel_error("choose a port of this host".to_owned(), error))
-}
-
-/// Returns true if no program uses a port on an address of this host, or on any.
-#[must_use]
-pub fn is_free_port(protocol: Protocol, ip: Option<IpAddr>, port: u16) -> bool {
-    let addr = (ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port).into();
-    ReservedPort::new(protocol, addr).is_ok()
-}
 
 /// Deletes the tracked flows of earlier containers that had these addresses on a bridge of this host.
 pub fn forget_flows(addresses: &[IpNet]) -> Result<(), KernelError> {

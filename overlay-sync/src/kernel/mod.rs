@@ -3,46 +3,34 @@
 //! The rest of this crate works with these types; only the files in this folder name netlink. Each overlay network has
 //! its own network namespace, with a VXLAN device and a bridge for each segment. Objects that this program creates
 //! carry a mark, so objects of other programs can be recognised and left alone.
+//!
+//! Each module imports only those above it in this table. `cargo xtask tidy` rejects a cycle.
+//!
+//! | module | configures |
+//! |---|---|
+//! | `sys` | namespaces, links, addresses, routes and settings, by single requests |
+//! | `nft` | tables of nftables |
+//! | `host` | addresses, routes, ports and uplinks of this host |
+//! | `conntrack` | tracked connections |
+//! | `containers` | the namespaces of containers |
+//! | `firewall` | the rules and the forwarding of this host |
+//! | `host_bridge` | bridges of this host |
+//! | `wireguard` | the device that carries encrypted networks |
+//! | `overlay` | namespaces and devices of overlay networks |
+//! | `balancer` | services |
 
-mod addresses;
 pub mod balancer;
-pub mod check;
-pub mod container;
-mod devices;
-#[doc(hidden)]
-pub mod diagnosis;
+mod conntrack;
+mod containers;
 pub mod firewall;
-mod genl;
-mod gro;
-pub mod host_addresses;
+mod host;
 pub mod host_bridge;
-pub mod host_watch;
-mod interfaces;
-pub mod inventory;
-pub mod limits;
-mod links;
-pub mod lock;
 #[cfg(any(test, feature = "memory-kernel"))]
 pub mod memory;
-mod monitor;
-pub mod mounts;
-mod mtu;
-pub mod netlink;
-pub mod netns;
+mod nft;
 mod op;
-pub(crate) mod packet_socket;
-mod policy;
-pub mod queries;
-mod redirect;
-mod relay;
-mod reserved;
-#[doc(hidden)]
-pub mod routes;
-mod rows;
-mod rules;
-mod server;
-mod settings;
-mod socket;
+mod overlay;
+mod sys;
 #[doc(hidden)]
 pub mod wireguard;
 
@@ -56,8 +44,17 @@ use networkdb::NetworkId;
 
 use crate::mac::Mac;
 
-pub use links::bridge_name;
+#[doc(hidden)]
+pub use containers::diagnosis;
+pub use containers::{inventory, limits, namespace as container, queries};
+#[doc(hidden)]
+pub use host::routes;
+pub use host::{addresses as host_addresses, lock, watch as host_watch};
 pub use op::{Op, RowKey};
+pub(crate) use overlay::packet_socket;
+pub use overlay::{check, netlink};
+pub use sys::links::bridge_name;
+pub use sys::{mounts, netns};
 
 pub use crate::compat::Vni;
 #[expect(deprecated, reason = "paths of fdc4a37")]

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use networkdb::NetworkId;
 
-use super::super::addresses;
-use super::super::devices::OpenNamespace;
-use super::super::socket::RequestError;
+use crate::kernel::overlay::devices::OpenNamespace;
+use crate::kernel::sys::addresses;
+use crate::kernel::sys::socket::RequestError;
 use crate::service::plan::ServiceOp;
 use crate::vni::Vni;
 

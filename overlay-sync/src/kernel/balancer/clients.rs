@@ -10,13 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use super::super::devices::OpenNamespace;
-use super::super::firewall::table::{self, BRIDGE, Chain, INET, Table, header, set_of};
-use super::super::links::{self, bridge_name, vxlan_name};
-use super::super::netns;
-use super::super::policy::{self, Rule, Selector};
-use super::super::socket::RequestError;
-use super::{NAMESPACE_END, UPLINK_RANGES};
+use crate::kernel::host::uplink::{NAMESPACE_END, UPLINK_RANGES};
+use crate::kernel::nft::table::{self, BRIDGE, Chain, INET, Table, header, set_of};
+use crate::kernel::overlay::devices::OpenNamespace;
+use crate::kernel::sys::links::{self, bridge_name, vxlan_name};
+use crate::kernel::sys::netns;
+use crate::kernel::sys::policy::{self, Rule, Selector};
+use crate::kernel::sys::socket::RequestError;
 use crate::mac::Mac;
 use crate::service::ReturnPaths;
 

@@ -5,16 +5,13 @@
 
 mod bridge_addresses;
 mod clients;
-pub(super) mod conntrack;
 mod ipvs;
 #[cfg(any(test, feature = "memory-kernel"))]
 pub mod memory;
 pub(crate) mod mss;
-pub(super) mod nft;
 mod nftables;
 mod source_nat;
 mod uplink;
-mod uplink_number;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,16 +26,12 @@ use self::ipvs::Ipvs;
 use self::nftables::Nftables;
 use self::source_nat::SourceNat;
 use self::uplink::Uplinks;
-pub(in crate::kernel) use self::uplink::{
-    NAMESPACE_END, are_host_settings_right, list as list_uplinks,
-};
-pub(in crate::kernel) use self::uplink_number::{
-    PREFIX as UPLINK_PREFIX, RANGES as UPLINK_RANGES, UplinkNumber,
-};
-use super::devices::OpenNamespace;
-use super::netns::{self, NamespaceId, Namespaces};
-use super::socket::{RequestError, Socket};
-use super::{KernelError, OpFailure, rules};
+use super::host::uplink::UplinkNumber;
+use super::nft::{self, generation};
+use super::overlay::devices::OpenNamespace;
+use super::sys::netns::{self, NamespaceId, Namespaces};
+use super::sys::socket::{RequestError, Socket};
+use super::{KernelError, OpFailure};
 use crate::service::plan::ServiceOp;
 use crate::service::{BalancerConfig, Frontend, ReturnPaths, Target, VirtualService};
 
@@ -569,7 +562,7 @@ impl Balancer for KernelBalancer {
             Some(network) => self.in_use.get(network).map(|namespace| namespace.id),
             None => Some(self.host_id),
         };
-        namespace.is_some_and(|namespace| rules::is_own(namespace, generation))
+        namespace.is_some_and(|namespace| generation::is_own(namespace, generation))
     }
 
     fn has_unreported_change(&mut self, network: &NetworkId) -> Option<bool> {

@@ -9,9 +9,9 @@ use std::path::Path;
 
 use networkdb::NetworkId;
 
-use super::super::devices::OpenNamespace;
-use super::super::netns::Namespaces;
-use super::nft;
+use crate::kernel::nft;
+use crate::kernel::overlay::devices::OpenNamespace;
+use crate::kernel::sys::netns::Namespaces;
 
 /// Name of the table, of the family `bridge`.
 const TABLE: &str = "networkdb-mss";

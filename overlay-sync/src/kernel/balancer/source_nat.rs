@@ -12,10 +12,10 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::super::rules::ReadAt;
-use super::super::socket::RequestError;
-use super::uplink::NAMESPACE_END;
-use super::{UplinkNumber, nft};
+use crate::kernel::host::uplink::{NAMESPACE_END, UplinkNumber};
+use crate::kernel::nft;
+use crate::kernel::nft::generation::ReadAt;
+use crate::kernel::sys::socket::RequestError;
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, UPLINK};
 

@@ -1,7 +1,7 @@
 //! Connects the host to the namespaces of networks with published ports. A pair of links joins the host with each, and
 //! rules forward the ports through it. The ports are reserved on the host, so that no other program can listen on a port
 //! that it would never receive packets for.
-//! The rules are in [`firewall::ingress`](super::super::firewall::ingress).
+//! The rules are in [`firewall::ingress`](crate::kernel::firewall::ingress).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,23 +9,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
-use netlink_packet_route::link::InfoKind;
 use networkdb::NetworkId;
 use rustix::io::Errno;
 
-use super::super::devices::OpenNamespace;
-use super::super::firewall::forwarding;
-use super::super::firewall::host::OUTSIDE;
-use super::super::firewall::ingress::Ingress;
-use super::super::links::{self, Link};
-use super::super::reserved::ReservedPort;
-use super::super::socket::{RequestError, Socket};
-use super::super::{addresses, netns, settings};
-use super::UplinkNumber;
+use crate::kernel::firewall::host::OUTSIDE;
+use crate::kernel::firewall::ingress::{Ingress, are_host_settings_right, localnet};
+use crate::kernel::host::reserved::ReservedPort;
+use crate::kernel::host::uplink::{NAMESPACE_END, UplinkNumber, list_uplinks};
+use crate::kernel::overlay::devices::OpenNamespace;
+use crate::kernel::sys::links::{self, Link};
+use crate::kernel::sys::socket::{RequestError, Socket};
+use crate::kernel::sys::{addresses, netns};
 use crate::service::Published;
-
-/// Name of the link in the namespace.
-pub(in crate::kernel) const NAMESPACE_END: &str = "uplink";
 
 /// A network with its namespace.
 type Place<'a> = (&'a NetworkId, &'a mut OpenNamespace);
@@ -144,7 +139,7 @@ impl Uplinks {
             host.request(links::remove(link.index))?;
         }
         self.numbers.remove(network);
-        match list(host)?.is_empty() {
+        match list_uplinks(host)?.is_empty() {
             true => Ingress::remove(),
             false => Ingress::link_removed(),
         }
@@ -154,7 +149,7 @@ impl Uplinks {
     pub(super) fn clear_host(&mut self, host: &mut Socket) -> Result<(), RequestError> {
         self.reserved.clear();
         self.numbers.clear();
-        for link in list(host)? {
+        for link in list_uplinks(host)? {
             host.request(links::remove(link.index))?;
         }
         Ingress::remove()
@@ -173,7 +168,7 @@ impl Uplinks {
             // It has lost its addresses.
             namespace.socket.request(links::remove(link.index))?;
         }
-        let links = list(host)?;
+        let links = list_uplinks(host)?;
         let existing = links
             .iter()
             .filter_map(|it| UplinkNumber::of_name(&it.name));
@@ -192,13 +187,6 @@ impl Uplinks {
     fn has_v6(&self, number: UplinkNumber) -> bool {
         self.ports_of(number).any(|port| port.is_v6)
     }
-}
-
-/// Lists the uplinks of the host.
-pub(in crate::kernel) fn list(host: &mut Socket) -> Result<Vec<Link>, RequestError> {
-    let mut found = links::list(host, InfoKind::Veth)?;
-    found.retain(|link| UplinkNumber::of_name(&link.name).is_some());
-    Ok(found)
 }
 
 /// Returns the addresses of the host's end and of the other one. An IPv6 address makes the host forward IPv6.
@@ -239,18 +227,6 @@ fn find_end(socket: &mut Socket, name: &str, ips: &[IpAddr]) -> Result<Option<Li
         .filter(|ip| !held.iter().any(|(_, net)| net.addr() == **ip));
     let is_intact = missing.all(|ip| ip.is_ipv6() && !link.settings.has_ipv6);
     Ok(is_intact.then_some(link))
-}
-
-/// Returns the setting that lets packets of the host to its own 127.0.0.1 use a link.
-fn localnet(link: &str) -> String {
-    format!("ipv4/conf/{link}/route_localnet")
-}
-
-/// Returns false if an uplink exists and a setting of the host that it needs has another value.
-pub(in crate::kernel) fn are_host_settings_right(link: &str) -> bool {
-    let is_off = || forwarding::is_off(false) && settings::is_restorable("ipv4/ip_forward", "1");
-    let key = localnet(link);
-    !settings::exists(&key) || !(settings::is_restorable(&key, "1") || is_off())
 }
 
 /// Creates the link, or the missing parts of it. Returns true if it is new.

@@ -1,14 +1,33 @@
 //! The table of a bridge, `inet networkdb-BRIDGE`.
 
-use super::super::balancer::nft;
-use super::super::host_bridge::{ForwardedPort, HostBridge};
-use super::super::socket::RequestError;
-use super::table::{self, Chain, Table, header};
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+
 use super::{TABLE_PREFIX, flows, host};
+use crate::kernel::host::ports::ForwardedPort;
+use crate::kernel::nft;
+use crate::kernel::nft::table::{self, Chain, Table, header};
+use crate::kernel::sys::socket::RequestError;
 
 // Chains that have rules only in some bridges.
 const INTERNAL: &str = "internal";
 const PUBLISHED: &str = "prerouting";
+
+/// A bridge of the host.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct HostBridge {
+    /// Its name.
+    pub name: String,
+    /// Its addresses, which containers use as their gateways.
+    pub gateways: Vec<IpNet>,
+    /// Containers reach nothing outside of the network.
+    pub is_internal: bool,
+    /// Containers do not reach each other, except through published ports.
+    pub is_isolating: bool,
+    /// Ports of the host that are forwarded to containers.
+    pub ports: BTreeSet<ForwardedPort>,
+}
 
 /// Creates or replaces the rules of a bridge, unless they are complete. Tracked flows follow its published ports.
 pub(in crate::kernel) fn set(bridge: &HostBridge) -> Result<(), RequestError> {

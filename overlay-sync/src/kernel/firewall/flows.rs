@@ -7,10 +7,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::super::addresses;
-use super::super::balancer::conntrack::{self, Flow};
-use super::super::host_bridge::ForwardedPort;
-use super::super::socket::{RequestError, Socket};
+use crate::kernel::conntrack::{self, Flow};
+use crate::kernel::host::ports::ForwardedPort;
+use crate::kernel::sys::addresses;
+use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::record::Protocol;
 
 /// Published ports by protocol and port of the host.

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-use super::super::links::{self, Link};
-use super::super::netns;
-use super::super::socket::{RequestError, Socket};
 use super::host::OwnLink;
-use super::table::{self, Chain, Table};
+use crate::kernel::nft::table::{self, Chain, Table};
+use crate::kernel::sys::links::{self, Link};
+use crate::kernel::sys::netns;
+use crate::kernel::sys::socket::{RequestError, Socket};
 
 /// Value with which we turn forwarding on.
 const OURS: &str = "2";

@@ -6,10 +6,10 @@ use ipnet::IpNet;
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use parking_lot::Mutex;
 
-use super::super::balancer::{UplinkNumber, list_uplinks};
-use super::super::socket::{RequestError, Socket};
-use super::super::{addresses, links};
 use super::{bridge, forwarding, iptables};
+use crate::kernel::host::uplink::{UplinkNumber, list_uplinks};
+use crate::kernel::sys::socket::{RequestError, Socket};
+use crate::kernel::sys::{addresses, links};
 
 /// Addresses outside all networks (RFC 5737, RFC 3849), which the default route leads to.
 pub(in crate::kernel) const OUTSIDE: [IpAddr; 2] = [
@@ -30,7 +30,7 @@ pub(super) struct OwnLink {
     /// Its addresses, of the IP versions that it forwards.
     pub(super) subnets: Vec<IpNet>,
     pub(super) is_internal: bool,
-    pub(super) has_way_out: bool,
+    pub(super) has_outbound_path: bool,
     pub(super) has_ports: bool,
 }
 
@@ -65,7 +65,7 @@ pub(super) fn own_links(socket: &mut Socket) -> Result<Vec<OwnLink>, RequestErro
             name: link.name,
             subnets: subnets.collect(),
             is_internal,
-            has_way_out: !is_uplink,
+            has_outbound_path: !is_uplink,
             has_ports,
         });
     }

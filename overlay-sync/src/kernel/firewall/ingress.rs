@@ -5,10 +5,12 @@ use std::fmt::Write as _;
 
 use ipnet::IpNet;
 
-use super::super::balancer::{UPLINK_PREFIX, UPLINK_RANGES, UplinkNumber, nft};
-use super::super::host_bridge::ForwardedPort;
-use super::super::socket::RequestError;
-use super::{flows, host};
+use super::{flows, forwarding, host};
+use crate::kernel::host::ports::ForwardedPort;
+use crate::kernel::host::uplink::{UPLINK_PREFIX, UPLINK_RANGES, UplinkNumber};
+use crate::kernel::nft;
+use crate::kernel::sys::settings;
+use crate::kernel::sys::socket::RequestError;
 use crate::service::Published;
 
 const TABLE: &str = "networkdb-ingress";
@@ -200,4 +202,16 @@ fn follow(
     let targets = links.into_iter();
     let targets = targets.flat_map(|link| [false, true].map(|it| IpNet::from(link.inner(it))));
     flows::follow(&ports.collect::<Vec<_>>(), &targets.collect::<Vec<_>>())
+}
+
+/// Returns the setting that lets packets of the host to its own 127.0.0.1 use a link.
+pub(in crate::kernel) fn localnet(link: &str) -> String {
+    format!("ipv4/conf/{link}/route_localnet")
+}
+
+/// Returns false if an uplink exists and a setting of the host that it needs has another value.
+pub(in crate::kernel) fn are_host_settings_right(link: &str) -> bool {
+    let is_off = || forwarding::is_off(false) && settings::is_restorable("ipv4/ip_forward", "1");
+    let key = localnet(link);
+    !settings::exists(&key) || !(settings::is_restorable(&key, "1") || is_off())
 }

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 
 use tracing::warn;
 
-use super::super::balancer::UplinkNumber;
-use super::super::socket::RequestError;
 use super::host::OwnLink;
-use super::table;
+use crate::kernel::host::uplink::UplinkNumber;
+use crate::kernel::nft::table;
+use crate::kernel::sys::socket::RequestError;
 use crate::program;
 
 /// Our chain.

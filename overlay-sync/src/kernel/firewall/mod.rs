@@ -2,12 +2,12 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `bridge` | the table `networkdb-BRIDGE` of each bridge: isolation, the way out, published ports |
+//! | `bridge` | the table `networkdb-BRIDGE` of each bridge: isolation, outbound traffic, published ports |
 //! | `ingress` | the table `networkdb-ingress`: published ports of services |
 //! | `flows` | tracked flows, which follow the published ports of both |
 //! | `tunnels` | the table `networkdb-tunnels`: VXLAN only from members |
 //! | `source` | the table `networkdb-source`: WireGuard sends from the tunnel address |
-//! | `ways` | reads the links and routes that these two depend on |
+//! | `paths` | reads the links and routes that these two depend on |
 //! | `forwarding` | the settings that forward packets, and the table `networkdb-forwarding`, which keeps the host from routing for others |
 //! | `iptables` | the one chain in a table of another program: it overrules the policy that Docker sets |
 //! | `others` | reads the rules of other programs |
@@ -21,15 +21,14 @@ pub(super) mod forwarding;
 pub(super) mod host;
 pub(super) mod ingress;
 mod iptables;
-mod keeper;
 mod others;
+mod paths;
+mod reconciler;
 mod source;
-pub(super) mod table;
 mod tunnels;
-mod ways;
 
-pub use self::keeper::{Firewall, Members, clear};
 pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};
+pub use self::reconciler::{Firewall, Members, clear};
 pub use self::tunnels::Refused;
 pub(super) use self::tunnels::Tunnels;
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use super::super::socket::RequestError;
-use super::table::{self, Chain, Table, set_of};
+use crate::kernel::nft::table::{self, Chain, Table, set_of};
+use crate::kernel::sys::socket::RequestError;
 
 pub(super) const TABLE: &str = "networkdb-source";
 

@@ -13,11 +13,12 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::super::balancer::{UPLINK_PREFIX, nft};
-use super::super::socket::RequestError;
-use super::super::{ActualSegment, Op};
-use super::table::{self, Chain, Table, set_of};
-use super::ways::Ways;
+use super::paths::Paths;
+use crate::kernel::host::uplink::UPLINK_PREFIX;
+use crate::kernel::nft;
+use crate::kernel::nft::table::{self, Chain, Table, set_of};
+use crate::kernel::sys::socket::RequestError;
+use crate::kernel::{ActualSegment, Op};
 use crate::mac::Mac;
 use crate::vni::Vni;
 
@@ -72,7 +73,7 @@ pub(super) struct Filter {
     pub(super) encrypted: Vec<IpNet>,
     /// Tunnel address and port of WireGuard, if it carries a network.
     pub(super) wireguard: Option<SocketAddr>,
-    pub(super) ways: Ways,
+    pub(super) paths: Paths,
 }
 
 impl Tunnels {
@@ -230,15 +231,15 @@ impl Filter {
     }
 
     /// Reads the links and routes that the rules depend on.
-    pub(super) fn with_ways(mut self) -> Result<Self, RequestError> {
+    pub(super) fn with_paths(mut self) -> Result<Self, RequestError> {
         let tunnel = self.wireguard.map(|addr| addr.ip());
-        self.ways = Ways::read(&self.members, &self.encrypted, tunnel)?;
+        self.paths = Paths::read(&self.members, &self.encrypted, tunnel)?;
         Ok(self)
     }
 
     /// Returns the match for packets of containers. It includes a bridge from the moment that it exists.
     fn container_match(&self) -> String {
-        match &self.ways.outside_bridges {
+        match &self.paths.outside_bridges {
             none if none.is_empty() => "meta iifkind \"bridge\"".to_owned(),
             outside => format!("meta iifkind \"bridge\" iif != {}", set_of(outside.iter())),
         }
@@ -246,7 +247,7 @@ impl Filter {
 
     /// Returns the rules that drop packets of containers for encrypted networks on their way out of this host.
     fn stray_rules(&self) -> Vec<String> {
-        let local = self.ways.local_subnets.iter().map(|(bridge, net)| {
+        let local = self.paths.local_subnets.iter().map(|(bridge, net)| {
             let ip = if net.addr().is_ipv4() { "ip" } else { "ip6" };
             format!("oif {bridge} {ip} daddr {net} accept")
         });

@@ -11,14 +11,14 @@ use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 
-use super::super::container::Namespace;
-use super::super::links::{self, Link};
-use super::super::socket::{Request, RequestError, Socket};
-use super::super::{addresses, netns};
 use super::plan::plan;
 use super::{
     Config, Implementation, PeerState, WireGuardError, available, netlink, overhead, userspace,
 };
+use crate::kernel::containers::namespace::Namespace;
+use crate::kernel::sys::links::{self, Link};
+use crate::kernel::sys::socket::{Request, RequestError, Socket};
+use crate::kernel::sys::{addresses, netns};
 use crate::record::Protocol;
 
 /// Name of the device. The unit of `wireguard-go` has it, too.

@@ -1,7 +1,7 @@
 //! The WireGuard device of this host, which carries all encrypted networks.
 //!
 //! The device is alone in a namespace, and has its UDP socket in that of the host. The VXLAN devices of encrypted networks have
-//! their socket in its namespace. So without device, route, key or peer their packets have no way, and no clear packet reaches them.
+//! their socket in its namespace. So without device, route, key or peer their packets have no path, and no clear packet reaches them.
 //!
 //! Inside the tunnel each host has its tunnel address again. So rows and probes are those of a plain network.
 //!
@@ -33,9 +33,8 @@ use tracing::{info, warn};
 
 use self::device::Device;
 use super::KernelError;
-use super::netlink::kernel_error;
-use super::netns::{self, Namespaces};
-use super::socket::RequestError;
+use super::sys::netns::{self, Namespaces};
+use super::sys::socket::{RequestError, kernel_error};
 
 /// Interval between two checks of the link. No notification reports a change of the peers.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -162,7 +161,7 @@ impl WireGuard {
         }
     }
 
-    /// Returns true if the packets of a network have no other way than through this device.
+    /// Returns true if the packets of a network have no other path than through this device.
     #[must_use]
     pub fn carries(&self, network: &NetworkId) -> bool {
         self.0.wanted.lock().networks.contains(network)
@@ -236,7 +235,7 @@ impl WireGuard {
         self.0.wanted.lock().is_removed = true;
         self.remove_device()?;
         *self.0.namespace.lock() = None;
-        let removed = self.0.namespaces.remove(&namespace_name());
+        let removed = self.0.namespaces.remove(&netns::wireguard_name());
         removed.map_err(|error| {
             kernel_error("remove the namespace of WireGuard".to_owned(), error.into())
         })
@@ -244,7 +243,7 @@ impl WireGuard {
 
     /// Opens the namespace. Creates it if it is missing, and mounts it again if another program has unmounted it.
     pub(super) fn namespace(&self) -> Result<File, KernelError> {
-        let (namespaces, name) = (&self.0.namespaces, namespace_name());
+        let (namespaces, name) = (&self.0.namespaces, netns::wireguard_name());
         let mut held = self.0.namespace.lock();
         let mut open = || {
             let file = match &*held {
@@ -326,7 +325,7 @@ impl WireGuard {
             let found = match device.take() {
                 Some(device) => Some(device),
                 None => {
-                    let mounted = namespaces.open(&namespace_name())?;
+                    let mounted = namespaces.open(&netns::wireguard_name())?;
                     mounted.map(Device::open).transpose()?
                 }
             };
@@ -382,9 +381,4 @@ pub fn available() -> Result<Implementation, WireGuardError> {
 #[must_use]
 pub fn overhead(is_v6: bool) -> u32 {
     if is_v6 { 80 } else { 60 }
-}
-
-/// Returns the name of the namespace among those of the networks.
-pub(super) fn namespace_name() -> NetworkId {
-    NetworkId::new("_wireguard").expect("a short name")
 }

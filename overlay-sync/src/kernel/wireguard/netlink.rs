@@ -11,10 +11,10 @@ use netlink_packet_wireguard::{
     WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
 
-use super::super::genl::{Family, Message};
-use super::super::socket::{Request, RequestError, Socket};
 use super::PublicKey;
 use super::plan::{Actual, Changes, PeerChange};
+use crate::kernel::sys::genl::{Family, Message};
+use crate::kernel::sys::socket::{Request, RequestError, Socket};
 
 /// Limit on the peers in one message, because an attribute holds 64 KiB.
 const PEERS_MAX: usize = 200;

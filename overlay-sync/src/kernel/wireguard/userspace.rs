@@ -12,9 +12,9 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tracing::info;
 
-use super::super::socket::RequestError;
 use super::WireGuardError;
 use super::plan::{Actual, Changes, PeerChange};
+use crate::kernel::sys::socket::RequestError;
 use crate::program;
 
 /// Directory of the sockets, which is compiled into the program.

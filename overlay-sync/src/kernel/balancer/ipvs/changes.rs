@@ -6,14 +6,15 @@ use std::net::IpAddr;
 
 use rustix::io::Errno;
 
-use super::super::{Place, UplinkNumber};
+use super::super::Place;
 use super::marks::Marks;
 use super::message::{self, Command, Destination, Key, ServiceSettings};
 use super::{
     FreeIndices, IpvsSocket, is_ours, key_of, mark_key, mark_of, port_indices, published, request,
 };
-use crate::kernel::genl::{Family, Message};
-use crate::kernel::socket::{Request, RequestError, Socket};
+use crate::kernel::host::uplink::UplinkNumber;
+use crate::kernel::sys::genl::{Family, Message};
+use crate::kernel::sys::socket::{Request, RequestError, Socket};
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Target, VirtualService};
 

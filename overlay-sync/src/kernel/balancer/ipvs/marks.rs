@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::super::nft;
-use crate::kernel::socket::RequestError;
+use crate::kernel::nft;
+use crate::kernel::sys::socket::RequestError;
 
 /// Name of the table, in the family `inet`.
 pub(super) const TABLE: &str = "networkdb-ipvs";

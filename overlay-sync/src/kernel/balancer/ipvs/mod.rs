@@ -29,10 +29,12 @@ use rustix::io::Errno;
 
 use self::marks::Marks;
 use self::message::{Command, Destination, Key, ServiceSettings};
-use super::{INDEX_MIN, Place, TargetSelector, UplinkNumber, nft};
-use crate::kernel::genl::{Family, Message};
-use crate::kernel::netns;
-use crate::kernel::socket::{Request, RequestError, Socket};
+use super::{INDEX_MIN, Place, TargetSelector};
+use crate::kernel::host::uplink::UplinkNumber;
+use crate::kernel::nft;
+use crate::kernel::sys::genl::{Family, Message};
+use crate::kernel::sys::netns;
+use crate::kernel::sys::socket::{Request, RequestError, Socket};
 use crate::program;
 use crate::record::Protocol;
 use crate::service::plan::ServiceOp;

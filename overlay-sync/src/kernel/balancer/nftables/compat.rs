@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::super::nft;
+use crate::kernel::nft;
 use crate::service::{Frontend, Published, Scheduler, Target, VirtualService};
 
 /// Number of rules in each fixed chain.

@@ -15,11 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
 use self::table::{SLOTS_MAX, ServicesTable, TABLE};
-use super::super::netns::{self, NamespaceId};
-use super::super::rules::ReadAt;
-use super::super::socket::RequestError;
-use super::conntrack::{self, Connections};
-use super::{Place, TargetSelector, nft};
+use super::{Place, TargetSelector};
+use crate::kernel::conntrack::{self, Connections};
+use crate::kernel::nft;
+use crate::kernel::nft::generation::ReadAt;
+use crate::kernel::sys::netns::{self, NamespaceId};
+use crate::kernel::sys::socket::RequestError;
 use crate::service::plan::ServiceOp;
 use crate::service::{Forwarding, Frontend, Scheduler, Target, VirtualService};
 

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustix::io::Errno;
 
-use super::super::super::firewall::table::{INET, chains, count_rules, elements};
-use super::super::super::links::parse_ip;
-use super::super::super::socket::{RequestError, parse_text};
-use super::super::{INDEX_MIN, nft};
+use super::super::INDEX_MIN;
 use super::compat;
 use super::table::{Entry, OWN_CHAINS, RULES, ServicesTable, TABLE};
+use crate::kernel::nft;
+use crate::kernel::nft::table::{INET, chains, count_rules, elements};
+use crate::kernel::sys::links::parse_ip;
+use crate::kernel::sys::socket::{RequestError, parse_text};
 use crate::record::Protocol;
 use crate::service::{Frontend, Published, Scheduler, Target};
 

@@ -10,7 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use super::super::{INDEX_MIN, UPLINK_RANGES};
+use super::super::INDEX_MIN;
+use crate::kernel::host::uplink::UPLINK_RANGES;
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Scheduler, Target, VirtualService};
 

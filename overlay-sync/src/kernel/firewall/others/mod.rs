@@ -15,12 +15,13 @@ use ipnet::IpNet;
 
 pub use self::ruleset::Hook;
 use self::ruleset::{Chains, Packet};
-use super::super::balancer::{UPLINK_RANGES, UplinkNumber, nft};
-use super::super::netlink::kernel_error;
-use super::super::socket::{RequestError, Socket};
-use super::super::{KernelError, addresses, links, rules};
 use super::host::{OUTSIDE, OwnLink, own_links};
 use super::iptables::Iptables;
+use crate::kernel::KernelError;
+use crate::kernel::host::uplink::{UPLINK_RANGES, UplinkNumber};
+use crate::kernel::nft::{self, generation};
+use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
+use crate::kernel::sys::{addresses, links};
 use crate::record::Protocol;
 
 /// Port of the connections that stand for those of containers.
@@ -81,7 +82,7 @@ pub struct Obstacle {
 /// Returns a number that changes with each change of a rule, or `None` if the kernel has rules whose changes it does not count.
 #[must_use]
 pub fn generation() -> Option<u32> {
-    let generation = rules::generation(&mut Socket::open_netfilter().ok()?);
+    let generation = generation::generation(&mut Socket::open_netfilter().ok()?);
     generation.filter(|_| !Iptables::has_legacy_tables())
 }
 
@@ -233,16 +234,16 @@ impl Routes {
     ) -> Vec<(Traffic, Packet)> {
         // Behind a NAT, no link has the address.
         let own = self.link_with(local);
-        let mut ways: Vec<_> = peers
+        let mut paths: Vec<_> = peers
             .iter()
             .map(|ip| (Some(*ip), self.link_to(*ip)))
             .collect();
-        if ways.is_empty() {
+        if paths.is_empty() {
             let outside = OUTSIDE[usize::from(local.is_ipv6())];
-            ways.push((None, own.clone().or_else(|| self.link_to(outside))));
+            paths.push((None, own.clone().or_else(|| self.link_to(outside))));
         }
         let mut packets = Vec::new();
-        for (peer, link) in ways {
+        for (peer, link) in paths {
             let is_v6 = peer.unwrap_or(local).is_ipv6();
             let here = Some(local).filter(|ip| own.is_some() && ip.is_ipv6() == is_v6);
             for (protocol, port) in ports {
@@ -330,7 +331,7 @@ impl Routes {
                 let incoming = outgoing.reversed(&["new", "dnat"]);
                 packets.extend([incoming.reversed(&["established", "dnat"]), incoming]);
             }
-            if link.has_way_out {
+            if link.has_outbound_path {
                 packets.extend([outgoing.reversed(&["established", "snat"]), outgoing]);
             }
         }

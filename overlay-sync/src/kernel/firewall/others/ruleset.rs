@@ -1,7 +1,7 @@
 //! Decides if the filter rules of other programs drop a packet.
 //!
 //! Only common matches are understood, and parts of the packet can be unknown. A rule with such a match may apply or not, so both
-//! ways are followed. A packet is dropped for certain only if no way accepts it.
+//! paths are followed. A packet is dropped for certain only if no path accepts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,0 +1,363 @@
+//! Connection tracking table of a namespace. Counts the connections between frontends and targets, and deletes those to
+//! removed targets.
+//!
+//! Message types and attributes are those of linux/netfilter/nfnetlink_conntrack.h. Same as `conntrack -L` and
+//! `conntrack -D`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use rustix::io::Errno;
+
+use super::host::uplink::UplinkNumber;
+use super::sys::links::parse_ip;
+use super::sys::netns;
+use super::sys::socket::{
+    Attributes, Frames, RequestError, enlarge, parse_error, push_attribute, receive_into,
+};
+use crate::record::Protocol;
+use crate::service::{Frontend, Published, Target};
+
+/// `NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET`.
+const GET: u16 = 0x101;
+/// `NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_DELETE`.
+const DELETE: u16 = 0x102;
+/// `NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_NEW`, the type of the messages in a dump.
+const NEW: u16 = 0x100;
+
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_ID: u16 = 12;
+const CTA_ZONE: u16 = 18;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_SRC: [u16; 2] = [1, 3];
+const CTA_IP_DST: [u16; 2] = [2, 4];
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+
+/// TCP states of an open connection, from `TCP_CONNTRACK_SYN_SENT` to `TCP_CONNTRACK_CLOSE_WAIT`.
+const OPEN: std::ops::RangeInclusive<u8> = 1..=5;
+
+/// Status of a connection that has seen a reply (`IPS_SEEN_REPLY`).
+const SEEN_REPLY: u8 = 2;
+
+/// Flag of an attribute that contains attributes (`NLA_F_NESTED` in linux/netlink.h).
+const NESTED: u16 = 0x8000;
+
+/// Address families of the entries (`AF_INET`, `AF_INET6`).
+const FAMILIES: [u8; 2] = [2, 10];
+
+/// Size of the receive buffer.
+const RECEIVE_BYTES: usize = 64 * 1_024;
+
+/// Netlink socket for the connection tracking table.
+#[derive(Debug)]
+pub(super) struct Connections {
+    socket: netlink_sys::Socket,
+    sequence: u32,
+}
+
+/// Tracked connection, with the fields used here.
+#[derive(Debug)]
+struct Connection {
+    family: u8,
+    original: Tuple,
+    reply: Tuple,
+    /// Attributes that identify the connection in a delete request: the original tuple and the id.
+    delete_attributes: Vec<u8>,
+    is_open: bool,
+    is_answered: bool,
+}
+
+/// A tracked connection, as its client sees it.
+#[derive(Debug)]
+pub(super) struct Flow {
+    pub(super) protocol: u8,
+    pub(super) source: IpAddr,
+    pub(super) destination: SocketAddr,
+    /// The destination after its translation.
+    pub(super) answered_by: SocketAddr,
+    pub(super) is_answered: bool,
+}
+
+#[derive(Debug, Default)]
+struct Tuple {
+    source: Option<IpAddr>,
+    destination: Option<IpAddr>,
+    protocol: u8,
+    source_port: u16,
+    destination_port: u16,
+}
+
+/// Runs `work` with the connection tracking table of a namespace.
+pub(super) fn inside<T: Send>(
+    namespace: &File,
+    work: impl FnOnce(&mut Connections) -> Result<T, RequestError> + Send,
+) -> Result<T, RequestError> {
+    netns::inside(namespace, || Ok(work(&mut Connections::open()?)))?
+}
+
+/// Deletes the UDP flows of a namespace that `is_stale` selects. It gets the source, the destination, and the port that answers.
+pub(super) fn delete_udp(
+    namespace: &File,
+    is_stale: impl Fn(IpAddr, SocketAddr, u16) -> bool + Send,
+) -> Result<(), RequestError> {
+    const UDP: u8 = 17;
+    inside(namespace, move |connections| {
+        for connection in connections.list()? {
+            let Connection {
+                original, reply, ..
+            } = &connection;
+            if let (UDP, Some(from), Some(to)) =
+                (original.protocol, original.source, original.destination)
+                && is_stale(
+                    from,
+                    (to, original.destination_port).into(),
+                    reply.source_port,
+                )
+            {
+                connections.remove(&connection)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Deletes the flows of the calling thread's namespace that `is_stale` selects.
+pub(super) fn delete_on_host(is_stale: impl Fn(&Flow) -> bool) -> Result<(), RequestError> {
+    let mut connections = Connections::open()?;
+    let mut stale = Vec::new();
+    // One dump has all families. Each one walks the table of all namespaces.
+    connections.send(GET, NLM_F_DUMP, 0, &[])?;
+    let listed = connections.receive(|kind, payload| {
+        let found = Connection::parse(payload).filter(|_| kind == NEW);
+        stale.extend(found.filter(|it| it.flow().is_some_and(|flow| is_stale(&flow))));
+    });
+    match listed {
+        // The kernel lacks the interface. The flows expire when their clients pause.
+        Err(error) if error.is(Errno::INVAL) => Ok(()),
+        listed => listed.and_then(|()| stale.iter().try_for_each(|it| connections.remove(it))),
+    }
+}
+
+impl Connections {
+    /// Opens the table of the calling thread's namespace.
+    fn open() -> io::Result<Self> {
+        let socket = netlink_sys::Socket::new(NETLINK_NETFILTER)?;
+        socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
+        enlarge(&socket)?;
+        Ok(Self {
+            socket,
+            sequence: 0,
+        })
+    }
+
+    /// Counts open connections by frontend and target.
+    pub(super) fn count(&mut self) -> Result<BTreeMap<(Frontend, Target), u64>, RequestError> {
+        let mut counts = BTreeMap::new();
+        for connection in self.list()? {
+            if !connection.is_open {
+                continue;
+            }
+            for path in connection.paths() {
+                *counts.entry(path).or_default() += 1;
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Deletes all connections between the given frontends and targets, and those that no target of the `opened` frontends
+    /// has got. A client that keeps sending would keep such an entry.
+    pub(super) fn delete_paths(
+        &mut self,
+        paths: &[(Frontend, Target)],
+        opened: &BTreeSet<Frontend>,
+    ) -> Result<(), RequestError> {
+        let paths: BTreeSet<&(Frontend, Target)> = paths.iter().collect();
+        for connection in self.list()? {
+            let is_refused = connection.original.destination == connection.reply.source;
+            let is_stale = |path: &(Frontend, Target)| {
+                paths.contains(path) || is_refused && opened.contains(&path.0)
+            };
+            if connection.paths().iter().any(is_stale) {
+                self.remove(&connection)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn list(&mut self) -> Result<Vec<Connection>, RequestError> {
+        let mut all = Vec::new();
+        for family in FAMILIES {
+            self.send(GET, NLM_F_DUMP, family, &[])?;
+            self.receive(|kind, payload| {
+                if kind == NEW {
+                    all.extend(Connection::parse(payload));
+                }
+            })?;
+        }
+        Ok(all)
+    }
+
+    fn remove(&mut self, connection: &Connection) -> Result<(), RequestError> {
+        self.send(
+            DELETE,
+            NLM_F_ACK,
+            connection.family,
+            &connection.delete_attributes,
+        )?;
+        match self.receive(|_, _| ()) {
+            // The connection has ended in the meantime.
+            Err(error) if error.is(Errno::NOENT) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    fn send(&mut self, kind: u16, flags: u16, family: u8, rest: &[u8]) -> Result<(), RequestError> {
+        self.sequence = self.sequence.wrapping_add(1);
+        let length =
+            u32::try_from(20 + rest.len()).map_err(|_| RequestError::custom("too long"))?;
+        let mut message = length.to_ne_bytes().to_vec();
+        message.extend(kind.to_ne_bytes());
+        message.extend((flags | NLM_F_REQUEST).to_ne_bytes());
+        message.extend(self.sequence.to_ne_bytes());
+        message.extend([0; 4]);
+        // `struct nfgenmsg`: family, version 0, resource 0.
+        message.extend([family, 0, 0, 0]);
+        message.extend(rest);
+        self.socket.send(&message, 0)?;
+        Ok(())
+    }
+
+    /// Passes messages to `handle` until the end of a dump or an answer.
+    fn receive(&mut self, mut handle: impl FnMut(u16, &[u8])) -> Result<(), RequestError> {
+        let mut buffer = vec![0; RECEIVE_BYTES];
+        loop {
+            let received = receive_into(&self.socket, &mut buffer)?;
+            for frame in Frames(&buffer[..received]) {
+                if frame.sequence != self.sequence {
+                    continue;
+                }
+                match frame.kind {
+                    NLMSG_DONE | NLMSG_ERROR => {
+                        return parse_error(frame.payload).map_or(Ok(()), Err);
+                    }
+                    kind => handle(kind, frame.payload),
+                }
+            }
+        }
+    }
+}
+
+impl Connection {
+    fn parse(payload: &[u8]) -> Option<Self> {
+        let family = *payload.first()?;
+        let mut connection = Self {
+            family,
+            original: Tuple::default(),
+            reply: Tuple::default(),
+            delete_attributes: Vec::new(),
+            is_open: true,
+            is_answered: false,
+        };
+        for (kind, value) in Attributes(payload.get(4..)?) {
+            match kind {
+                CTA_TUPLE_ORIG => {
+                    connection.original = Tuple::parse(value);
+                    push_attribute(&mut connection.delete_attributes, kind | NESTED, value);
+                }
+                CTA_TUPLE_REPLY => connection.reply = Tuple::parse(value),
+                CTA_ID | CTA_ZONE => push_attribute(&mut connection.delete_attributes, kind, value),
+                CTA_STATUS => {
+                    connection.is_answered =
+                        value.last().is_some_and(|bits| bits & SEEN_REPLY != 0);
+                }
+                CTA_PROTOINFO => connection.is_open = is_open(value),
+                _ => {}
+            }
+        }
+        Some(connection)
+    }
+
+    fn flow(&self) -> Option<Flow> {
+        let (original, reply) = (&self.original, &self.reply);
+        Some(Flow {
+            protocol: original.protocol,
+            source: original.source?,
+            destination: (original.destination?, original.destination_port).into(),
+            answered_by: (reply.source?, reply.source_port).into(),
+            is_answered: self.is_answered,
+        })
+    }
+
+    /// Returns the frontend and target that the connection may belong to. The caller checks that they exist.
+    fn paths(&self) -> Vec<(Frontend, Target)> {
+        let (Some(to), Some(by)) = (self.original.destination, self.reply.source) else {
+            return Vec::new();
+        };
+        if UplinkNumber::of_inner(to).is_none() {
+            return vec![(Frontend::Address(to), Target { ip: by, port: 0 })];
+        }
+        let protocol = Protocol::from_number(self.original.protocol);
+        let published = protocol.map(|protocol| Published {
+            is_v6: to.is_ipv6(),
+            protocol,
+            port: self.original.destination_port,
+        });
+        let target = Target {
+            ip: by,
+            port: self.reply.source_port,
+        };
+        let path = published.map(|published| (Frontend::Published(published), target));
+        path.into_iter().collect()
+    }
+}
+
+impl Tuple {
+    fn parse(value: &[u8]) -> Self {
+        let mut tuple = Self::default();
+        for (kind, value) in Attributes(value) {
+            for (part, value) in Attributes(value) {
+                match (kind, part) {
+                    (CTA_TUPLE_IP, part) if CTA_IP_SRC.contains(&part) => {
+                        tuple.source = parse_ip(value);
+                    }
+                    (CTA_TUPLE_IP, part) if CTA_IP_DST.contains(&part) => {
+                        tuple.destination = parse_ip(value);
+                    }
+                    (CTA_TUPLE_PROTO, CTA_PROTO_NUM) => {
+                        tuple.protocol = value.first().copied().unwrap_or_default();
+                    }
+                    (CTA_TUPLE_PROTO, CTA_PROTO_SRC_PORT) => tuple.source_port = port(value),
+                    (CTA_TUPLE_PROTO, CTA_PROTO_DST_PORT) => tuple.destination_port = port(value),
+                    _ => {}
+                }
+            }
+        }
+        tuple
+    }
+}
+
+fn port(value: &[u8]) -> u16 {
+    value.first_chunk().copied().map_or(0, u16::from_be_bytes)
+}
+
+/// Returns true if the protocol state is that of an open connection. For protocols other than TCP it always is.
+fn is_open(value: &[u8]) -> bool {
+    let tcp = Attributes(value).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP);
+    let Some((_, tcp)) = tcp else {
+        return true;
+    };
+    let state = Attributes(tcp).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP_STATE);
+    state.is_none_or(|(_, state)| state.first().is_some_and(|state| OPEN.contains(state)))
+}

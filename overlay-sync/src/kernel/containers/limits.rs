@@ -1,0 +1,165 @@
+//! Tables of the kernel that containers can fill. The kernel then drops packets without an error.
+//!
+//! The limits are shared by all network namespaces, and only a process in the first one can change them.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::neighbour_table::NeighbourTableMessage;
+use networkdb::NetworkId;
+use tracing::{debug, info};
+
+use super::namespace::Namespace;
+use crate::kernel::KernelError;
+use crate::kernel::sys::links::parse_u32;
+use crate::kernel::sys::netns::Namespaces;
+use crate::kernel::sys::socket::{Attributes, Socket, kernel_error};
+
+/// Entries of each neighbour table: enough for 256 containers that all talk to each other. The kernel's default is 1,024.
+pub const NEIGHBOURS: u32 = 65_536;
+
+/// Settings below `/proc/sys/net`, and their lowest values.
+const MINIMUMS: [(&str, u32); 8] = [
+    ("ipv4/neigh/default/gc_thresh3", NEIGHBOURS),
+    ("ipv4/neigh/default/gc_thresh2", NEIGHBOURS / 4 * 3),
+    ("ipv4/neigh/default/gc_thresh1", NEIGHBOURS / 8),
+    ("ipv6/neigh/default/gc_thresh3", NEIGHBOURS),
+    ("ipv6/neigh/default/gc_thresh2", NEIGHBOURS / 4 * 3),
+    ("ipv6/neigh/default/gc_thresh1", NEIGHBOURS / 8),
+    // A broadcast puts a copy for each of up to 1,023 ports of a bridge into this queue.
+    ("core/netdev_max_backlog", 4_096),
+    // Before Linux 6.3, the default of 4,096 also counts the copies of each route for each processor.
+    ("ipv6/route/max_size", 65_536),
+];
+
+// Attributes of a neighbour table, and the position of `ndts_table_fulls` in `struct ndt_stats` (linux/neighbour.h).
+const NDTA_THRESH3: u16 = 4;
+const NDTA_STATS: u16 = 7;
+const TABLE_FULLS: usize = 10;
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
+
+/// A neighbour table of the kernel.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct NeighbourTable {
+    /// True for that of IPv6.
+    pub is_v6: bool,
+    /// Its limit, the setting `gc_thresh3`.
+    pub limit: u32,
+    /// Number of times since the boot that it had no room for an entry.
+    pub overflows: u64,
+}
+
+/// The tracked connections of a namespace.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Connections {
+    /// Their number.
+    pub count: u32,
+    /// Its limit, the setting `nf_conntrack_max`; 0 for none.
+    pub limit: u32,
+}
+
+/// Raises the limits that are too low for a host with containers. It lowers none.
+///
+/// In a container they cannot be changed. An overflow is then reported when it happens.
+pub fn raise() {
+    raise_in(Path::new("/proc/sys/net"));
+}
+
+fn raise_in(dir: &Path) {
+    for (key, minimum) in MINIMUMS {
+        let path = dir.join(key);
+        let raised = read_number(&path).and_then(|value| match value < minimum {
+            true => fs::write(&path, minimum.to_string()).map(|()| Some(value)),
+            false => Ok(None),
+        });
+        match raised {
+            Ok(Some(from)) => info!(
+                setting = key,
+                from,
+                to = minimum,
+                "limit of the kernel raised"
+            ),
+            Ok(None) => {}
+            Err(error) => debug!(setting = key, %error, "cannot raise a limit of the kernel"),
+        }
+    }
+}
+
+/// Reads the neighbour tables. Same as `ip -s ntable`.
+pub fn neighbour_tables() -> Result<Vec<NeighbourTable>, KernelError> {
+    let message = RouteNetlinkMessage::GetNeighbourTable(NeighbourTableMessage::default());
+    let read = || Socket::open()?.dump(message, |_, payload| parse_table(payload));
+    read().map_err(|error| kernel_error("read the neighbour tables".to_owned(), error))
+}
+
+/// Parses a table. Returns `None` for the messages about single links.
+fn parse_table(payload: &[u8]) -> Option<NeighbourTable> {
+    let ([family @ (AF_INET | AF_INET6), ..], attributes) = payload.split_first_chunk::<4>()?
+    else {
+        return None;
+    };
+    let find = |wanted| Some(Attributes(attributes).find(|(it, _)| *it == wanted)?.1);
+    let overflows = find(NDTA_STATS)?.as_chunks().0.get(TABLE_FULLS)?;
+    Some(NeighbourTable {
+        is_v6: *family == AF_INET6,
+        limit: parse_u32(find(NDTA_THRESH3)?)?,
+        overflows: u64::from_ne_bytes(*overflows),
+    })
+}
+
+impl Connections {
+    /// Reads those of the calling thread's namespace. Fails if the kernel tracks none.
+    pub fn of_host() -> io::Result<Self> {
+        let dir = Path::new("/proc/sys/net/netfilter");
+        Ok(Self {
+            count: read_number(&dir.join("nf_conntrack_count"))?,
+            limit: read_number(&dir.join("nf_conntrack_max"))?,
+        })
+    }
+
+    /// Reads those of the namespace at a path.
+    pub fn of_namespace(path: &Path) -> io::Result<Self> {
+        Namespace::open(path)?.inside(Self::of_host)
+    }
+
+    /// Reads those of a network, whose namespace is in `dir`.
+    pub fn of_network(dir: &Path, network: &NetworkId) -> io::Result<Self> {
+        Self::of_namespace(&Namespaces::new(dir).path(network))
+    }
+
+    /// Returns true if new connections are dropped, or displace others. A table under load stays a little below its limit.
+    #[must_use]
+    pub fn is_full(self) -> bool {
+        self.limit > 0 && self.count >= self.limit - self.limit / 20
+    }
+}
+
+fn read_number(path: &Path) -> io::Result<u32> {
+    fs::read_to_string(path)?
+        .trim()
+        .parse()
+        .map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_raised_and_never_lowered() {
+        let dir = tempfile::tempdir().unwrap();
+        let table = dir.path().join("ipv6/neigh/default");
+        fs::create_dir_all(&table).unwrap();
+        fs::write(table.join("gc_thresh3"), "1024\n").unwrap();
+        fs::write(table.join("gc_thresh2"), "100000\n").unwrap();
+        raise_in(dir.path());
+        let read = |name| read_number(&table.join(name)).ok();
+        let all = ["gc_thresh3", "gc_thresh2", "gc_thresh1"].map(read);
+        assert_eq!(all, [Some(65_536), Some(100_000), None]);
+    }
+}

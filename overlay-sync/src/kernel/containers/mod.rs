@@ -1,0 +1,10 @@
+//! Calls in the namespaces of containers.
+
+mod backend;
+pub mod diagnosis;
+pub mod inventory;
+pub mod limits;
+mod mtu;
+pub mod namespace;
+pub mod queries;
+mod redirect;

@@ -1,0 +1,77 @@
+//! Reads and changes the MTU of the veth pairs of running containers.
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
+
+use super::namespace::Namespace;
+use crate::kernel::KernelError;
+use crate::kernel::sys::links;
+use crate::kernel::sys::socket::{Request, RequestError, kernel_error};
+
+impl Namespace {
+    /// Returns the MTU of a link, `None` if it does not exist.
+    #[doc(hidden)]
+    pub fn mtu_of(&mut self, name: &str) -> Result<Option<u32>, KernelError> {
+        let found = links::get_named(&mut self.socket, name);
+        let found = found.map_err(|error| kernel_error(format!("find link {name}"), error))?;
+        Ok(found.map(|link| link.mtu))
+    }
+
+    /// Returns the port of a bridge in this namespace that leads to a container, `None` if there is none.
+    #[doc(hidden)]
+    pub fn port_to(
+        &mut self,
+        bridge: &str,
+        container: &mut Self,
+    ) -> Result<Option<String>, KernelError> {
+        let mut find = || -> Result<_, RequestError> {
+            let Some(bridge) = links::get_named(&mut self.socket, bridge)? else {
+                return Ok(None);
+            };
+            for inner in links::list(&mut container.socket, InfoKind::Veth)? {
+                let port = links::get_index(&mut self.socket, inner.peer)?;
+                let port = port.filter(|it| it.master == bridge.index && it.peer == inner.index);
+                if let Some(port) = port {
+                    return Ok(Some(port.name));
+                }
+            }
+            Ok(None)
+        };
+        find().map_err(|error| kernel_error(format!("list the ports of {bridge}"), error))
+    }
+
+    /// Sets the MTU of a port in this namespace and of its other end in a container. The port is last, so it shows that both
+    /// are done. Does nothing if the port does not exist.
+    #[doc(hidden)]
+    pub fn set_pair_mtu(
+        &mut self,
+        port: &str,
+        container: &mut Self,
+        mtu: u32,
+    ) -> Result<(), KernelError> {
+        let mut set = || {
+            let Some(port) = links::get_named(&mut self.socket, port)? else {
+                return Ok(());
+            };
+            let inner = links::get_index(&mut container.socket, port.peer)?;
+            let inner = inner.filter(|inner| inner.peer == port.index);
+            let moved = || RequestError::custom("its other end is not in the container");
+            let index = inner.ok_or_else(moved)?.index;
+            container.socket.request(set_mtu(index, mtu))?;
+            self.socket.request(set_mtu(port.index, mtu))
+        };
+        set().map_err(|error| kernel_error(format!("set the MTU of {port} to {mtu}"), error))
+    }
+}
+
+/// Same as `ip link set DEV mtu MTU`.
+fn set_mtu(index: u32, mtu: u32) -> Request {
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    message.attributes = vec![LinkAttribute::Mtu(mtu)];
+    Request {
+        message: RouteNetlinkMessage::SetLink(message),
+        flags: 0,
+        ignored_errors: &[],
+    }
+}

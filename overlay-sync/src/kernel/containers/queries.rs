@@ -1,0 +1,244 @@
+//! DNS queries of a container.
+//!
+//! The sockets for them have ports that the kernel chooses, because a program of the container may need port 53 itself. Rules in the
+//! container's network namespace redirect the queries.
+//!
+//! Docker does the same for its own name server, with later rules. Our rules let the packets of one source address pass, so that
+//! these reach Docker's name server at whichever ports it has.
+
+use std::fs;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::OwnedFd;
+
+use socket2::{Domain, Socket, Type};
+use tracing::info;
+
+use super::namespace::Namespace;
+use super::redirect::{self, Redirect, redirect};
+use crate::kernel::KernelError;
+use crate::kernel::conntrack::delete_udp;
+use crate::kernel::sys::netns;
+use crate::kernel::sys::socket::kernel_error;
+
+/// Port of name servers.
+const PORT: u16 = 53;
+
+/// Table with the rules.
+const TABLE: &str = "networkdb-names";
+
+/// Table with the rules for the addresses of further name servers.
+const FURTHER_TABLE: &str = "networkdb-further-names";
+
+/// First bytes of further addresses at which the name server answers.
+pub const ALIASES: [u8; 3] = [127, 0, 11];
+
+/// Source address of the queries for the other name server. Those of programs come from 127.0.0.1.
+const RELAY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
+
+// Numbers of protocols.
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// Sockets that receive the queries of a container.
+#[derive(Debug)]
+pub struct QuerySockets {
+    /// Receives queries over UDP.
+    pub udp: UdpSocket,
+    /// Accepts connections for queries over TCP.
+    pub tcp: TcpListener,
+    /// Connected to the name server that the container had before, as Docker's containers do.
+    pub other: Option<UdpSocket>,
+}
+
+/// Further sockets in the namespace of a container that has another name server.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct RelaySockets {
+    /// Not connected. It reaches the other server over TCP, at the address to which [`QuerySockets::other`] is connected.
+    pub tcp: OwnedFd,
+    /// Neither bound nor connected. It can look up the routes of the container.
+    pub spare: UdpSocket,
+}
+
+impl Namespace {
+    /// Returns true if a program answers DNS queries at an address of the loopback device.
+    pub fn has_name_server(&self, server: Ipv4Addr) -> bool {
+        let found = netns::inside(self.file(), || has_socket(server, None));
+        found.unwrap_or(false)
+    }
+
+    /// Opens sockets for the queries that processes in this namespace send to `server`, an address of the loopback device. Another
+    /// name server at that address keeps the queries over TCP.
+    ///
+    /// The namespace exists at least as long as the sockets. `earlier` is the UDP port of those that the new ones replace.
+    pub fn receive_queries(
+        &self,
+        server: Ipv4Addr,
+        earlier: Option<u16>,
+    ) -> Result<QuerySockets, KernelError> {
+        self.open_sockets(|| {
+            let has_other = has_socket(server, earlier)?;
+            let protocols: &[u8] = if has_other { &[UDP] } else { &[UDP, TCP] };
+            QuerySockets::new(bind(server, 0)?, server, has_other)?.redirected(server, protocols)
+        })
+    }
+
+    /// Opens sockets for all queries that processes in this namespace send to `server`, and for passing them on to another name
+    /// server at that address.
+    ///
+    /// `existing` are the sockets of an earlier call. They are used again, so that no query is lost.
+    pub fn intercept_queries(
+        &self,
+        server: Ipv4Addr,
+        existing: Option<(UdpSocket, TcpListener)>,
+    ) -> Result<(QuerySockets, Option<RelaySockets>), KernelError> {
+        self.open_sockets(|| {
+            let own = existing.map_or_else(|| bind(server, 0), Ok)?;
+            let port = own.0.local_addr()?.port();
+            let has_other = has_socket(server, Some(port))?;
+            let relay = has_other.then(RelaySockets::new).transpose()?;
+            let sockets = QuerySockets::new(own, server, has_other)?;
+            match port {
+                // They were opened without rules.
+                PORT if !has_other => Ok((sockets, relay)),
+                _ => Ok((sockets.redirected(server, &[UDP, TCP])?, relay)),
+            }
+        })
+    }
+
+    /// Redirects the queries for further name servers to the sockets at `server`, which have these UDP and TCP ports. Replaces the
+    /// servers of an earlier call.
+    pub fn intercept_further(
+        &self,
+        further: &[Ipv4Addr],
+        server: Ipv4Addr,
+        [udp, tcp]: [u16; 2],
+    ) -> Result<(), KernelError> {
+        let further: Vec<_> = further.iter().map(Ipv4Addr::octets).collect();
+        let redirects = further.iter().flat_map(|address| {
+            [(UDP, udp), (TCP, tcp)].map(|(protocol, to)| Redirect {
+                protocol,
+                from: (address, PORT),
+                to,
+                except: RELAY,
+            })
+        });
+        let redirects: Vec<_> = redirects.collect();
+        let set = netns::inside(self.file(), || {
+            Ok(redirect(FURTHER_TABLE, server, &redirects))
+        });
+        let set = set.unwrap_or_else(|error| Err(error.into()));
+        set.map_err(|error| {
+            kernel_error(format!("set table {FURTHER_TABLE} in a container"), error)
+        })
+    }
+
+    /// Makes UDP sockets that have already sent queries to `server` follow the current rules. `port` is that of
+    /// [`QuerySockets::udp`].
+    ///
+    /// The kernel applies rules to the first packet of a flow only, and programs such as nginx keep their socket.
+    pub fn renew_query_flows(&self, server: Ipv4Addr, port: u16) -> Result<(), KernelError> {
+        self.delete_flows(server, |answering| answering != port)
+    }
+
+    /// Lets the queries to `server` reach the name server that the namespace had before.
+    pub fn release_queries(&self, server: Ipv4Addr) -> Result<(), KernelError> {
+        let removed = netns::inside(self.file(), || {
+            Ok(redirect::remove(TABLE).and_then(|()| redirect::remove(FURTHER_TABLE)))
+        });
+        let removed = removed.unwrap_or_else(|error| Err(error.into()));
+        removed.map_err(|error| {
+            kernel_error(format!("remove table {TABLE} from a container"), error)
+        })?;
+        self.delete_flows(server, |_| true)
+    }
+
+    /// Deletes the flows of programs to a name server that `is_stale` selects by the port that answers.
+    fn delete_flows(
+        &self,
+        server: Ipv4Addr,
+        is_stale: impl Fn(u16) -> bool + Send,
+    ) -> Result<(), KernelError> {
+        let server = SocketAddr::from((server, PORT));
+        let deleted = delete_udp(self.file(), move |from, to, answering| {
+            from != IpAddr::V4(RELAY) && to == server && is_stale(answering)
+        });
+        deleted
+            .map_err(|error| kernel_error("delete the DNS flows of a container".to_owned(), error))
+    }
+
+    fn open_sockets<T: Send>(
+        &self,
+        open: impl FnOnce() -> io::Result<T> + Send,
+    ) -> Result<T, KernelError> {
+        netns::inside(self.file(), open).map_err(|error| {
+            let what = "open sockets for the DNS queries of a container";
+            kernel_error(what.to_owned(), error.into())
+        })
+    }
+}
+
+impl QuerySockets {
+    fn new(
+        (udp, tcp): (UdpSocket, TcpListener),
+        server: Ipv4Addr,
+        has_other: bool,
+    ) -> io::Result<Self> {
+        let connect = || {
+            let socket = UdpSocket::bind((RELAY, 0))?;
+            socket.connect((server, PORT)).map(|()| socket)
+        };
+        let other = has_other.then(connect).transpose()?;
+        Ok(Self { udp, tcp, other })
+    }
+
+    /// Redirects the queries of some protocols to the sockets. Without nftables, returns sockets at port 53.
+    fn redirected(self, server: Ipv4Addr, protocols: &[u8]) -> io::Result<Self> {
+        let ports = [self.udp.local_addr()?, self.tcp.local_addr()?].map(|it| it.port());
+        let own = server.octets();
+        let redirects = protocols.iter().flat_map(|protocol| {
+            [&own[..], &ALIASES].map(|address| Redirect {
+                protocol: *protocol,
+                from: (address, PORT),
+                to: ports[usize::from(*protocol == TCP)],
+                except: RELAY,
+            })
+        });
+        match redirect(TABLE, server, &redirects.collect::<Vec<_>>()) {
+            Ok(()) => Ok(self),
+            Err(error) if self.other.is_some() => Err(io::Error::other(error.to_string())),
+            Err(error) => {
+                info!(%error, "nftables does not work, so a container cannot use port {PORT} itself");
+                Self::new(bind(server, PORT)?, server, false)
+            }
+        }
+    }
+}
+
+impl RelaySockets {
+    fn new() -> io::Result<Self> {
+        let tcp = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        tcp.bind(&SocketAddr::from((RELAY, 0)).into())?;
+        Ok(Self {
+            tcp: tcp.into(),
+            spare: Socket::new(Domain::IPV4, Type::DGRAM, None)?.into(),
+        })
+    }
+}
+
+fn bind(address: Ipv4Addr, port: u16) -> io::Result<(UdpSocket, TcpListener)> {
+    let udp = UdpSocket::bind((address, port))?;
+    Ok((udp, TcpListener::bind((address, port))?))
+}
+
+/// Returns true if a UDP socket in the namespace of this thread has the address, except for one port.
+fn has_socket(address: Ipv4Addr, except: Option<u16>) -> io::Result<bool> {
+    let sockets = fs::read_to_string("/proc/thread-self/net/udp")?;
+    let address = format!("{:08X}:", u32::from_ne_bytes(address.octets()));
+    let locals = sockets
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(1));
+    let mut ports = locals.filter_map(|local| local.strip_prefix(&address));
+    Ok(ports.any(|port| u16::from_str_radix(port, 16).ok() != except))
+}

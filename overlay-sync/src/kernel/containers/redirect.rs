@@ -1,0 +1,206 @@
+//! Redirects packets from processes of a container to other ports.
+//!
+//! These few constant rules do not need the program `nft`, which takes several milliseconds to start. Numbers and names are those of
+//! linux/netfilter/nf_tables.h.
+
+use std::net::Ipv4Addr;
+
+use netlink_packet_core::{NLM_F_CREATE, NetlinkSerializable};
+use rustix::io::Errno;
+
+use crate::kernel::sys::socket::{RequestError, Socket, push_attribute};
+
+/// Family of IPv4 (`NFPROTO_IPV4`).
+const IPV4: u8 = 2;
+
+/// `NFNL_SUBSYS_NFTABLES`.
+const NFTABLES: u8 = 10;
+
+// Types of messages.
+const BEGIN: u16 = 0x10;
+const END: u16 = 0x11;
+const NEW_TABLE: u16 = 0xa00;
+const DELETE_TABLE: u16 = 0xa02;
+const NEW_CHAIN: u16 = 0xa03;
+const NEW_RULE: u16 = 0xa06;
+const DELETE_RULES: u16 = 0xa08;
+
+/// Size of the header after that of the message (`struct nfgenmsg`).
+const HEADER: usize = 4;
+
+/// `NLM_F_APPEND`, a flag of new rules. Without it, a rule becomes the first of its chain.
+const APPEND: u16 = 0x800;
+
+/// Set in the type of an attribute that contains others (`NLA_F_NESTED`).
+const NESTED: u16 = 0x8000;
+
+/// Hook for packets of local processes (`NF_INET_LOCAL_OUT`).
+const OUTPUT: u32 = 3;
+
+/// Priority of the chain. Rules of other programs come later, at -100.
+const PRIORITY: i32 = -101;
+
+/// Name of the chain.
+const CHAIN: &[u8] = b"output\0";
+
+/// Packets to redirect.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::kernel) struct Redirect<'a> {
+    /// Number of the protocol in the IP header.
+    pub(in crate::kernel) protocol: u8,
+    /// The first bytes of the address to which they are sent, and the port.
+    pub(in crate::kernel) from: (&'a [u8], u16),
+    /// Port that receives them.
+    pub(in crate::kernel) to: u16,
+    /// Source address whose packets pass unchanged.
+    pub(in crate::kernel) except: Ipv4Addr,
+}
+
+/// Message to nftables.
+#[derive(Debug)]
+struct Message {
+    kind: u16,
+    family: u8,
+    subsystem: u8,
+    attributes: Vec<u8>,
+}
+
+impl NetlinkSerializable for Message {
+    fn message_type(&self) -> u16 {
+        self.kind
+    }
+
+    fn buffer_len(&self) -> usize {
+        HEADER + self.attributes.len()
+    }
+
+    fn serialize(&self, buffer: &mut [u8]) {
+        let (header, attributes) = buffer.split_at_mut(HEADER);
+        header.copy_from_slice(&[self.family, 0, 0, self.subsystem]);
+        attributes.copy_from_slice(&self.attributes);
+    }
+}
+
+impl Message {
+    fn new(kind: u16, attributes: &[Vec<u8>]) -> Self {
+        Self {
+            kind,
+            family: IPV4,
+            subsystem: 0,
+            attributes: attributes.concat(),
+        }
+    }
+}
+
+/// Redirects packets of processes in the namespace of this thread to an address of the loopback device. Replaces the rules
+/// of the table in one step.
+pub(in crate::kernel) fn redirect(
+    table: &str,
+    address: Ipv4Addr,
+    redirects: &[Redirect<'_>],
+) -> Result<(), RequestError> {
+    let table = || name_of(table);
+    let hook = [number(1, OUTPUT), number(2, PRIORITY.cast_unsigned())].concat();
+    let chain = [
+        table(),
+        attribute(3, CHAIN),
+        attribute(4 | NESTED, &hook),
+        attribute(7, b"nat\0"),
+    ];
+    let mut requests = vec![
+        (Message::new(NEW_TABLE, &[table()]), NLM_F_CREATE),
+        (Message::new(NEW_CHAIN, &chain), NLM_F_CREATE),
+        (
+            Message::new(DELETE_RULES, &[table(), attribute(2, CHAIN)]),
+            0,
+        ),
+    ];
+    requests.extend(redirects.iter().map(|redirect| {
+        let expressions = attribute(4 | NESTED, &expressions(address, *redirect));
+        let rule = Message::new(NEW_RULE, &[table(), attribute(2, CHAIN), expressions]);
+        (rule, NLM_F_CREATE | APPEND)
+    }));
+    apply(requests)
+}
+
+/// Removes a table from the namespace of this thread, if it exists.
+pub(in crate::kernel) fn remove(table: &str) -> Result<(), RequestError> {
+    match apply(vec![(Message::new(DELETE_TABLE, &[name_of(table)]), 0)]) {
+        Err(error) if error.is(Errno::NOENT) => Ok(()),
+        done => done,
+    }
+}
+
+fn apply(requests: Vec<(Message, u16)>) -> Result<(), RequestError> {
+    let limit = |kind| Message {
+        family: 0,
+        subsystem: NFTABLES,
+        ..Message::new(kind, &[])
+    };
+    Socket::open_netfilter()?.transact(limit(BEGIN), requests, limit(END))
+}
+
+/// Returns the attribute that names a table.
+fn name_of(table: &str) -> Vec<u8> {
+    attribute(1, &[table.as_bytes(), &[0]].concat())
+}
+
+/// Returns the expressions of a rule, same as `ip saddr != EXCEPT ip daddr . udp dport FROM dnat to ADDRESS:TO`.
+fn expressions(address: Ipv4Addr, redirect: Redirect<'_>) -> Vec<u8> {
+    // Registers.
+    const FIRST: u32 = 1;
+    const SECOND: u32 = 2;
+    // Operators.
+    const EQUAL: u32 = 0;
+    const UNEQUAL: u32 = 1;
+    let load = |header, offset, length| {
+        let place = [number(2, header), number(3, offset), number(4, length)];
+        expression(b"payload\0", &[number(1, FIRST), place.concat()])
+    };
+    let compare = |operator, value: &[u8]| {
+        let value = attribute(3 | NESTED, &attribute(1, value));
+        expression(b"cmp\0", &[number(1, FIRST), number(2, operator), value])
+    };
+    let is = |value: &[u8]| compare(EQUAL, value);
+    let set = |register, value: &[u8]| {
+        let value = attribute(2 | NESTED, &attribute(1, value));
+        expression(b"immediate\0", &[number(1, register), value])
+    };
+    let nat = [
+        number(1, 1),
+        number(2, IPV4.into()),
+        number(3, FIRST),
+        number(5, SECOND),
+    ];
+    let address = address.octets();
+    [
+        // Protocol, source and destination in the IP header, then the port.
+        load(1, 9, 1),
+        is(&[redirect.protocol]),
+        load(1, 12, 4),
+        compare(UNEQUAL, &redirect.except.octets()),
+        load(1, 16, u32::try_from(redirect.from.0.len()).unwrap_or(4)),
+        is(redirect.from.0),
+        load(2, 2, 2),
+        is(&redirect.from.1.to_be_bytes()),
+        set(FIRST, &address),
+        set(SECOND, &redirect.to.to_be_bytes()),
+        expression(b"nat\0", &nat),
+    ]
+    .concat()
+}
+
+fn expression(name: &[u8], data: &[Vec<u8>]) -> Vec<u8> {
+    let data = attribute(2 | NESTED, &data.concat());
+    attribute(1 | NESTED, &[attribute(1, name), data].concat())
+}
+
+fn number(kind: u16, value: u32) -> Vec<u8> {
+    attribute(kind, &value.to_be_bytes())
+}
+
+fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    push_attribute(&mut bytes, kind, value);
+    bytes
+}

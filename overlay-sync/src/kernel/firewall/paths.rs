@@ -1,0 +1,81 @@
+//! Reads which links of this host lead to other hosts, and from which address it reaches them.
+//!
+//! The name of a bridge says nothing about that: `br-lan` leads outside, and `cni0` to containers.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::host::{OUTSIDE, is_own_bridge};
+use crate::kernel::sys::socket::{RequestError, Socket};
+use crate::kernel::sys::{addresses, links};
+
+/// Kinds of the ports of a bridge that has only containers and virtual machines.
+const GUEST_PORTS: [&str; 4] = ["veth", "tun", "netkit", "dummy"];
+
+/// The paths from this host to others. Links are given by their indices, because not every name can be written in a rule.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(super) struct Paths {
+    /// Bridges that lead to other hosts. All others lead to containers or virtual machines.
+    pub(super) outside_bridges: BTreeSet<u32>,
+    /// The other bridges, with each of their subnets that overlaps one of interest.
+    pub(super) local_subnets: BTreeSet<(u32, IpNet)>,
+    /// Members to which the route selects another source than the tunnel address.
+    pub(super) misrouted: BTreeSet<IpAddr>,
+}
+
+impl Paths {
+    /// Reads the paths to `members`, and the bridges in `subnets`. `tunnel` is the address from which WireGuard must send.
+    pub(super) fn read(
+        members: &BTreeSet<IpAddr>,
+        subnets: &[IpNet],
+        tunnel: Option<IpAddr>,
+    ) -> Result<Self, RequestError> {
+        let (mut socket, mut paths) = (Socket::open()?, Self::default());
+        let (all, own) = (
+            links::list_all(&mut socket)?,
+            addresses::list(&mut socket, None)?,
+        );
+        let is_own = |ip: &IpAddr| own.iter().any(|(_, net)| net.addr() == *ip);
+        // Behind a NAT, the router sets the source.
+        let tunnel = tunnel.filter(is_own);
+        let ports = all.iter().filter(|link| {
+            !link
+                .kind
+                .as_deref()
+                .is_some_and(|it| GUEST_PORTS.contains(&it))
+        });
+        let mut outside: BTreeSet<u32> = ports.map(|link| link.master).collect();
+        let with_address = own.iter().filter(|(_, net)| members.contains(&net.addr()));
+        outside.extend(with_address.map(|(link, _)| *link));
+        for ip in members.iter().chain(&OUTSIDE).filter(|ip| !is_own(ip)) {
+            // The kernel returns an error if there is no route.
+            let Ok(Some((link, source))) = addresses::route_to(&mut socket, *ip) else {
+                continue;
+            };
+            outside.insert(link);
+            let is_wrong = |it: IpAddr| it.is_ipv4() == ip.is_ipv4() && source != Some(it);
+            if members.contains(ip) && tunnel.is_some_and(is_wrong) {
+                paths.misrouted.insert(*ip);
+            }
+        }
+        for bridge in all.iter().filter(|link| link.is_bridge()) {
+            if outside.contains(&bridge.index) && !is_own_bridge(bridge) {
+                paths.outside_bridges.insert(bridge.index);
+                continue;
+            }
+            let overlaps = |net: &IpNet| {
+                subnets
+                    .iter()
+                    .any(|it| it.contains(net) || net.contains(it))
+            };
+            let held = own.iter().filter(|(link, _)| *link == bridge.index);
+            let held = held.map(|(link, net)| (*link, net.trunc()));
+            paths
+                .local_subnets
+                .extend(held.filter(|(_, net)| overlaps(net)));
+        }
+        Ok(paths)
+    }
+}

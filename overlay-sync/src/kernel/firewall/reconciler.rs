@@ -1,0 +1,248 @@
+//! Keeps the rules that belong to no single link: the filter of the tunnels, forwarding, and our chain in iptables.
+//!
+//! It acts on notifications, so an idle host runs no program. Only the older interface of iptables reports nothing.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::iptables::Iptables;
+use super::tunnels::{self, Filter, Refused, Tunnels};
+use super::{host, source};
+use crate::kernel::KernelError;
+use crate::kernel::host::watch::{AnyChange, HostWatch};
+use crate::kernel::nft::table;
+use crate::kernel::sys::socket::{RequestError, kernel_error};
+use crate::vni::Vni;
+
+/// Pause after a notification. A program that reloads its rules makes many changes.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Interval between two attempts after an error.
+const RETRY_PERIOD: Duration = Duration::from_secs(3);
+
+/// Interval between two checks of rules whose changes the kernel does not report.
+const LEGACY_PERIOD: Duration = Duration::from_secs(10);
+
+/// Our rules on this host. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Firewall {
+    tunnels: Tunnels,
+    state: Arc<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    cluster: Mutex<Cluster>,
+    /// Held while the kernel is changed. True after [`Firewall::remove`].
+    is_removed: Mutex<bool>,
+    /// Last errors of the filter, of the source of WireGuard, and of the rest.
+    errors: Mutex<[Option<KernelError>; 3]>,
+    /// Another program may have changed the filter.
+    is_doubtful: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Cluster {
+    /// `None` until the first call of [`Firewall::set_members`].
+    members: Option<Members>,
+    /// Addresses that an earlier run has accepted. This one knows nothing of them.
+    inherited: BTreeSet<IpAddr>,
+}
+
+/// The cluster, as the filter of the tunnels sees it.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Members {
+    /// Addresses of the members, failed ones included.
+    pub addresses: BTreeSet<IpAddr>,
+    /// Addresses of the nodes that have left.
+    pub left: BTreeSet<IpAddr>,
+    /// No member is missing. Until then, those of an earlier run are accepted too.
+    pub is_complete: bool,
+    /// UDP port and VNI of each network of the cluster.
+    pub segments: BTreeSet<(u16, Vni)>,
+    /// Subnets for which no packet of a container may leave this host in the clear.
+    pub encrypted: Vec<IpNet>,
+    /// Tunnel address and port of WireGuard, if it carries a network.
+    pub wireguard: Option<SocketAddr>,
+}
+
+/// Removes the filter of the tunnels, and what no link needs any more.
+pub fn clear() -> Result<(), KernelError> {
+    let removed = table::remove(tunnels::TABLE).and(table::remove(source::TABLE));
+    let cleared = removed.and(host::reconcile());
+    cleared.map_err(|error| kernel_error("remove the rules of this host".to_owned(), error))
+}
+
+impl Firewall {
+    pub(in crate::kernel) fn new(tunnels: Tunnels) -> Self {
+        let state = State::default();
+        // If the table cannot be read, it cannot be written either, which is reported.
+        state.cluster.lock().inherited = tunnels::read().unwrap_or_default().0;
+        Self {
+            tunnels,
+            state: Arc::new(state),
+        }
+    }
+
+    /// Replaces the members. The hosts that rows lead to are accepted in addition.
+    pub fn set_members(&self, members: Members) {
+        let mut cluster = self.state.cluster.lock();
+        if cluster.members.as_ref() != Some(&members) {
+            let is_known =
+                |ip: &IpAddr| members.addresses.contains(ip) || members.left.contains(ip);
+            cluster
+                .inherited
+                .retain(|ip| !members.is_complete && !is_known(ip));
+            cluster.members = Some(members);
+            self.tunnels.changed.notify_one();
+        }
+    }
+
+    /// Keeps the rules right. It never returns; the rules stay when it is dropped.
+    pub async fn run(&self) {
+        tokio::join!(self.reconcile_filter(), self.reconcile_host());
+    }
+
+    /// Returns the reasons why rules are missing.
+    #[must_use]
+    pub fn errors(&self) -> Vec<KernelError> {
+        self.state.errors.lock().iter().flatten().cloned().collect()
+    }
+
+    /// Reads what the filter of the tunnels has dropped. It runs a program and blocks.
+    pub fn refused(&self) -> Result<Refused, KernelError> {
+        let read = tunnels::read().map(|(_, refused)| refused);
+        read.map_err(|error| kernel_error("read the filter of the tunnels".to_owned(), error))
+    }
+
+    /// Does the same as [`clear`], and writes no more rules. It blocks.
+    pub fn remove(&self) -> Result<(), KernelError> {
+        let mut is_removed = self.state.is_removed.lock();
+        *is_removed = true;
+        clear()
+    }
+
+    fn filter(&self) -> Option<Filter> {
+        let (mut filter, cluster) = (self.tunnels.filter(), self.state.cluster.lock());
+        let members = cluster.members.as_ref()?;
+        filter
+            .members
+            .extend(members.addresses.iter().chain(&cluster.inherited));
+        for (port, vni) in &members.segments {
+            filter.known.entry(*port).or_default().insert(*vni);
+        }
+        filter.encrypted = IpNet::aggregate(&members.encrypted);
+        filter.wireguard = members.wireguard;
+        Some(filter)
+    }
+
+    async fn reconcile_filter(&self) {
+        let mut written = None;
+        loop {
+            let mut is_right = true;
+            if let Some(filter) = self.filter() {
+                written = self.write_filter(filter, written).await;
+                is_right = written.is_some();
+            }
+            tokio::select! {
+                () = self.tunnels.changed.notified() => {}
+                () = self.state.is_doubtful.notified() => written = None,
+                () = sleep(RETRY_PERIOD), if !is_right => {}
+            }
+        }
+    }
+
+    /// Writes a filter for the present links, unless it is `written`. Returns what the kernel then has, `None` after an error.
+    async fn write_filter(&self, filter: Filter, written: Option<Filter>) -> Option<Filter> {
+        let state = Arc::clone(&self.state);
+        let write = move || {
+            let filter = filter.with_paths()?;
+            let is_removed = state.is_removed.lock();
+            let is_due = !*is_removed && written.as_ref() != Some(&filter);
+            is_due.then(|| filter.write()).transpose()?;
+            Ok(filter)
+        };
+        let filter = self.attempt(0, "restrict VXLAN to members", write).await?;
+        let state = Arc::clone(&self.state);
+        let write = move || {
+            let is_removed = state.is_removed.lock();
+            let write = || source::write(filter.wireguard, &filter.paths.misrouted);
+            (!*is_removed).then(write).transpose()?;
+            Ok(filter)
+        };
+        let operation = "make WireGuard send from its tunnel address, instead of the source address of the route";
+        self.attempt(1, operation, write).await
+    }
+
+    async fn reconcile_host(&self) {
+        let mut watch = HostWatch::open_with_settings();
+        let mut change = AnyChange::ALL;
+        loop {
+            if change.has_own_rules {
+                self.state.is_doubtful.notify_one();
+            }
+            // The filter depends on links and routes.
+            self.tunnels.changed.notify_one();
+            let reconcile = match change.has_rules {
+                true => host::reconcile,
+                false => host::reconcile_forwarding,
+            };
+            let reconcile = move || reconcile().and_then(|()| host::check_forwarding());
+            let is_right = self
+                .attempt(2, "forward the packets of containers", reconcile)
+                .await
+                .is_some();
+            let due = async {
+                if !is_right {
+                    return sleep(RETRY_PERIOD).await;
+                }
+                sleep(LEGACY_PERIOD).await;
+                while !Iptables::has_legacy_tables() {
+                    sleep(LEGACY_PERIOD).await;
+                }
+            };
+            change = tokio::select! {
+                change = next_change(&mut watch) => change,
+                () = due => AnyChange { has_rules: true, has_own_rules: false },
+            };
+        }
+    }
+
+    /// Runs a change on a thread that may block, and keeps its error.
+    async fn attempt<T: Send + 'static>(
+        &self,
+        slot: usize,
+        operation: &str,
+        change: impl FnOnce() -> Result<T, RequestError> + Send + 'static,
+    ) -> Option<T> {
+        let outcome = spawn_blocking(change).await;
+        let outcome = outcome.unwrap_or_else(|error| Err(RequestError::custom(&error.to_string())));
+        let outcome = outcome.map_err(|error| kernel_error(operation.to_owned(), error));
+        self.state.errors.lock()[slot] = outcome.as_ref().err().cloned();
+        outcome.ok()
+    }
+}
+
+/// Waits for a change, and adds those that follow it. Without a watch, anything may have changed after some time.
+async fn next_change(watch: &mut io::Result<HostWatch>) -> AnyChange {
+    if let Ok(open) = watch {
+        match open.any_changes(PAUSE).await {
+            Ok(change) => return change,
+            Err(error) => warn!(%error, "cannot watch the rules of this host"),
+        }
+    }
+    sleep(RETRY_PERIOD).await;
+    *watch = HostWatch::open_with_settings();
+    AnyChange::ALL
+}

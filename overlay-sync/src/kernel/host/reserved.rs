@@ -1,0 +1,92 @@
+//! Reserves ports of the host, so that no other program listens on a port whose packets a rule forwards.
+
+use std::io;
+use std::net::SocketAddr;
+
+use rustix::io::Errno;
+use socket2::{Domain, Protocol as SocketProtocol, SockFilter, Socket, Type};
+
+use crate::kernel::sys::socket::RequestError;
+use crate::record::Protocol;
+
+/// BPF instruction that drops a packet (`BPF_RET | BPF_K` in linux/bpf_common.h).
+const DROP: u16 = 0x06;
+
+/// Connections that wait for a relay.
+const BACKLOG: i32 = 128;
+
+/// A reserved port of the host. It is free again when this value is dropped.
+///
+/// Without a socket, the kernel does not support the protocol, so that no program can use the port.
+#[derive(Debug)]
+pub(in crate::kernel) struct ReservedPort(Option<Socket>);
+
+impl ReservedPort {
+    /// Reserves a port on an address of the host, or on all addresses of its version.
+    pub(in crate::kernel) fn new(
+        protocol: Protocol,
+        addr: SocketAddr,
+    ) -> Result<Self, RequestError> {
+        // Drops packets that arrive before the rules exist. Clients send them again instead of getting an error.
+        let filter = [SockFilter::new(DROP, 0, 0, 0)];
+        match bind(protocol, addr, &filter) {
+            Ok(socket) => Ok(Self(Some(socket))),
+            Err(error) if error.is(Errno::PROTONOSUPPORT) || error.is(Errno::AFNOSUPPORT) => {
+                Ok(Self(None))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the number of the port.
+    pub(in crate::kernel) fn port(&self) -> Result<u16, RequestError> {
+        let socket = self.0.as_ref().ok_or(Errno::PROTONOSUPPORT)?;
+        let addr = socket.local_addr()?.as_socket();
+        Ok(addr.ok_or(Errno::AFNOSUPPORT)?.port())
+    }
+}
+
+/// Opens a socket on a port of the host. The errors show what to change.
+pub(in crate::kernel) fn bind(
+    protocol: Protocol,
+    addr: SocketAddr,
+    filter: &[SockFilter],
+) -> Result<Socket, RequestError> {
+    let (ip, port, name) = (addr.ip(), addr.port(), protocol.name());
+    open(protocol, addr, filter).map_err(|error| {
+        RequestError::custom(&match Errno::from_io_error(&error) {
+            Some(Errno::ADDRINUSE) => {
+                format!("port {port}/{name} of this host is in use by another program")
+            }
+            Some(Errno::ADDRNOTAVAIL) => format!("this host does not have the address {ip}"),
+            Some(Errno::ACCESS) => {
+                format!("the agent needs the capability CAP_NET_BIND_SERVICE for port {port}")
+            }
+            _ => return error.into(),
+        })
+    })
+}
+
+fn open(protocol: Protocol, addr: SocketAddr, filter: &[SockFilter]) -> io::Result<Socket> {
+    let kind = match protocol {
+        Protocol::Udp => Type::DGRAM,
+        Protocol::Tcp | Protocol::Sctp => Type::STREAM,
+    };
+    let number = SocketProtocol::from(i32::from(protocol.number()));
+    let socket = Socket::new(Domain::for_address(addr), kind, Some(number))?;
+    if addr.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    let is_stream = protocol != Protocol::Udp;
+    // Connections of a program that used the port before may still exist.
+    socket.set_reuse_address(is_stream)?;
+    if !filter.is_empty() {
+        socket.attach_filter(filter)?;
+    }
+    socket.bind(&addr.into())?;
+    if is_stream {
+        // With `SO_REUSEADDR`, only a listening socket keeps other programs from binding the port.
+        socket.listen(BACKLOG)?;
+    }
+    Ok(socket)
+}

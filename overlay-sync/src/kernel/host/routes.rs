@@ -1,0 +1,201 @@
+//! Reads the routes of this host, and the MTU of the path to an address.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use tokio::net::UnixDatagram;
+
+use super::watch::{self, Sockets};
+use crate::kernel::KernelError;
+use crate::kernel::sys::addresses;
+use crate::kernel::sys::links::{self, parse_ip, parse_u32};
+use crate::kernel::sys::socket::{Attributes, RequestError, Socket, kernel_error};
+
+// Attributes and types of routes, from linux/rtnetlink.h.
+const RTA_DST: u16 = 1;
+const RTA_OIF: u16 = 4;
+const RTA_METRICS: u16 = 8;
+const RTAX_MTU: u16 = 2;
+const RTN_UNICAST: u8 = 1;
+const RTN_LOCAL: u8 = 2;
+/// Flag of an exception that the kernel has cached.
+const RTM_F_CLONED: u32 = 0x200;
+
+/// Multicast groups for links, and for addresses and routes of both families.
+pub(in crate::kernel) const GROUPS: [u32; 5] = [1, 5, 7, 9, 11];
+
+/// Addresses for documentation. Only a default route leads to them.
+const OUTSIDE: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
+
+/// A route of this host, of any table.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Route {
+    /// Its destination.
+    pub net: IpNet,
+    /// Name of its interface; empty if it has several.
+    pub interface: String,
+    /// The destination is an address of this host.
+    pub is_local: bool,
+}
+
+/// Access to the routes in the namespace of this process.
+#[derive(Debug)]
+pub struct Routes(Socket);
+
+/// Reports changes of routes, addresses and links in the namespace of this process.
+#[derive(Debug)]
+pub struct RouteWatch(UnixDatagram);
+
+/// The attributes of a route that are used here.
+#[derive(Debug, Default)]
+struct Parsed {
+    net: Option<IpNet>,
+    kind: u8,
+    link: Option<u32>,
+    mtu: Option<u32>,
+}
+
+impl Routes {
+    /// Opens a socket.
+    pub fn open() -> Result<Self, KernelError> {
+        let opened = Socket::open().map(Self);
+        opened.map_err(|error| kernel_error("read the routes".to_owned(), error.into()))
+    }
+
+    /// Lists the routes, except for default routes and those to loopback, link-local and multicast addresses. Same as
+    /// `ip route show table all`.
+    pub fn list(&mut self) -> Result<Vec<Route>, KernelError> {
+        let listed = self.try_list();
+        listed.map_err(|error| kernel_error("read the routes".to_owned(), error))
+    }
+
+    fn try_list(&mut self) -> Result<Vec<Route>, RequestError> {
+        let message = RouteNetlinkMessage::GetRoute(RouteMessage::default());
+        let found = self.0.dump(message, |_, payload| {
+            let route = parse(payload).filter(|it| [RTN_UNICAST, RTN_LOCAL].contains(&it.kind))?;
+            let net = route.net.filter(|net| is_routable(net.addr()))?;
+            Some((net, route.link.unwrap_or_default(), route.kind == RTN_LOCAL))
+        })?;
+        let (mut names, mut routes) = (BTreeMap::from([(0, String::new())]), Vec::new());
+        for (net, link, is_local) in found {
+            let interface = match names.get(&link) {
+                Some(name) => name.clone(),
+                None => {
+                    let name = links::get_index(&mut self.0, link)?.map(|link| link.name);
+                    names
+                        .entry(link)
+                        .or_insert(name.unwrap_or_default())
+                        .clone()
+                }
+            };
+            routes.push(Route {
+                net,
+                interface,
+                is_local,
+            });
+        }
+        Ok(routes)
+    }
+
+    /// Returns the MTU that the data path finds for its address, `None` if it finds none.
+    pub fn mtu_of(&mut self, local: IpAddr) -> Option<u32> {
+        addresses::mtu_of(&mut self.0, local).ok()
+    }
+
+    /// Returns the MTU of the path out of this host, `None` without a default route.
+    pub fn default_mtu(&mut self) -> Option<u32> {
+        OUTSIDE.into_iter().find_map(|ip| self.mtu_to(ip, None))
+    }
+
+    /// Returns the MTU of the route to another host, or of its interface. Returns `None` if there is no such route.
+    ///
+    /// The `source` selects among tables. It is ignored if this host does not have it.
+    pub fn mtu_to(&mut self, ip: IpAddr, source: Option<IpAddr>) -> Option<u32> {
+        let source = source.filter(|source| source.is_ipv4() == ip.is_ipv4());
+        let mut get = |flags| {
+            let with_source = source.and_then(|_| self.get(ip, source, flags));
+            with_source.or_else(|| self.get(ip, None, flags))
+        };
+        let used = get(RouteFlags::empty()).filter(|route| route.kind == RTN_UNICAST)?;
+        // The first answer can have an MTU that the kernel has learned and soon forgets.
+        let configured = get(RouteFlags::FibMatch).and_then(|route| route.mtu);
+        let link = links::get_index(&mut self.0, used.link?).ok()??;
+        Some(configured.map_or(link.mtu, |mtu| mtu.min(link.mtu)))
+    }
+
+    /// Same as `ip route get IP from SOURCE`.
+    fn get(&mut self, ip: IpAddr, source: Option<IpAddr>, flags: RouteFlags) -> Option<Parsed> {
+        let mut message = RouteMessage::default();
+        let (family, prefix) = match ip {
+            IpAddr::V4(_) => (AddressFamily::Inet, 32),
+            IpAddr::V6(_) => (AddressFamily::Inet6, 128),
+        };
+        (message.header.address_family, message.header.flags) = (family, flags);
+        message.header.destination_prefix_length = prefix;
+        message.attributes = vec![RouteAttribute::Destination(RouteAddress::from(ip))];
+        if let Some(source) = source {
+            message.header.source_prefix_length = prefix;
+            let source = RouteAttribute::Source(RouteAddress::from(source));
+            message.attributes.push(source);
+        }
+        let message = RouteNetlinkMessage::GetRoute(message);
+        self.0.get(message, |_, payload| parse(payload)).ok()?
+    }
+}
+
+impl RouteWatch {
+    /// Reports the changes from now on.
+    pub fn open() -> io::Result<Self> {
+        watch::asynchronous(&Sockets::join(&GROUPS)?.links).map(Self)
+    }
+
+    /// Waits for a change since the last call. Safe to cancel.
+    pub async fn changed(&self) {
+        // The content does not matter, and an error means that messages were lost.
+        let mut start = [0; 16];
+        drop(self.0.recv(&mut start).await);
+        while self.0.try_recv(&mut start).is_ok() {}
+    }
+}
+
+/// Parses a route of IPv4 or IPv6 (`struct rtmsg`). A default route has no `net`.
+fn parse(payload: &[u8]) -> Option<Parsed> {
+    let ([family, prefix, .., kind], rest) = payload.split_first_chunk::<8>()?;
+    let (flags, attributes) = rest.split_first_chunk()?;
+    let families = [AddressFamily::Inet, AddressFamily::Inet6];
+    if !families.contains(&AddressFamily::from(*family)) {
+        return None;
+    }
+    let is_cached = u32::from_ne_bytes(*flags) & RTM_F_CLONED != 0;
+    let mut route = Parsed {
+        kind: *kind,
+        ..Parsed::default()
+    };
+    for (attribute, value) in Attributes(attributes) {
+        match attribute {
+            RTA_DST if !is_cached => route.net = IpNet::new(parse_ip(value)?, *prefix).ok(),
+            RTA_OIF => route.link = parse_u32(value),
+            RTA_METRICS => {
+                let mtu = Attributes(value).find(|(metric, _)| *metric == RTAX_MTU);
+                route.mtu = mtu.and_then(|(_, value)| parse_u32(value));
+            }
+            _ => {}
+        }
+    }
+    Some(route)
+}
+
+fn is_routable(ip: IpAddr) -> bool {
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !is_link_local && !ip.is_loopback() && !ip.is_multicast()
+}

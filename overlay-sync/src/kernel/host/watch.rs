@@ -1,0 +1,237 @@
+//! Watches the links and rules of this host, for networks whose bridges are on it.
+
+use std::io;
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixDatagram as Datagrams;
+use std::pin::pin;
+use std::time::Duration;
+
+use netlink_sys::protocols::NETLINK_ROUTE;
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
+use tokio::io::Interest;
+use tokio::net::UnixDatagram;
+use tokio::time::sleep;
+
+use super::routes;
+use crate::kernel::nft::generation::{self, Message};
+use crate::kernel::sys::links::{Link, RTM_DELLINK, RTM_NEWLINK};
+use crate::kernel::sys::netns::{self, NamespaceId};
+use crate::kernel::sys::socket::{Frames, enlarge};
+
+/// Multicast group for links (`RTNLGRP_LINK` in linux/rtnetlink.h).
+const LINKS: u32 = 1;
+
+/// Multicast groups for the forwarding of IPv4 and IPv6 (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).
+const SETTINGS: [u32; 2] = [24, 25];
+
+/// Size of the receive buffer.
+const RECEIVE_BYTES: usize = 16 * 1_024;
+
+/// Reports changes of links and of our rules in the namespace of this process.
+#[derive(Debug)]
+pub struct HostWatch {
+    links: UnixDatagram,
+    /// None if the kernel has no nftables.
+    rules: Option<UnixDatagram>,
+    namespace: NamespaceId,
+    /// The messages since the last generation concern our tables.
+    has_changed_rules: bool,
+}
+
+/// Sockets that receive the changes in one namespace.
+#[derive(Debug)]
+pub(in crate::kernel) struct Sockets {
+    pub(in crate::kernel) links: netlink_sys::Socket,
+    /// None if the kernel has no nftables.
+    pub(in crate::kernel) rules: Option<netlink_sys::Socket>,
+}
+
+/// A change that another program has made.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum HostChange {
+    /// A link was removed whose name fulfils the condition.
+    Link,
+    /// Our rules were changed, or some changes were not reported.
+    Rules,
+}
+
+/// Changes of links and settings, and perhaps of rules.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::kernel) struct AnyChange {
+    /// Tables of other programs have changed.
+    pub(in crate::kernel) has_rules: bool,
+    /// Another program has changed ours.
+    pub(in crate::kernel) has_own_rules: bool,
+}
+
+impl Sockets {
+    /// Opens sockets in the calling thread's namespace and joins the groups.
+    pub(in crate::kernel) fn join(groups: &[u32]) -> io::Result<Self> {
+        let mut links = netlink_sys::Socket::new(NETLINK_ROUTE)?;
+        links.bind_auto()?;
+        enlarge(&links)?;
+        for group in groups {
+            links.add_membership(*group)?;
+        }
+        Ok(Self {
+            links,
+            rules: generation::join().ok(),
+        })
+    }
+}
+
+impl AnyChange {
+    pub(in crate::kernel) const ALL: Self = Self {
+        has_rules: true,
+        has_own_rules: true,
+    };
+}
+
+impl HostWatch {
+    /// Reports the changes from now on.
+    pub fn open() -> io::Result<Self> {
+        Self::join(&[LINKS])
+    }
+
+    /// Also reports the changes of forwarding, addresses and routes.
+    pub(in crate::kernel) fn open_with_settings() -> io::Result<Self> {
+        Self::join(&[&routes::GROUPS[..], &SETTINGS].concat())
+    }
+
+    fn join(groups: &[u32]) -> io::Result<Self> {
+        let Sockets { links, rules } = Sockets::join(groups)?;
+        Ok(Self {
+            links: asynchronous(&links)?,
+            rules: rules.as_ref().map(asynchronous).transpose()?,
+            namespace: netns::id_of(&netns::current()?)?,
+            has_changed_rules: false,
+        })
+    }
+
+    /// Waits for the next change. Of all links, it reports those whose name fulfils a condition.
+    pub async fn changed(&mut self, is_watched: fn(&str) -> bool) -> io::Result<HostChange> {
+        let Self {
+            links,
+            rules,
+            namespace,
+            has_changed_rules,
+        } = self;
+        let link = async {
+            loop {
+                let mut is_removed = false;
+                let is_complete = read(links, |kind, payload| {
+                    // Removed links are reported like changed ones.
+                    let link = (kind == RTM_DELLINK).then(|| Link::parse(RTM_NEWLINK, payload));
+                    is_removed |= link.flatten().is_some_and(|link| is_watched(&link.name));
+                });
+                if !is_complete.await? || is_removed {
+                    return Ok(HostChange::Link);
+                }
+            }
+        };
+        let rule = async {
+            let Some(rules) = rules else {
+                return std::future::pending().await;
+            };
+            loop {
+                let mut is_changed = false;
+                let is_complete =
+                    read(rules, |kind, payload| match Message::parse(kind, payload) {
+                        Some(Message::OurTable) => *has_changed_rules = true,
+                        Some(Message::Generation(number)) => {
+                            let has_changed = std::mem::take(has_changed_rules);
+                            is_changed |= has_changed && !generation::is_own(*namespace, number);
+                        }
+                        None => {}
+                    });
+                if !is_complete.await? || is_changed {
+                    return Ok(HostChange::Rules);
+                }
+            }
+        };
+        tokio::select! {
+            change = link => change,
+            change = rule => change,
+        }
+    }
+
+    /// Waits for any change, and adds those of the next `pause`.
+    pub(in crate::kernel) async fn any_changes(
+        &mut self,
+        pause: Duration,
+    ) -> io::Result<AnyChange> {
+        let (mut change, mut generations) = (AnyChange::default(), Vec::new());
+        self.read_any(&mut change, &mut generations).await?;
+        let mut end = pin!(sleep(pause));
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut end => break,
+                read = self.read_any(&mut change, &mut generations) => read?,
+            }
+        }
+        // By now, this process has noted its own transactions.
+        let is_foreign = |number: &u32| !generation::is_own(self.namespace, *number);
+        change.has_own_rules |= generations.iter().any(is_foreign);
+        Ok(change)
+    }
+
+    /// Reads some messages. Collects the generations that have changed our tables.
+    async fn read_any(
+        &mut self,
+        change: &mut AnyChange,
+        generations: &mut Vec<u32>,
+    ) -> io::Result<()> {
+        let has_changed = &mut self.has_changed_rules;
+        let rule = async {
+            let Some(rules) = &self.rules else {
+                return std::future::pending().await;
+            };
+            let each = |kind, payload: &[u8]| match Message::parse(kind, payload) {
+                Some(Message::OurTable) => *has_changed = true,
+                Some(Message::Generation(number)) if std::mem::take(has_changed) => {
+                    generations.push(number)
+                }
+                Some(Message::Generation(_)) => {}
+                None => change.has_rules = true,
+            };
+            read(rules, each).await
+        };
+        let is_complete = tokio::select! {
+            is_complete = read(&self.links, |_, _| ()) => is_complete?,
+            is_complete = rule => is_complete?,
+        };
+        if !is_complete {
+            *change = AnyChange::ALL;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the same socket for tokio, which treats all sockets for datagrams alike.
+pub(in crate::kernel) fn asynchronous(socket: &netlink_sys::Socket) -> io::Result<UnixDatagram> {
+    let socket = Datagrams::from(socket.as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    UnixDatagram::from_std(socket)
+}
+
+/// Reads the next messages. Returns false if some were lost.
+async fn read(socket: &UnixDatagram, mut each: impl FnMut(u16, &[u8])) -> io::Result<bool> {
+    let mut buffer = vec![0; RECEIVE_BYTES];
+    let received = socket.async_io(Interest::READABLE, || {
+        Ok(recv(socket, &mut *buffer, RecvFlags::TRUNC)?)
+    });
+    match received.await {
+        Ok((_, bytes)) if bytes > buffer.len() => Ok(false),
+        Ok((received, _)) => {
+            for frame in Frames(&buffer[..received]) {
+                each(frame.kind, frame.payload);
+            }
+            Ok(true)
+        }
+        // The socket buffer has overflowed.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOBUFS) => Ok(false),
+        Err(error) => Err(error),
+    }
+}

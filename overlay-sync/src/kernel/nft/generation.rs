@@ -1,0 +1,181 @@
+//! Changes of nftables rules, as reported by the kernel.
+//!
+//! Each transaction gives the rules of a namespace a new generation, a number that increases by one. The program `nft`
+//! makes our transactions, and the kernel reports them like those of others. [`transact`] therefore notes their
+//! generations, so that they cause no reading of the rules.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+
+use netlink_packet_core::NetlinkSerializable;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use parking_lot::Mutex;
+
+use crate::kernel::sys::netns::{self, NamespaceId};
+use crate::kernel::sys::socket::{Attributes, Socket, enlarge, parse_text};
+
+/// Multicast group for rules (`NFNLGRP_NFTABLES` in linux/netfilter/nfnetlink.h).
+const GROUP: u32 = 7;
+
+/// Prefix of the names of our tables.
+const TABLE_PREFIX: &[u8] = b"networkdb-";
+
+// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_GETTABLE`, `NFT_MSG_NEWGEN` and `NFT_MSG_GETGEN` (linux/netfilter/nf_tables.h).
+const GET_TABLE: u16 = 0xa01;
+const NEW_GENERATION: u16 = 0xa0f;
+const GET_GENERATION: u16 = 0xa10;
+
+/// Size of the header after that of the message (`struct nfgenmsg`).
+const HEADER: usize = 4;
+
+/// First attribute: the number in messages about a generation (`NFTA_GEN_ID`), the name of the table in all others.
+const FIRST: u16 = 1;
+
+/// Limit on the noted transactions. The rules are read once more if the kernel reports an older one.
+const OWN_MAX: usize = 1_000;
+
+/// Latest transactions of this process: namespace and generation.
+static OWN: Mutex<VecDeque<(NamespaceId, u32)>> = Mutex::new(VecDeque::new());
+
+/// Message about rules.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(in crate::kernel) enum Message {
+    /// One of our tables was changed, or something in it.
+    OurTable,
+    /// A transaction has ended. The messages about its changes precede this one.
+    Generation(u32),
+}
+
+impl Message {
+    /// Parses a message; returns `None` if it concerns tables of other programs.
+    pub(in crate::kernel) fn parse(kind: u16, payload: &[u8]) -> Option<Self> {
+        let mut attributes = Attributes(payload.get(HEADER..)?);
+        let (_, value) = attributes.find(|(kind, _)| *kind == FIRST)?;
+        if kind == NEW_GENERATION {
+            let number = value.first_chunk().copied();
+            return number.map(|number| Self::Generation(u32::from_be_bytes(number)));
+        }
+        value.starts_with(TABLE_PREFIX).then_some(Self::OurTable)
+    }
+}
+
+/// The generation at which the rules of a namespace were read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::kernel) struct ReadAt(Option<u32>);
+
+impl ReadAt {
+    /// Returns the present generation of a namespace.
+    pub(in crate::kernel) fn now(namespace: &File) -> io::Result<Self> {
+        netns::inside(namespace, || {
+            Ok(Self(generation(&mut Socket::open_netfilter()?)))
+        })
+    }
+
+    /// Returns true if only this process has changed rules since. It need not read them again.
+    pub(in crate::kernel) fn is_current(&mut self, namespace: &File) -> io::Result<bool> {
+        let (id, now) = (netns::id_of(namespace)?, Self::now(namespace)?);
+        let is_current = self.0.zip(now.0).is_some_and(|(then, now)| {
+            (1..=now.wrapping_sub(then)).all(|step| is_own(id, then.wrapping_add(step)))
+        });
+        if is_current {
+            *self = now;
+        }
+        Ok(is_current)
+    }
+}
+
+/// Opens a socket that receives the changes in the calling thread's namespace.
+pub(in crate::kernel) fn join() -> io::Result<netlink_sys::Socket> {
+    let mut socket = netlink_sys::Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    enlarge(&socket)?;
+    socket.add_membership(GROUP)?;
+    Ok(socket)
+}
+
+/// Runs a transaction in the calling thread's namespace and notes its generation.
+pub(in crate::kernel) fn transact<T>(run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let mut socket = Socket::open_netfilter()?;
+    let before = generation(&mut socket);
+    let outcome = run()?;
+    let after = generation(&mut socket);
+    // If another program has changed rules in the meantime, the generation of each transaction is unknown.
+    if let Some(after) = after.filter(|after| before == Some(after.wrapping_sub(1))) {
+        let namespace = netns::id_of(&netns::current()?)?;
+        let mut own = OWN.lock();
+        own.push_back((namespace, after));
+        if own.len() > OWN_MAX {
+            own.pop_front();
+        }
+    }
+    Ok(outcome)
+}
+
+/// Returns true if a generation is the result of a transaction of this process.
+pub(in crate::kernel) fn is_own(namespace: NamespaceId, generation: u32) -> bool {
+    OWN.lock().contains(&(namespace, generation))
+}
+
+/// Returns true if the calling thread's namespace certainly has no table with a name.
+pub(in crate::kernel) fn lacks_table(name: &str) -> io::Result<bool> {
+    let names = Socket::open_netfilter()?.dump(Get(GET_TABLE), |_, payload| {
+        let mut attributes = Attributes(payload.get(HEADER..)?);
+        parse_text(attributes.find(|(kind, _)| *kind == FIRST)?.1)
+    });
+    Ok(names.is_ok_and(|names| names.iter().all(|other| other != name)))
+}
+
+/// Returns the present generation.
+pub(in crate::kernel) fn generation(socket: &mut Socket) -> Option<u32> {
+    let found = socket.get(Get(GET_GENERATION), Message::parse);
+    match found {
+        Ok(Some(Message::Generation(number))) => Some(number),
+        // The kernel then reports a change of unknown origin.
+        Ok(Some(Message::OurTable) | None) | Err(_) => None,
+    }
+}
+
+/// Request of a type that needs no attributes.
+#[derive(Debug)]
+struct Get(u16);
+
+impl NetlinkSerializable for Get {
+    fn message_type(&self) -> u16 {
+        self.0
+    }
+
+    fn buffer_len(&self) -> usize {
+        HEADER
+    }
+
+    fn serialize(&self, buffer: &mut [u8]) {
+        buffer.fill(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(value: &[u8]) -> Vec<u8> {
+        let length = u16::try_from(4 + value.len()).unwrap();
+        let header = [
+            &[1, 0, 0, 0],
+            &length.to_ne_bytes()[..],
+            &FIRST.to_ne_bytes(),
+        ];
+        [&header.concat(), value].concat()
+    }
+
+    #[test]
+    fn only_own_tables_and_generations_are_reported() {
+        let new_rule = 0xa06;
+        let of = |table: &[u8]| Message::parse(new_rule, &message(table));
+        assert_eq!(of(b"networkdb-services\0"), Some(Message::OurTable));
+        assert_eq!(of(b"filter\0"), None);
+        let ended = Message::parse(NEW_GENERATION, &message(&[0, 0, 1, 2]));
+        assert_eq!(ended, Some(Message::Generation(258)));
+        assert_eq!(Message::parse(NEW_GENERATION, &[1, 0]), None);
+    }
+}

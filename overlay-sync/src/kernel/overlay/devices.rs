@@ -1,0 +1,448 @@
+//! Creates, repairs and removes the devices of a segment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::{AsFd as _, AsRawFd as _};
+
+use ipnet::IpNet;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{InfoKind, LinkAttribute};
+use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
+use networkdb::NetworkId;
+use rustix::io::Errno;
+use tracing::info;
+
+use crate::kernel::Device;
+use crate::kernel::sys::addresses;
+use crate::kernel::sys::gro;
+use crate::kernel::sys::links::{self, LOOPBACK, Link, bridge_name, vxlan_name};
+use crate::kernel::sys::netns::{self, NamespaceId, Namespaces};
+use crate::kernel::sys::socket::{Attributes, Request, RequestError, Socket};
+use crate::mac::Mac;
+use crate::vni::Vni;
+
+/// A link with a smaller MTU has no IPv6, and some kernels refuse its address with `EINVAL`.
+const IPV6_MTU_MIN: u32 = 1_280;
+
+/// Errors for IPv6 settings and link-local addresses if the kernel has no IPv6 or has set them already.
+const NO_IPV6: &[Errno] = &[
+    Errno::AFNOSUPPORT,
+    Errno::OPNOTSUPP,
+    Errno::ACCESS,
+    Errno::EXIST,
+];
+
+/// Size of `struct rtgenmsg` with its padding, and the attribute with the number of a namespace (linux/net_namespace.h).
+const NSID_HEADER: usize = 4;
+const NETNSA_NSID: u16 = 1;
+
+/// Open network namespace.
+#[derive(Debug)]
+pub(in crate::kernel) struct OpenNamespace {
+    pub(in crate::kernel) id: NamespaceId,
+    pub(in crate::kernel) socket: Socket,
+    /// Forwarding rows that name a group of hosts, as of the last dump. They must be removed before they can name a
+    /// host: the kernel reports a successful replacement but does not perform it.
+    pub(in crate::kernel) groups: BTreeSet<(Vni, Mac)>,
+    file: File,
+}
+
+/// The namespace in which the VXLAN devices of a network have their UDP socket.
+#[derive(Debug)]
+pub(in crate::kernel) enum Carrier {
+    /// That of the host. `translated` is the tunnel address, if no interface has it.
+    Host { translated: Option<IpAddr> },
+    /// The one whose only path to other hosts is WireGuard.
+    WireGuard(File),
+}
+
+/// Error of setting up a device.
+#[derive(Debug)]
+pub(in crate::kernel) enum DeviceError {
+    /// Another device of this host uses the same VNI and port.
+    Taken,
+    /// The kernel rejected the request.
+    Refused(RequestError),
+}
+
+impl From<RequestError> for DeviceError {
+    fn from(error: RequestError) -> Self {
+        Self::Refused(error)
+    }
+}
+
+impl OpenNamespace {
+    /// Opens the namespace of a network; returns `None` if it does not exist.
+    pub(in crate::kernel) fn new(
+        namespaces: &Namespaces,
+        network: &NetworkId,
+    ) -> io::Result<Option<Self>> {
+        let Some(id) = namespaces.id(network)? else {
+            return Ok(None);
+        };
+        let Some(file) = namespaces.open(network)? else {
+            return Ok(None);
+        };
+        // An open file on the mount would block unmounting; this one refers to the namespace itself.
+        let (socket, file) = netns::inside(&file, || Ok((Socket::open()?, netns::current()?)))?;
+        Ok(Some(Self {
+            id,
+            socket,
+            groups: BTreeSet::new(),
+            file,
+        }))
+    }
+
+    /// Returns the file that refers to the namespace.
+    pub(in crate::kernel) fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Brings the loopback device up. Without it, the namespace cannot reach its own addresses.
+    pub(in crate::kernel) fn set_up_loopback(&mut self) -> Result<(), RequestError> {
+        self.socket.request(links::set_up(LOOPBACK, Vec::new()))
+    }
+
+    /// Returns true if the loopback device is up.
+    pub(in crate::kernel) fn is_loopback_up(&mut self) -> Result<bool, RequestError> {
+        let found = links::get_index(&mut self.socket, LOOPBACK)?;
+        Ok(found.is_some_and(|link| link.is_up))
+    }
+
+    /// Makes a link a port of a segment's bridge.
+    pub(in crate::kernel) fn set_port(
+        &mut self,
+        network: &NetworkId,
+        vni: Vni,
+        index: u32,
+    ) -> Result<(), RequestError> {
+        let bridge = self.bridges(network)?.remove(&vni);
+        let bridge = bridge.ok_or_else(|| RequestError::custom("the segment has no bridge"))?;
+        self.socket.request(links::set_master(index, bridge.index))
+    }
+
+    /// Lists our VXLAN devices.
+    pub(in crate::kernel) fn vxlans(
+        &mut self,
+        network: &NetworkId,
+    ) -> Result<BTreeMap<Vni, Link>, RequestError> {
+        let links = links::list(&mut self.socket, InfoKind::Vxlan)?.into_iter();
+        Ok(links.filter_map(|l| Some((l.vni(network)?, l))).collect())
+    }
+
+    /// Returns the settings of one of its VXLAN devices; `None` if it is unusable, or has its socket in another namespace.
+    pub(in crate::kernel) fn device(
+        &mut self,
+        link: &Link,
+        vni: Vni,
+        carrier: &Carrier,
+    ) -> Result<Option<Device>, RequestError> {
+        Ok(match carrier {
+            Carrier::Host { translated } => link.device(vni, *translated),
+            Carrier::WireGuard(file) if self.is_carried(link, file)? => link.device(vni, None),
+            Carrier::WireGuard(_) => None,
+        })
+    }
+
+    /// Returns true if one of its VXLAN devices has its socket in a namespace.
+    pub(in crate::kernel) fn is_carried(
+        &mut self,
+        link: &Link,
+        by: &File,
+    ) -> Result<bool, RequestError> {
+        let mut message = NsidMessage::default();
+        message.attributes = vec![NsidAttribute::Fd(by.as_raw_fd().cast_unsigned())];
+        let number = self
+            .socket
+            .get(RouteNetlinkMessage::GetNsId(message), |_, payload| {
+                let (_, value) =
+                    Attributes(payload.get(NSID_HEADER..)?).find(|it| it.0 == NETNSA_NSID)?;
+                value.first_chunk().copied().map(i32::from_ne_bytes)
+            })?;
+        // A namespace has no number until a link refers to it.
+        Ok(number.is_some_and(|number| number >= 0 && link.peer_namespace == Some(number)))
+    }
+
+    /// Lists our bridges.
+    pub(in crate::kernel) fn bridges(
+        &mut self,
+        network: &NetworkId,
+    ) -> Result<BTreeMap<Vni, Link>, RequestError> {
+        let links = links::list(&mut self.socket, InfoKind::Bridge)?.into_iter();
+        let ours = links.filter_map(|l| Some((l.bridge_vni(network)?, l)));
+        Ok(ours.collect())
+    }
+
+    /// Lists the ends of the containers' veth pairs that are ports of our bridges.
+    pub(in crate::kernel) fn ports(
+        &mut self,
+        network: &NetworkId,
+    ) -> Result<Vec<Link>, RequestError> {
+        let bridges = self.bridges(network)?;
+        let mut links = links::list(&mut self.socket, InfoKind::Veth)?;
+        links.retain(|link| {
+            let mut bridges = bridges.values();
+            bridges.any(|bridge| bridge.index == link.master)
+        });
+        Ok(links)
+    }
+
+    /// Removes the devices of a segment.
+    pub(in crate::kernel) fn remove(
+        &mut self,
+        network: &NetworkId,
+        vni: Vni,
+    ) -> Result<(), RequestError> {
+        let [vxlans, bridges] = [self.vxlans(network)?, self.bridges(network)?];
+        let all = vxlans.into_iter().chain(bridges);
+        let selected = all.filter(|(of, _)| vni == *of);
+        let requests: Vec<Request> = selected
+            .map(|(_, link)| links::remove(link.index))
+            .collect();
+        self.batch(requests)
+    }
+
+    /// Removes all VXLAN devices and bridges. Call this before the namespace is removed: the kernel deletes a namespace
+    /// some time after its last user is gone, and until then its devices would occupy their VNIs.
+    pub(in crate::kernel) fn clear(&mut self) -> Result<(), RequestError> {
+        let mut requests = Vec::new();
+        for kind in [InfoKind::Vxlan, InfoKind::Bridge] {
+            let links = links::list(&mut self.socket, kind)?.into_iter();
+            requests.extend(links.map(|link| links::remove(link.index)));
+        }
+        self.batch(requests)
+    }
+
+    /// Creates the devices of a segment, or repairs what differs. If another device occupies the VNI, calls `free_vni`
+    /// and tries again if it returns true.
+    pub(in crate::kernel) fn set(
+        &mut self,
+        host: &mut Socket,
+        network: &NetworkId,
+        device: &Device,
+        carrier: &Carrier,
+        free_vni: impl FnOnce() -> bool,
+    ) -> Result<(), DeviceError> {
+        let bridge = self.bridge(network, device)?;
+        let vxlan = match self.vxlan(host, network, device, carrier) {
+            Err(DeviceError::Taken) if free_vni() => self.vxlan(host, network, device, carrier)?,
+            outcome => outcome?,
+        };
+        if bridge.settings.are_wrong() {
+            // IPv6 must be on before addresses are added.
+            let restored = bridge.settings.restore(&self.file, &bridge.name);
+            restored.map_err(RequestError::from)?;
+        }
+        let mut requests = Vec::new();
+        if bridge.has_wrong_options {
+            requests.extend(links::restore_bridge_options(bridge.index));
+        }
+        let mut repair = |link: &Link, name: String, mut changes: Vec<LinkAttribute>| {
+            if link.name != name {
+                changes.push(LinkAttribute::IfName(name));
+            }
+            if link.mtu != device.mtu {
+                changes.push(LinkAttribute::Mtu(device.mtu));
+            }
+            if !link.has_alias() {
+                changes.push(LinkAttribute::IfAlias(links::alias(network)));
+            }
+            if !changes.is_empty() || !link.is_up {
+                requests.push(links::set_up(link.index, changes));
+            }
+        };
+        let is_moved = !bridge.has_derived_address(device);
+        let address = is_moved.then(|| links::bridge_address(device));
+        repair(
+            &bridge,
+            bridge_name(device.vni),
+            address.into_iter().collect(),
+        );
+        let is_port = vxlan.master == bridge.index;
+        let enslave = (!is_port).then_some(LinkAttribute::Controller(bridge.index));
+        repair(
+            &vxlan,
+            vxlan_name(device.vni),
+            enslave.into_iter().collect(),
+        );
+        requests.extend(self.update_link_local(&bridge, device)?);
+        requests.extend(self.update_gateways(&bridge, device)?);
+        Ok(self.batch(requests)?)
+    }
+
+    /// Returns requests that give a bridge the link-local address of its MAC address. The kernel answers probes from
+    /// it. It keeps the old one when the MAC address changes, and does not restore a removed one.
+    fn update_link_local(
+        &mut self,
+        bridge: &Link,
+        device: &Device,
+    ) -> Result<Vec<Request>, RequestError> {
+        let index = bridge.index;
+        let found = addresses::list(&mut self.socket, Some(index))?;
+        let has = |wanted: &IpNet| found.iter().any(|(_, net)| net == wanted);
+        let own = addresses::link_local(&Mac::of_bridge(device.vni, device.local).bytes());
+        let old = bridge.link_local_address();
+        let old = old.filter(|old| Some(*old) != own && has(old));
+        let mut requests: Vec<_> = old
+            .map(|old| addresses::remove_address(index, old))
+            .into_iter()
+            .collect();
+        if let Some(missing) = own.filter(|own| !has(own) && device.mtu >= IPV6_MTU_MIN) {
+            let mut add = addresses::add_address(index, missing);
+            add.ignored_errors = NO_IPV6;
+            requests.push(add);
+        }
+        Ok(requests)
+    }
+
+    /// Returns the bridge of a segment; creates it if it is missing.
+    fn bridge(&mut self, network: &NetworkId, device: &Device) -> Result<Link, DeviceError> {
+        let vni = device.vni;
+        let mut all = links::list(&mut self.socket, InfoKind::Bridge)?;
+        let mut links = all.iter();
+        let found = links.position(|link| link.bridge_vni(network) == Some(vni));
+        let renamed = || {
+            all.iter()
+                .position(|link| link.is_renamed_bridge(network, device))
+        };
+        if let Some(position) = found.or_else(renamed) {
+            return Ok(all.swap_remove(position));
+        }
+        let created = self.socket.request(links::create_bridge(device));
+        created.map_err(|error| name_conflict(error, &bridge_name(vni)))?;
+        let created = self
+            .bridges(network)?
+            .remove(&vni)
+            .ok_or_else(removed_meanwhile)?;
+        let mut eui64 = links::set_up(created.index, vec![links::eui64_addresses()]);
+        eui64.ignored_errors = NO_IPV6;
+        self.socket.request(eui64)?;
+        Ok(created)
+    }
+
+    /// Returns the VXLAN device of a segment; creates it if it is missing or has another port, local address,
+    /// flavour or carrier.
+    fn vxlan(
+        &mut self,
+        host: &mut Socket,
+        network: &NetworkId,
+        device: &Device,
+        carrier: &Carrier,
+    ) -> Result<Link, DeviceError> {
+        let vni = device.vni;
+        if let Some(found) = self.vxlans(network)?.remove(&vni) {
+            let is_kept = self.device(&found, vni, carrier)?.is_some_and(|found| {
+                let kind = |device: &Device| (device.port, device.local, device.flavour);
+                kind(&found) == kind(device)
+            });
+            if is_kept {
+                return Ok(found);
+            }
+            self.socket.request(links::remove(found.index))?;
+        }
+        let mut device = device.clone();
+        let mut isolated = None;
+        match carrier {
+            Carrier::Host { translated } => match translated {
+                Some(IpAddr::V4(_)) => device.local = Ipv4Addr::UNSPECIFIED.into(),
+                Some(IpAddr::V6(_)) => device.local = Ipv6Addr::UNSPECIFIED.into(),
+                None => {}
+            },
+            Carrier::WireGuard(file) => {
+                isolated = Some(netns::inside(file, Socket::open).map_err(RequestError::from)?);
+            }
+        }
+        let request = links::create_vxlan(&device, self.file.as_fd());
+        match isolated.as_mut().unwrap_or(host).request(request) {
+            Err(error) if error.is(Errno::EXIST) => {
+                let name = vxlan_name(vni);
+                return match links::get_named(&mut self.socket, &name)? {
+                    Some(_) => Err(name_conflict(error, &name)),
+                    None => Err(DeviceError::Taken),
+                };
+            }
+            outcome => outcome?,
+        }
+        if isolated.is_some()
+            && let Err(error) = gro::set_timeout(&self.file, &vxlan_name(vni))
+        {
+            info!(%network, %error, "cannot set gro_flush_timeout; receiving is slower");
+        }
+        let created = self.vxlans(network)?.remove(&vni);
+        Ok(created.ok_or_else(removed_meanwhile)?)
+    }
+
+    /// Returns the gateway addresses of a bridge, and true if its link-local address is missing.
+    pub(in crate::kernel) fn gateways(
+        &mut self,
+        bridge: &Link,
+    ) -> Result<(Vec<IpNet>, bool), RequestError> {
+        let found = addresses::list(&mut self.socket, Some(bridge.index))?;
+        let mut nets: Vec<IpNet> = found.into_iter().map(|(_, net)| net).collect();
+        let own = bridge.link_local_address();
+        let has_own = nets.iter().any(|net| Some(*net) == own);
+        nets.retain(|net| Some(*net) != own && !is_host_address(net));
+        Ok((nets, bridge.is_up && bridge.settings.has_ipv6 && !has_own))
+    }
+
+    /// Returns the host addresses (/32 and /128) of a bridge. Services use them.
+    pub(in crate::kernel) fn host_addresses(
+        &mut self,
+        bridge: &Link,
+    ) -> Result<BTreeSet<IpAddr>, RequestError> {
+        let found = addresses::list(&mut self.socket, Some(bridge.index))?;
+        let nets = found.into_iter().map(|(_, net)| net);
+        Ok(nets.filter(is_host_address).map(|net| net.addr()).collect())
+    }
+
+    /// Returns requests that give a bridge exactly the wanted gateway addresses.
+    fn update_gateways(
+        &mut self,
+        bridge: &Link,
+        device: &Device,
+    ) -> Result<Vec<Request>, RequestError> {
+        let index = bridge.index;
+        let (found, _) = self.gateways(bridge)?;
+        let surplus = found.iter().filter(|net| !device.gateways.contains(net));
+        let mut requests: Vec<_> = surplus
+            .map(|n| addresses::remove_address(index, *n))
+            .collect();
+        // Removing an address also removes later addresses of the same subnet.
+        let has_removed = !requests.is_empty();
+        let wanted = device.gateways.iter();
+        let missing = wanted.filter(|net| has_removed || !found.contains(net));
+        requests.extend(missing.map(|net| addresses::add_address(index, *net)));
+        Ok(requests)
+    }
+
+    fn batch(&mut self, requests: Vec<Request>) -> Result<(), RequestError> {
+        let mut first = None;
+        self.socket.batch(requests, |_, error| {
+            first.get_or_insert(error);
+        });
+        first.map_or(Ok(()), Err)
+    }
+}
+
+/// Returns true if the prefix covers a single address. Gateways never have such a prefix (see `check_subnet` of the
+/// layout).
+fn is_host_address(net: &IpNet) -> bool {
+    net.prefix_len() == net.max_prefix_len()
+}
+
+/// Replaces "file exists" by an error that names the conflicting link.
+fn name_conflict(error: RequestError, name: &str) -> DeviceError {
+    let is_taken = error.is(Errno::EXIST);
+    let own = || {
+        RequestError::custom(&format!(
+            "link {name} exists and was not created by networkdb"
+        ))
+    };
+    DeviceError::Refused(if is_taken { own() } else { error })
+}
+
+fn removed_meanwhile() -> RequestError {
+    RequestError::custom("device was removed externally while it was created")
+}

@@ -1,0 +1,8 @@
+//! Namespaces and devices of overlay networks, and the [`Kernel`](super::Kernel) that changes them.
+
+pub mod check;
+pub(super) mod devices;
+mod interfaces;
+mod monitor;
+pub mod netlink;
+pub(crate) mod packet_socket;

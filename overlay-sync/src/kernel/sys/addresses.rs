@@ -1,0 +1,197 @@
+//! Parses addresses and routes, and builds the requests that change them.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
+};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::io::Errno;
+
+use super::links::{self, parse_ip, parse_u32};
+use super::socket::{Attributes, Request, RequestError, Socket};
+use crate::mac;
+
+// Types of messages and attributes, from linux/rtnetlink.h and linux/if_addr.h.
+pub(crate) const RTM_NEWADDR: u16 = 20;
+pub(crate) const RTM_DELADDR: u16 = 21;
+const IFA_ADDRESS: u16 = 1;
+const IFA_LOCAL: u16 = 2;
+const RTM_NEWROUTE: u16 = 24;
+pub(crate) const RTM_DELROUTE: u16 = 25;
+const RTA_OIF: u16 = 4;
+const RTA_PREFSRC: u16 = 7;
+
+/// Lists addresses with the indices of their links, optionally of one link only.
+pub(crate) fn list(
+    socket: &mut Socket,
+    link: Option<u32>,
+) -> Result<Vec<(u32, IpNet)>, RequestError> {
+    let mut message = AddressMessage::default();
+    message.header.index = link.unwrap_or_default();
+    let found = socket.dump(RouteNetlinkMessage::GetAddress(message), |kind, payload| {
+        parse_address(payload).filter(|_| kind == RTM_NEWADDR)
+    })?;
+    // The kernel may ignore the filter.
+    let is_wanted = |(index, _): &(u32, IpNet)| link.is_none_or(|link| link == *index);
+    Ok(found.into_iter().filter(is_wanted).collect())
+}
+
+/// Returns the MTU of the link that has an address. If no link has it, a router translates it to this host; the MTU is
+/// then that of the outgoing link for this address, which the default route determines.
+pub(crate) fn mtu_of(socket: &mut Socket, ip: IpAddr) -> Result<u32, RequestError> {
+    let found = list(socket, None)?;
+    let owner = found.iter().find(|(_, net)| net.addr() == ip);
+    let index = match owner {
+        Some((index, _)) => Some(*index),
+        None => outgoing_link(socket, ip)?,
+    };
+    let index =
+        index.ok_or_else(|| RequestError::custom("no interface has a route to the address"))?;
+    let link = links::get_index(socket, index)?;
+    let link = link.ok_or_else(|| RequestError::custom("the interface was removed"))?;
+    Ok(link.mtu)
+}
+
+/// Returns the index of the outgoing link for packets to an address. Same as `ip route get IP`.
+pub(crate) fn outgoing_link(socket: &mut Socket, ip: IpAddr) -> Result<Option<u32>, RequestError> {
+    Ok(route_to(socket, ip)?.map(|(link, _)| link))
+}
+
+/// Does the same, and also returns the source address that the route selects.
+pub(crate) fn route_to(
+    socket: &mut Socket,
+    ip: IpAddr,
+) -> Result<Option<(u32, Option<IpAddr>)>, RequestError> {
+    let mut message = RouteMessage::default();
+    let (family, prefix) = match ip {
+        IpAddr::V4(_) => (AddressFamily::Inet, 32),
+        IpAddr::V6(_) => (AddressFamily::Inet6, 128),
+    };
+    message.header.address_family = family;
+    message.header.destination_prefix_length = prefix;
+    message.attributes = vec![RouteAttribute::Destination(RouteAddress::from(ip))];
+    socket.get(RouteNetlinkMessage::GetRoute(message), |kind, payload| {
+        let attributes = payload.get(12..).filter(|_| kind == RTM_NEWROUTE)?;
+        let find = |wanted| Some(Attributes(attributes).find(|(it, _)| *it == wanted)?.1);
+        Some((
+            parse_u32(find(RTA_OIF)?)?,
+            find(RTA_PREFSRC).and_then(parse_ip),
+        ))
+    })
+}
+
+/// Parses an address and the index of its link.
+pub(crate) fn parse_address(payload: &[u8]) -> Option<(u32, IpNet)> {
+    let [_, prefix, _, _, a, b, c, d] = *payload.first_chunk()?;
+    let (mut address, mut local) = (None, None);
+    for (kind, value) in Attributes(&payload[8..]) {
+        match kind {
+            IFA_ADDRESS => address = parse_ip(value),
+            IFA_LOCAL => local = parse_ip(value),
+            _ => {}
+        }
+    }
+    // On point-to-point links, `IFA_ADDRESS` is the address of the peer.
+    let net = IpNet::new(local.or(address)?, prefix).ok()?;
+    Some((u32::from_ne_bytes([a, b, c, d]), net))
+}
+
+/// Returns the MTU of the interface that sends from a tunnel address. `is_translated` says that a router has the address.
+pub(crate) fn underlay_mtu(
+    socket: &mut Socket,
+    local: IpAddr,
+    is_translated: bool,
+) -> Result<u32, RequestError> {
+    mtu_of(socket, local).or_else(|error| {
+        // Behind NAT and without a default route, no interface stands for the address.
+        let links = links::list_all(socket)?.into_iter();
+        let links = links.filter(|link| link.is_up && link.index != links::LOOPBACK);
+        let largest = links.map(|link| link.mtu).max();
+        largest.filter(|_| is_translated).ok_or(error)
+    })
+}
+
+/// Adds an address that is usable at once. Same as `ip addr replace NET dev DEV nodad`.
+pub(crate) fn add_address(index: u32, net: IpNet) -> Request {
+    Request {
+        message: RouteNetlinkMessage::NewAddress(address(index, net)),
+        flags: NLM_F_CREATE | NLM_F_REPLACE,
+        ignored_errors: &[Errno::EXIST],
+    }
+}
+
+/// Removes an address. Same as `ip addr del NET dev DEV`.
+pub(crate) fn remove_address(index: u32, net: IpNet) -> Request {
+    Request {
+        message: RouteNetlinkMessage::DelAddress(address(index, net)),
+        flags: 0,
+        ignored_errors: &[Errno::ADDRNOTAVAIL],
+    }
+}
+
+fn address(index: u32, net: IpNet) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.index = index;
+    message.header.prefix_len = net.prefix_len();
+    message.header.family = match net {
+        IpNet::V4(_) => AddressFamily::Inet,
+        IpNet::V6(_) => AddressFamily::Inet6,
+    };
+    message.attributes = vec![
+        AddressAttribute::Local(net.addr()),
+        AddressAttribute::Address(net.addr()),
+    ];
+    if matches!(net, IpNet::V6(_)) {
+        message.header.flags = AddressHeaderFlags::Nodad;
+        let flags = AddressAttribute::Flags(AddressFlags::Nodad);
+        message.attributes.push(flags);
+    }
+    message
+}
+
+/// Returns the link-local address for a MAC address (RFC 4291, appendix A).
+pub(crate) fn link_local(address: &[u8]) -> Option<IpNet> {
+    let own = mac::link_local(address.try_into().ok()?);
+    IpNet::new(own.into(), 64).ok()
+}
+
+/// Adds a default route. Same as `ip route add default via GATEWAY dev DEV`.
+pub(crate) fn default_route(index: u32, gateway: IpAddr) -> Request {
+    new_default_route(index, gateway.is_ipv6(), Some(gateway))
+}
+
+/// Adds a default route without a gateway, unless it exists. Same as `ip route add default dev DEV`.
+pub(crate) fn link_route(index: u32, is_v6: bool) -> Request {
+    Request {
+        ignored_errors: &[Errno::EXIST],
+        ..new_default_route(index, is_v6, None)
+    }
+}
+
+fn new_default_route(index: u32, is_v6: bool, gateway: Option<IpAddr>) -> Request {
+    let mut message = RouteMessage::default();
+    message.header.address_family = match is_v6 {
+        false => AddressFamily::Inet,
+        true => AddressFamily::Inet6,
+    };
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.protocol = RouteProtocol::Static;
+    message.header.scope = RouteScope::Universe;
+    message.header.kind = RouteType::Unicast;
+    let gateway = gateway.map(|ip| RouteAttribute::Gateway(RouteAddress::from(ip)));
+    message.attributes = gateway
+        .into_iter()
+        .chain([RouteAttribute::Oif(index)])
+        .collect();
+    Request {
+        message: RouteNetlinkMessage::NewRoute(message),
+        flags: NLM_F_CREATE | NLM_F_EXCL,
+        ignored_errors: &[],
+    }
+}

@@ -1,0 +1,556 @@
+//! Network namespaces of overlay networks. No other module enters a namespace.
+//!
+//! Each namespace is mounted on a file, as with `ip netns`, so that it outlives the process. The mount is lost if this
+//! process has a mount namespace of its own, so the [`Shim`] holds each namespace, too. Next to the namespace, the file
+//! `NAME.id` holds the network id, because ids may be longer than file names and contain any character. The name starts
+//! with a readable part of the id and ends with a part of its hash:
+//! `nsenter --net=/run/networkdb/netns/web-4b5e57f6eb2f ip -d link`.
+//!
+//! The namespace is a property of the thread and applies to everything that it opens. Namespaces are therefore created
+//! and entered only on short-lived threads.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::{self, Child, Command, ExitStatus};
+use std::thread;
+
+use networkdb::NetworkId;
+use nix::sched::{CloneFlags, setns, unshare};
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, unmount,
+};
+use rustix::process::{getgid, getuid};
+use rustix::system::sethostname;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use tracing::{info, warn};
+
+use super::links;
+use super::socket::Socket;
+use crate::shim::{Entry, Shim};
+
+/// Default directory for namespaces.
+pub const DIR: &str = "/run/networkdb/netns";
+
+/// Namespace of the calling thread.
+const CURRENT: &str = "/proc/thread-self/ns/net";
+
+/// Start of the keys under which the shim holds namespaces. The network id follows.
+const SHIM_PREFIX: &str = "ns/";
+
+/// Suffix of the files that hold network ids.
+const ID_SUFFIX: &str = ".id";
+
+/// Bytes of the network id in a file name.
+const NAME_PREFIX_MAX: usize = 24;
+
+/// Type of the file system that contains namespaces (`NSFS_MAGIC` in linux/magic.h).
+const NSFS: u64 = 0x6e73_6673;
+
+/// Defaults for new devices of a namespace: no automatic link-local address, no router advertisements and no duplicate
+/// address detection, because every host has the gateway's address.
+pub(in crate::kernel) const DEFAULTS: [(&str, &str); 5] = [
+    ("ipv6/conf/default/addr_gen_mode", "1"),
+    ("ipv6/conf/default/accept_ra", "0"),
+    ("ipv6/conf/default/autoconf", "0"),
+    ("ipv6/conf/default/accept_dad", "0"),
+    ("ipv6/conf/default/dad_transmits", "0"),
+];
+
+/// Identifies a namespace by the device and inode of its file.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub struct NamespaceId {
+    device: u64,
+    inode: u64,
+}
+
+impl NamespaceId {
+    /// Returns the id of the namespace that a file refers to.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        let metadata = fs::metadata(path)?;
+        Ok(Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+        })
+    }
+
+    /// Returns the number that `readlink /proc/PID/ns/net` shows.
+    #[must_use]
+    pub fn number(&self) -> u64 {
+        self.inode
+    }
+}
+
+/// Namespaces in one directory.
+#[derive(Clone, Debug)]
+pub(in crate::kernel) struct Namespaces {
+    dir: PathBuf,
+    /// Holds the namespaces, too; see [`Namespaces::restore`].
+    shim: Option<Shim>,
+}
+
+impl Namespaces {
+    /// Uses this directory, which is created when needed.
+    pub(in crate::kernel) fn new(dir: &Path) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            shim: None,
+        }
+    }
+
+    /// Mounts the namespaces that a shim holds and that are no longer mounted. From now on, the shim gets each
+    /// namespace that is [kept](Namespaces::keep).
+    pub(in crate::kernel) fn restore(&mut self, shim: Shim, held: &[Entry]) {
+        for entry in held {
+            let network = entry.key.strip_prefix(SHIM_PREFIX).map(NetworkId::new);
+            let (Some(Ok(network)), [namespace]) = (network, &entry.descriptors[..]) else {
+                continue;
+            };
+            match self.mount(&network, namespace) {
+                Ok(true) => info!(%network, "network namespace mounted again"),
+                Ok(false) => {}
+                Err(error) => warn!(%network, %error, "cannot mount the network namespace again"),
+            }
+        }
+        self.shim = Some(shim);
+    }
+
+    /// Makes sure that a namespace outlives this process: mounts it unless one is mounted, and passes it to the shim.
+    pub(in crate::kernel) fn keep(&self, network: &NetworkId, namespace: &File) -> io::Result<()> {
+        self.mount(network, namespace)?;
+        if let Some(shim) = &self.shim {
+            shim.put(Entry {
+                key: shim_key(network),
+                text: String::new(),
+                descriptors: vec![namespace.try_clone()?.into()],
+            });
+        }
+        Ok(())
+    }
+
+    /// Mounts an open namespace. Returns false if the network has a namespace already.
+    fn mount(&self, network: &NetworkId, namespace: &impl AsFd) -> io::Result<bool> {
+        let Some(path) = self.prepare(network)? else {
+            return Ok(false);
+        };
+        let number = namespace.as_fd().as_raw_fd();
+        mount_bind(format!("/proc/self/fd/{number}"), path)?;
+        Ok(true)
+    }
+
+    /// Creates the files of a network, and returns that of the namespace unless one is mounted on it.
+    fn prepare(&self, network: &NetworkId) -> io::Result<Option<PathBuf>> {
+        fs::create_dir_all(&self.dir)?;
+        // The id is written first, so that every namespace has one.
+        self.write_id(network)?;
+        if self.id(network)?.is_some() {
+            return Ok(None);
+        }
+        let path = self.path(network);
+        File::create(&path)?;
+        Ok(Some(path))
+    }
+
+    /// Returns the path of a network's namespace. The file need not exist.
+    pub(in crate::kernel) fn path(&self, network: &NetworkId) -> PathBuf {
+        self.dir.join(file_name(network))
+    }
+
+    /// Returns the id of a network's namespace; `None` if it does not exist.
+    pub(in crate::kernel) fn id(&self, network: &NetworkId) -> io::Result<Option<NamespaceId>> {
+        id(&self.path(network))
+    }
+
+    /// Opens the namespace of a network; returns `None` if it does not exist.
+    pub(in crate::kernel) fn open(&self, network: &NetworkId) -> io::Result<Option<File>> {
+        match File::open(self.path(network)) {
+            Ok(file) if is_namespace(&file)? => Ok(Some(file)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            Ok(_) | Err(_) => Ok(None),
+        }
+    }
+
+    /// Creates the namespace of a network unless it exists. Reuses a plain file that was left by a crash.
+    pub(in crate::kernel) fn create(&self, network: &NetworkId) -> io::Result<()> {
+        match self.prepare(network)? {
+            Some(path) => mount_new(&path, || Ok(())),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the namespace of a network, also from the shim. The kernel keeps it while a process or a socket uses it.
+    pub(in crate::kernel) fn remove(&self, network: &NetworkId) -> io::Result<()> {
+        let path = self.path(network);
+        unmount_all(&path)?;
+        // Also ends the mounts in other mount namespaces.
+        remove_file(&path)?;
+        if let Some(shim) = &self.shim {
+            shim.remove(&shim_key(network));
+        }
+        remove_file(&self.id_path(network))
+    }
+
+    /// Runs `work` in a temporary namespace, created in the same way as by [`Namespaces::create`].
+    pub(in crate::kernel) fn with_temporary<T: Send>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<T> {
+        fs::create_dir_all(&self.dir)?;
+        let path = self.dir.join(format!("check-{}", process::id()));
+        File::create(&path)?;
+        let result = mount_new(&path, work);
+        unmount_all(&path)?;
+        remove_file(&path)?;
+        result
+    }
+
+    /// Lists the networks that have a namespace.
+    pub(in crate::kernel) fn list(&self) -> io::Result<BTreeSet<NetworkId>> {
+        let mut found = BTreeSet::new();
+        let entries = match fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(found),
+            entries => entries?,
+        };
+        for entry in entries {
+            let path = entry?.path();
+            let has_id = path.to_str().is_some_and(|path| path.ends_with(ID_SUFFIX));
+            // The file belongs to another program or is still being written.
+            let Some(network) = has_id.then(|| read_id(&path)).flatten() else {
+                continue;
+            };
+            let is_network = network != wireguard_name();
+            if is_network && self.id_path(&network) == path && self.id(&network)?.is_some() {
+                found.insert(network);
+            }
+        }
+        Ok(found)
+    }
+
+    fn id_path(&self, network: &NetworkId) -> PathBuf {
+        self.dir.join(format!("{}{ID_SUFFIX}", file_name(network)))
+    }
+
+    fn write_id(&self, network: &NetworkId) -> io::Result<()> {
+        let path = self.id_path(network);
+        if read_id(&path).as_ref() == Some(network) {
+            return Ok(());
+        }
+        let unfinished = path.with_extension("new");
+        File::create(&unfinished)?.write_all(network.as_str().as_bytes())?;
+        fs::rename(unfinished, path)
+    }
+}
+
+fn shim_key(network: &NetworkId) -> String {
+    format!("{SHIM_PREFIX}{network}")
+}
+
+/// Creates a namespace and runs `work` in it, on a thread of its own.
+pub(in crate::kernel) fn with_new<T: Send>(
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    on_thread(|| {
+        unshare_network()?;
+        work()
+    })
+}
+
+/// Creates a namespace, mounts it on a file and runs `work` in it.
+fn mount_new<T: Send>(path: &Path, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    with_new(|| {
+        for (key, value) in DEFAULTS {
+            set_sysctl(key, value)?;
+        }
+        mount_bind(CURRENT, path)?;
+        work()
+    })
+}
+
+fn unmount_all(path: &Path) -> io::Result<()> {
+    // Several mounts may be stacked on one file.
+    while id(path)?.is_some() {
+        unmount(path, UnmountFlags::DETACH)?;
+    }
+    Ok(())
+}
+
+/// Runs `work` in a namespace, on a thread of its own. Sockets that it opens stay in the namespace.
+pub(in crate::kernel) fn inside<T: Send>(
+    namespace: &File,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    on_thread(|| {
+        enter_network(namespace)?;
+        work()
+    })
+}
+
+/// Makes an ordinary user root of new user, network and mount namespaces, which end with this process.
+///
+/// Call it before the process has a second thread.
+pub fn enter_user_namespace() -> io::Result<()> {
+    let (user, group) = (getuid().as_raw(), getgid().as_raw());
+    unshare_user()?;
+    fs::write("/proc/self/setgroups", "deny")?;
+    fs::write("/proc/self/uid_map", format!("0 {user} 1"))?;
+    fs::write("/proc/self/gid_map", format!("0 {group} 1"))?;
+    enter_namespaces()
+}
+
+/// Gives the process networks, mounts and a host name of its own, which end with it. Needs root.
+///
+/// Call it before the process has a second thread.
+pub fn enter_namespaces() -> io::Result<()> {
+    unshare_network()?;
+    unshare_host_view()?;
+    mount_change(
+        "/",
+        MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+    )?;
+    let up = links::set_up(links::LOOPBACK, Vec::new());
+    let is_up = Socket::open()?.request(up);
+    is_up.map_err(|error| io::Error::other(error.to_string()))
+}
+
+/// Starts a program as the first process of a new process namespace, and waits for it. All processes of the namespace end with it, and
+/// it ends with this process if it calls `prctl(PR_SET_PDEATHSIG)`.
+pub fn run_as_first_process(command: &mut Command) -> io::Result<ExitStatus> {
+    on_thread(|| {
+        unshare_processes()?;
+        command.status()
+    })
+}
+
+/// Host name and files that the processes of a container see.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct HostView {
+    /// The host name.
+    pub hostname: String,
+    /// Directories that take the place of others, and the paths of these.
+    pub dirs: Vec<(PathBuf, PathBuf)>,
+    /// Names and contents of files in `/etc`. A file that this host lacks is left out.
+    pub files: Vec<(&'static str, String)>,
+}
+
+/// Starts a program in a namespace, with its own host name and files. The files exist for its processes only.
+pub(in crate::kernel) fn spawn(
+    namespace: &File,
+    view: &HostView,
+    command: &mut Command,
+) -> io::Result<Child> {
+    on_thread(|| {
+        enter_network(namespace)?;
+        unshare_host_view()?;
+        // No mount of this thread may reach the host.
+        mount_change(
+            "/",
+            MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
+        )?;
+        for (dir, target) in &view.dirs {
+            mount_bind(dir, target)?;
+        }
+        let scratch = Path::new("/tmp");
+        mount("tmpfs", scratch, "tmpfs", MountFlags::empty(), None)?;
+        for (name, content) in &view.files {
+            let (file, target) = (scratch.join(name), Path::new("/etc").join(name));
+            if target.exists() {
+                fs::write(&file, content)?;
+                // The program may run as another user, whatever the umask is.
+                fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
+                mount_bind(file, target)?;
+            }
+        }
+        // The files remain, because they are mounted.
+        unmount(scratch, UnmountFlags::DETACH)?;
+        sethostname(view.hostname.as_bytes())?;
+        // A process starts in the namespaces of the thread that starts it.
+        command.spawn()
+    })
+}
+
+/// Opens the namespace of the calling thread.
+pub(in crate::kernel) fn current() -> io::Result<File> {
+    File::open(CURRENT)
+}
+
+/// Writes a setting below `/proc/sys/net` of the calling thread's namespace. A missing setting is ignored: the kernel
+/// was built without the feature. So is a read-only file system, as in some containers, where the defaults are
+/// sufficient.
+pub(in crate::kernel) fn set_sysctl(key: &str, value: &str) -> io::Result<()> {
+    let is_ignorable = |kind| [ErrorKind::NotFound, ErrorKind::ReadOnlyFilesystem].contains(&kind);
+    match fs::write(Path::new("/proc/sys/net").join(key), value) {
+        Err(error) if !is_ignorable(error.kind()) => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "called on short-lived threads only"
+)]
+fn enter_network(namespace: &File) -> io::Result<()> {
+    Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
+}
+
+/// Moves the calling thread to a new network namespace.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "called on short-lived threads only"
+)]
+fn unshare_network() -> io::Result<()> {
+    Ok(unshare(CloneFlags::CLONE_NEWNET)?)
+}
+
+/// Moves the process to a new user namespace.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "called before the process has a second thread"
+)]
+fn unshare_user() -> io::Result<()> {
+    Ok(unshare(CloneFlags::CLONE_NEWUSER)?)
+}
+
+/// Puts the child processes of the calling thread into a new process namespace.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "called on short-lived threads only"
+)]
+fn unshare_processes() -> io::Result<()> {
+    Ok(unshare(CloneFlags::CLONE_NEWPID)?)
+}
+
+/// Gives the calling thread its own mounts and host name.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "called on short-lived threads only"
+)]
+fn unshare_host_view() -> io::Result<()> {
+    Ok(unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?)
+}
+
+fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    thread::scope(|scope| {
+        let builder = thread::Builder::new().name("netns".to_owned());
+        let result = builder.spawn_scoped(scope, work)?.join();
+        result.unwrap_or_else(|_| Err(io::Error::other("a thread in a namespace panicked")))
+    })
+}
+
+/// Returns the id of the namespace that is mounted on a file; `None` if the file is missing or plain.
+fn id(path: &Path) -> io::Result<Option<NamespaceId>> {
+    let file = match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    match is_namespace(&file)? {
+        true => id_of(&file).map(Some),
+        false => Ok(None),
+    }
+}
+
+/// Returns the id of an open namespace.
+pub(in crate::kernel) fn id_of(namespace: &File) -> io::Result<NamespaceId> {
+    let metadata = namespace.metadata()?;
+    Ok(NamespaceId {
+        device: metadata.dev(),
+        inode: metadata.ino(),
+    })
+}
+
+pub(in crate::kernel) fn is_namespace(file: &File) -> io::Result<bool> {
+    // A value that does not fit into `u64` is not `NSFS` either.
+    let kind = u64::try_from(rustix::fs::fstatfs(file)?.f_type).unwrap_or(u64::MAX);
+    Ok(kind == NSFS)
+}
+
+fn read_id(path: &Path) -> Option<NetworkId> {
+    NetworkId::new(fs::read_to_string(path).ok()?).ok()
+}
+
+fn remove_file(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns the file name of a network's namespace. It must never change, because a restarted process finds namespaces
+/// by it.
+fn file_name(network: &NetworkId) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-".contains(byte);
+    let plain = |byte: u8| {
+        if is_plain(&byte) {
+            char::from(byte)
+        } else {
+            '_'
+        }
+    };
+    let bytes = network.as_str().bytes().take(NAME_PREFIX_MAX);
+    let mut name: String = bytes.map(plain).collect();
+    name.push('-');
+    for byte in &Sha256::digest(network.as_str())[..6] {
+        name.push_str(&format!("{byte:02x}"));
+    }
+    name
+}
+
+/// Returns the name of WireGuard's namespace among those of the networks.
+pub(in crate::kernel) fn wireguard_name() -> NetworkId {
+    NetworkId::new("_wireguard").expect("a short name")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn network_id(text: &str) -> NetworkId {
+        NetworkId::new(text).unwrap()
+    }
+
+    #[test]
+    fn file_names_are_plain_short_stable_and_unique() {
+        assert_eq!(file_name(&network_id("web")), "web-4b5e57f6eb2f");
+        let ids = [
+            "a/b".to_owned(),
+            "a_b".to_owned(),
+            "..".to_owned(),
+            "ä".repeat(120),
+            "x".repeat(254),
+            "x".repeat(255),
+            "ljsmtvd6kwa2395kofyf19vvx".to_owned(),
+        ];
+        let names: BTreeSet<_> = ids
+            .iter()
+            .map(|text| file_name(&network_id(text)))
+            .collect();
+        assert_eq!(names.len(), ids.len());
+        for name in names {
+            assert!(name.len() <= NAME_PREFIX_MAX + 13, "{name}");
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
+            assert!(name.chars().all(is_plain), "{name}");
+        }
+    }
+
+    #[test]
+    fn plain_files_are_not_listed_as_networks() {
+        let dir = tempfile::tempdir().unwrap();
+        let all = Namespaces::new(dir.path());
+        assert!(all.list().unwrap().is_empty());
+        let network = network_id("net/1");
+        all.write_id(&network).unwrap();
+        assert_eq!(read_id(&all.id_path(&network)), Some(network.clone()));
+        File::create(all.path(&network)).unwrap();
+        File::create(dir.path().join("other.id")).unwrap();
+        assert!(all.list().unwrap().is_empty());
+        assert!(all.open(&network).unwrap().is_none());
+        all.remove(&network).unwrap();
+        all.remove(&network).unwrap();
+        assert!(!all.id_path(&network).exists());
+        let nowhere = Namespaces::new(Path::new("/nowhere/at/all"));
+        assert!(nowhere.list().unwrap().is_empty());
+    }
+}

@@ -1,0 +1,128 @@
+//! Routing rules, and the default routes of their tables. Same as `ip rule` and `ip route ... table`.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::route::RouteAttribute;
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::io::Errno;
+
+use super::addresses;
+use super::links::{parse_ip, parse_u32};
+use super::socket::{Attributes, Request, RequestError, Socket};
+
+/// The table of ordinary routes (`RT_TABLE_MAIN`).
+pub(crate) const MAIN: u32 = 254;
+
+// Attributes of a rule (linux/fib_rules.h), which follow a header of 12 bytes.
+const HEADER: usize = 12;
+const FRA_SRC: u16 = 2;
+const FRA_PRIORITY: u16 = 6;
+const FRA_FWMARK: u16 = 10;
+const FRA_TABLE: u16 = 15;
+
+/// A rule that selects a table. For [`MAIN`] it ignores the default routes.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Rule {
+    pub(crate) priority: u32,
+    pub(crate) selector: Selector,
+    pub(crate) table: u32,
+}
+
+/// The packets that a rule applies to.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Selector {
+    From(IpAddr),
+    Mark { mark: u32, is_v6: bool },
+}
+
+impl Rule {
+    fn parse(payload: &[u8]) -> Option<Self> {
+        let attribute = |wanted| {
+            let mut attributes = Attributes(payload.get(HEADER..)?);
+            Some(attributes.find(|(kind, _)| *kind == wanted)?.1)
+        };
+        let is_v6 = AddressFamily::from(*payload.first()?) == AddressFamily::Inet6;
+        let selector = match attribute(FRA_FWMARK).and_then(parse_u32) {
+            Some(mark) => Selector::Mark { mark, is_v6 },
+            None => Selector::From(parse_ip(attribute(FRA_SRC)?)?),
+        };
+        Some(Self {
+            priority: parse_u32(attribute(FRA_PRIORITY)?)?,
+            table: parse_u32(attribute(FRA_TABLE)?)?,
+            selector,
+        })
+    }
+
+    fn message(self) -> RuleMessage {
+        let mut message = RuleMessage::default();
+        let (is_v6, selector) = match self.selector {
+            Selector::From(ip) => {
+                message.header.src_len = if ip.is_ipv6() { 128 } else { 32 };
+                (ip.is_ipv6(), RuleAttribute::Source(ip))
+            }
+            Selector::Mark { mark, is_v6 } => (is_v6, RuleAttribute::FwMark(mark)),
+        };
+        message.header.family = match is_v6 {
+            false => AddressFamily::Inet,
+            true => AddressFamily::Inet6,
+        };
+        message.header.action = RuleAction::ToTable;
+        message.attributes = vec![
+            selector,
+            RuleAttribute::Priority(self.priority),
+            RuleAttribute::Table(self.table),
+        ];
+        let skips_default = (self.table == MAIN).then_some(RuleAttribute::SuppressPrefixLen(0));
+        message.attributes.extend(skips_default);
+        message
+    }
+
+    pub(crate) fn add(self) -> Request {
+        Request {
+            message: RouteNetlinkMessage::NewRule(self.message()),
+            flags: NLM_F_CREATE | NLM_F_EXCL,
+            ignored_errors: &[Errno::EXIST],
+        }
+    }
+
+    pub(crate) fn remove(self) -> Request {
+        Request {
+            message: RouteNetlinkMessage::DelRule(self.message()),
+            flags: 0,
+            ignored_errors: &[Errno::NOENT],
+        }
+    }
+}
+
+/// Lists the rules with a mark or a source address.
+pub(crate) fn rules(socket: &mut Socket) -> Result<BTreeSet<Rule>, RequestError> {
+    let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
+    let found = socket.dump(request, |_, payload| Rule::parse(payload))?;
+    Ok(found.into_iter().collect())
+}
+
+/// Sets the default route of a table that has a metric.
+pub(crate) fn set_default_route(link: u32, gateway: IpAddr, table: u32, metric: u32) -> Request {
+    let mut request = addresses::default_route(link, gateway);
+    if let RouteNetlinkMessage::NewRoute(route) = &mut request.message {
+        let more = [
+            RouteAttribute::Table(table),
+            RouteAttribute::Priority(metric),
+        ];
+        route.attributes.extend(more);
+    }
+    request.flags = NLM_F_CREATE | NLM_F_REPLACE;
+    request
+}
+
+/// Sends requests, and returns the first error.
+pub(crate) fn send(socket: &mut Socket, requests: Vec<Request>) -> Result<(), RequestError> {
+    let mut first = None;
+    socket.batch(requests, |_, error| {
+        first.get_or_insert(error);
+    });
+    first.map_or(Ok(()), Err)
+}
