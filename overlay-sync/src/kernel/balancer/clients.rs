@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use crate::kernel::host::uplink::{NAMESPACE_END, UPLINK_RANGES};
-use crate::kernel::nft::table::{self, BRIDGE, Chain, INET, Table, header, set_of};
+use crate::kernel::nft::netlink::{BRIDGE, INET};
+use crate::kernel::nft::table::{self, Table, header, set_of};
 use crate::kernel::overlay::devices::OpenNamespace;
 use crate::kernel::sys::links::{self, bridge_name, vxlan_name};
 use crate::kernel::sys::netns;
@@ -63,10 +64,10 @@ pub(super) fn set(
     let set_tables = || match paths {
         Some(paths) => {
             accept_any_source(&bridge_name(paths.vni))?;
-            bridge_table(paths).set_in(BRIDGE)?;
-            routing_table(paths, &marks).set_in(INET)
+            bridge_table(paths).set()?;
+            routing_table(paths, &marks).set()
         }
-        None => table::remove_in(INET, TABLE).and(table::remove_in(BRIDGE, TABLE)),
+        None => table::remove(INET, TABLE).and(table::remove(BRIDGE, TABLE)),
     };
     netns::inside(namespace.file(), || Ok(set_tables()))?
 }
@@ -125,12 +126,8 @@ fn bridge_table(paths: &ReturnPaths) -> Table {
             "iifname \"{vxlan}\" ether type {ip} {outside} ether saddr {balancers} meta pkttype set host ether daddr set {own}"
         )
     });
-    let hook = "type filter hook prerouting priority -300";
-    Table {
-        name: TABLE.to_owned(),
-        objects: "",
-        chains: vec![Chain::new("prerouting", hook, rules.collect())],
-    }
+    let hook = "filter hook prerouting priority -300";
+    Table::new(BRIDGE, TABLE, "").chain("prerouting", hook, rules)
 }
 
 /// Returns the table that marks connections, and keeps the addresses of clients.
@@ -149,27 +146,15 @@ fn routing_table(paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
     });
     let refusal =
         format!("oifname \"{NAMESPACE_END}\" ct state new reject with icmpx type no-route");
-    let chains = vec![
-        Chain::new(
+    let marking = marking.chain([restoring]);
+    // The mark would also select the route of the tunnel.
+    let forward = ["meta mark set 0", &refusal];
+    Table::new(INET, TABLE, "")
+        .chain(
             "prerouting",
-            "type filter hook prerouting priority mangle",
-            marking.chain([restoring]).collect(),
-        ),
-        Chain::new(
-            "forward",
-            "type filter hook forward priority filter",
-            // The mark would also select the route of the tunnel.
-            vec!["meta mark set 0".to_owned(), refusal],
-        ),
-        Chain::new(
-            "postrouting",
-            "type nat hook postrouting priority 99",
-            keeping.collect(),
-        ),
-    ];
-    Table {
-        name: TABLE.to_owned(),
-        objects: "",
-        chains,
-    }
+            "filter hook prerouting priority mangle",
+            marking,
+        )
+        .chain("forward", "filter hook forward priority filter", forward)
+        .chain("postrouting", "nat hook postrouting priority 99", keeping)
 }

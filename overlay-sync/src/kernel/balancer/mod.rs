@@ -27,6 +27,7 @@ use self::nftables::Nftables;
 use self::source_nat::SourceNat;
 use self::uplink::Uplinks;
 use super::host::uplink::UplinkNumber;
+use super::nft::netlink::INET;
 use super::nft::{self, generation};
 use super::overlay::devices::OpenNamespace;
 use super::sys::netns::{self, NamespaceId, Namespaces};
@@ -46,7 +47,7 @@ pub struct BalancerState {
     /// Number of each frontend in this namespace, at least [`INDEX_MIN`]. With IPVS it is the firewall mark of the
     /// packets. It stays the same while the frontend exists and may differ between hosts.
     pub indices: BTreeMap<Frontend, u32>,
-    /// Frontends whose packets are not forwarded: rules are missing, for an address in the namespace and for a
+    /// Frontends whose packets are not forwarded: rules are missing or differ, for an address in the namespace and for a
     /// published port on the host. The reconciler sets them again as a whole.
     pub unreachable: BTreeSet<Frontend>,
 }
@@ -164,6 +165,11 @@ trait TargetSelector: fmt::Debug + Send {
         &mut self,
         place: Place<'_>,
     ) -> Result<BTreeMap<(Frontend, Target), u64>, RequestError>;
+
+    /// Returns false if [`Self::read`] lists addresses although their rules differ. [`ServiceOp::Set`] repairs those.
+    fn are_rules_intact(&self, _namespace: &File) -> Result<bool, RequestError> {
+        Ok(true)
+    }
 
     /// Returns a number that changes with each service and target in a namespace. Returns `None` if the kernel reports
     /// changes.
@@ -300,7 +306,7 @@ impl KernelBalancer {
     fn remove_leftovers(&mut self, namespace: &OpenNamespace) -> Result<(), RequestError> {
         if !self.cleared.contains(&namespace.id) {
             self.other_selector.clear(namespace.file())?;
-            nft::remove(Some(namespace.file()), &[self.other_selector.table()])?;
+            nft::remove(Some(namespace.file()), INET, &[self.other_selector.table()])?;
             self.cleared.insert(namespace.id);
         }
         Ok(())
@@ -344,12 +350,12 @@ impl KernelBalancer {
             true => self.uplinks.read(&mut self.host, (network, namespace))?,
             false => BTreeSet::new(),
         };
+        let selects = services.is_empty() || self.selector.are_rules_intact(namespace.file())?;
         for (frontend, (index, service)) in services {
             let is_intact = match &frontend {
-                Frontend::Address(ip) => source_nat.frontends.contains(ip),
+                Frontend::Address(ip) => selects && source_nat.translates(*ip),
                 Frontend::Published(port) => {
-                    let ip = uplink.inner(port.is_v6);
-                    published.contains(port) && source_nat.frontends.contains(&ip)
+                    published.contains(port) && source_nat.translates(uplink.inner(port.is_v6))
                 }
             };
             held.indices.insert(frontend, index);
@@ -429,9 +435,7 @@ impl KernelBalancer {
         }
         Ok(failures)
     }
-}
 
-impl KernelBalancer {
     /// Changes source addresses, and the services in `sent`. Returns the positions in `sent` and errors of operations
     /// that failed.
     fn change_rules(
@@ -449,6 +453,7 @@ impl KernelBalancer {
             };
         }
         let mut source_nat = self.take_source_nat(namespace)?;
+        source_nat.repair(namespace.file())?;
         let script = source_nat.script(uplink, selected);
         let failures = self.selector.apply(place, &script, sent)?;
         self.source_nat.insert(namespace.id, source_nat);
@@ -528,6 +533,7 @@ impl Balancer for KernelBalancer {
                 (balancer.selector.table(), balancer.other_selector.table());
             nft::remove(
                 Some(namespace.file()),
+                INET,
                 &[selector, other_selector, source_nat::TABLE],
             )?;
             balancer.cleared.insert(namespace.id);

@@ -10,6 +10,8 @@ use std::path::Path;
 use networkdb::NetworkId;
 
 use crate::kernel::nft;
+use crate::kernel::nft::netlink::BRIDGE;
+use crate::kernel::nft::table::{self, Table};
 use crate::kernel::overlay::devices::OpenNamespace;
 use crate::kernel::sys::netns::Namespaces;
 
@@ -36,38 +38,28 @@ pub(crate) fn set_limit(dir: &Path, network: &NetworkId, mtu: Option<u32>) -> io
     let Some(namespace) = Namespaces::new(dir).open(network)? else {
         return Ok(());
     };
-    nft::apply(Some(&namespace), &script(mtu)).map_err(to_io)
+    let set = || mtu.map_or_else(|| table::remove(BRIDGE, TABLE), |mtu| table(mtu).set());
+    nft::inside(Some(&namespace), set).map_err(to_io)
 }
 
 fn to_io(error: super::RequestError) -> io::Error {
     io::Error::other(error.to_string())
 }
 
-fn script(mtu: Option<u32>) -> String {
-    // `delete table` fails for a missing table, and `table` has no effect on an existing one.
-    let mut script = format!("table bridge {TABLE}\ndelete table bridge {TABLE}\n");
-    let Some(mtu) = mtu else {
-        return script;
-    };
-    let [v4, v6] = [HEADERS_V4, HEADERS_V6].map(|headers| mtu.saturating_sub(headers));
-    script += &format!(
-        "table bridge {TABLE} {{
- chain clamp {{
-  meta protocol ip tcp option maxseg size set {v4}
-  meta protocol ip6 tcp option maxseg size set {v6}
- }}
- chain from-hosts {{
-  type filter hook prerouting priority 0;
-  iifname \"vxlan*\" tcp flags & (syn|rst) == syn jump clamp
- }}
- chain to-hosts {{
-  type filter hook postrouting priority 0;
-  oifname \"vxlan*\" tcp flags & (syn|rst) == syn jump clamp
- }}
-}}
-"
-    );
-    script
+fn table(mtu: u32) -> Table {
+    let clamp = [("ip", HEADERS_V4), ("ip6", HEADERS_V6)].map(|(ip, headers)| {
+        let size = mtu.saturating_sub(headers);
+        format!("meta protocol {ip} tcp option maxseg size set {size}")
+    });
+    let [from, to] = ["iifname", "oifname"].map(|link| {
+        [format!(
+            "{link} \"vxlan*\" tcp flags & (syn|rst) == syn jump clamp"
+        )]
+    });
+    Table::new(BRIDGE, TABLE, "")
+        .chain("clamp", "", clamp)
+        .chain("from-hosts", "filter hook prerouting priority 0", from)
+        .chain("to-hosts", "filter hook postrouting priority 0", to)
 }
 
 #[cfg(test)]
@@ -76,9 +68,8 @@ mod tests {
 
     #[test]
     fn limit_leaves_room_for_headers() {
-        let script = script(Some(1_350));
+        let script = table(1_350).definition();
         assert!(script.contains("meta protocol ip tcp option maxseg size set 1310\n"));
         assert!(script.contains("meta protocol ip6 tcp option maxseg size set 1290\n"));
-        assert!(!super::script(None).contains("maxseg"));
     }
 }

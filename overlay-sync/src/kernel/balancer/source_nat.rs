@@ -5,7 +5,6 @@
 //! the balancer. Each host has its own in every subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::fs::File;
 use std::net::IpAddr;
 
@@ -15,6 +14,8 @@ use serde_json::Value;
 use crate::kernel::host::uplink::{NAMESPACE_END, UplinkNumber};
 use crate::kernel::nft;
 use crate::kernel::nft::generation::ReadAt;
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{Table, element_changes, set_for};
 use crate::kernel::sys::socket::RequestError;
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, UPLINK};
@@ -22,39 +23,32 @@ use crate::service::{Frontend, UPLINK};
 /// Name of the table.
 pub(super) const TABLE: &str = "networkdb-sources";
 
-/// Number of rules in each chain.
-const RULES: [(&str, usize); 2] = [("postrouting", 3), ("forward", 1)];
+const SETS: &str = "map sources4 { type ipv4_addr : ipv4_addr; flags interval; }
+map sources6 { type ipv6_addr : ipv6_addr; flags interval; }
+set frontends4 { type ipv4_addr; }
+set frontends6 { type ipv6_addr; }";
 
 /// Contents of the table.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SourceNat {
-    /// The fixed rules are complete.
+    /// The fixed rules are right.
     is_intact: bool,
     pub(super) read_at: ReadAt,
     /// Address of the balancer in each subnet.
     pub(super) sources: BTreeMap<IpNet, IpAddr>,
     /// Original destinations of connections to targets.
-    pub(super) frontends: BTreeSet<IpAddr>,
+    frontends: BTreeSet<IpAddr>,
 }
 
 impl SourceNat {
     /// Reads the table of a namespace.
     pub(super) fn read(namespace: &File) -> Result<Self, RequestError> {
-        let read_at = ReadAt::now(namespace)?;
-        let objects = nft::list(Some(namespace), TABLE)?;
-        let read = Some(Self::parse(&objects.unwrap_or_default())).filter(|it| it.is_intact);
-        Ok(Self {
-            read_at,
-            ..read.unwrap_or_default()
-        })
-    }
-
-    fn parse(objects: &[Value]) -> Self {
         let mut nat = Self {
-            is_intact: nft::has_rules(objects, &RULES),
+            read_at: ReadAt::now(namespace)?,
+            is_intact: nft::inside(Some(namespace), || table().is_intact())?,
             ..Self::default()
         };
-        for object in objects {
+        for object in nft::list(Some(namespace), TABLE)?.unwrap_or_default() {
             if let Some(map) = object.get("map") {
                 nat.sources
                     .extend(nft::elements(map).filter_map(parse_source));
@@ -64,7 +58,28 @@ impl SourceNat {
                 nat.frontends.extend(ips.collect::<Vec<IpAddr>>());
             }
         }
-        nat
+        Ok(nat)
+    }
+
+    /// Returns true if connections to a frontend with this address get their source.
+    pub(super) fn translates(&self, ip: IpAddr) -> bool {
+        self.is_intact && self.frontends.contains(&ip)
+    }
+
+    /// Creates the table or replaces its rules, unless they are right.
+    pub(super) fn repair(&mut self, namespace: &File) -> Result<(), RequestError> {
+        if !self.is_intact {
+            let first = [IpAddr::from(UPLINK.v4[1]), UPLINK.v6[1].into()];
+            let changes: String = first
+                .iter()
+                .map(|ip| self.set_frontend(*ip, true))
+                .collect();
+            let mut all = source_changes(&BTreeMap::new(), &self.sources);
+            all.extend(self.frontends.iter().map(|ip| frontend_change("add", *ip)));
+            nft::inside(Some(namespace), || table().update(&changes, &all))?;
+            self.is_intact = true;
+        }
+        Ok(())
     }
 
     /// Updates the state and returns a script with the changes.
@@ -73,64 +88,34 @@ impl SourceNat {
         uplink: UplinkNumber,
         ops: impl Iterator<Item = &'a ServiceOp>,
     ) -> String {
-        let mut script = String::new();
-        if !self.is_intact {
-            self.is_intact = true;
-            script.push_str(&table_definition());
-            self.frontends
-                .extend([IpAddr::from(UPLINK.v4[1]), UPLINK.v6[1].into()]);
-        }
+        let (mut script, held) = (String::new(), self.sources.clone());
         for op in ops {
-            self.change(uplink, op, &mut script);
+            match op {
+                ServiceOp::SetSource(subnet, ip) => drop(self.sources.insert(*subnet, *ip)),
+                ServiceOp::RemoveSource(subnet) => drop(self.sources.remove(subnet)),
+                ServiceOp::Set(Frontend::Address(ip), _) => script += &self.set_frontend(*ip, true),
+                ServiceOp::Remove(Frontend::Address(ip)) => {
+                    script += &self.set_frontend(*ip, false)
+                }
+                ServiceOp::Set(Frontend::Published(port), _) => {
+                    script += &self.set_frontend(uplink.inner(port.is_v6), true)
+                }
+                // The address of the uplink stays in the set.
+                ServiceOp::Remove(Frontend::Published(_))
+                | ServiceOp::AddAddress(..)
+                | ServiceOp::RemoveAddress(..)
+                | ServiceOp::EndConnections(..) => {}
+            }
         }
-        script
+        script + &source_changes(&held, &self.sources)
     }
 
-    fn change(&mut self, uplink: UplinkNumber, op: &ServiceOp, script: &mut String) {
-        let version = |ip: &IpAddr| if ip.is_ipv4() { 4 } else { 6 };
-        let mut write = |verb: &str, name: &str, ip: &IpAddr, element: String| {
-            let version = version(ip);
-            writeln!(
-                script,
-                "{verb} element inet {TABLE} {name}{version} {{ {element} }}"
-            )
-            .expect("writing to a string cannot fail");
-        };
-        match op {
-            ServiceOp::SetSource(subnet, ip) => {
-                match self.sources.insert(*subnet, *ip) {
-                    Some(old) if old == *ip => return,
-                    Some(_) => write("delete", "sources", ip, subnet.trunc().to_string()),
-                    None => {}
-                }
-                write("add", "sources", ip, format!("{} : {ip}", subnet.trunc()));
-            }
-            ServiceOp::RemoveSource(subnet) => {
-                if let Some(ip) = self.sources.remove(subnet) {
-                    write("delete", "sources", &ip, subnet.trunc().to_string());
-                }
-            }
-            ServiceOp::Set(Frontend::Address(ip), _) => {
-                if self.frontends.insert(*ip) {
-                    write("add", "frontends", ip, ip.to_string());
-                }
-            }
-            ServiceOp::Remove(Frontend::Address(ip)) => {
-                if self.frontends.remove(ip) {
-                    write("delete", "frontends", ip, ip.to_string());
-                }
-            }
-            ServiceOp::Set(Frontend::Published(port), _) => {
-                let ip = uplink.inner(port.is_v6);
-                if self.frontends.insert(ip) {
-                    write("add", "frontends", &ip, ip.to_string());
-                }
-            }
-            // The address of the uplink stays in the set.
-            ServiceOp::Remove(Frontend::Published(_))
-            | ServiceOp::AddAddress(..)
-            | ServiceOp::RemoveAddress(..)
-            | ServiceOp::EndConnections(..) => {}
+    /// Adds or removes a frontend, and returns the command if that is a change.
+    fn set_frontend(&mut self, ip: IpAddr, is_wanted: bool) -> String {
+        match is_wanted {
+            true if self.frontends.insert(ip) => frontend_change("add", ip),
+            false if self.frontends.remove(&ip) => frontend_change("delete", ip),
+            _ => String::new(),
         }
     }
 }
@@ -148,31 +133,40 @@ pub(super) fn is_concerned(op: &ServiceOp) -> bool {
     }
 }
 
-/// Returns commands that create the table again.
+fn frontend_change(verb: &str, ip: IpAddr) -> String {
+    let set = set_for("frontends", ip);
+    format!("{verb} element inet {TABLE} {set} {{ {ip} }}\n")
+}
+
+fn source_changes(held: &BTreeMap<IpNet, IpAddr>, wanted: &BTreeMap<IpNet, IpAddr>) -> String {
+    element_changes(TABLE, held, wanted, |subnet, ip| {
+        [
+            set_for("sources", *ip),
+            subnet.trunc().to_string(),
+            ip.to_string(),
+        ]
+    })
+}
+
+/// Returns the table.
 ///
 /// Packets that are routed directly keep the address of the frontend and do not match. The MSS of TCP connections is
 /// reduced, because packets from outside may be larger than the tunnels carry. Packets that leave through the uplink
 /// get its address, because the host has no route to containers.
-fn table_definition() -> String {
-    let (v4, v6) = (UPLINK.v4[1], UPLINK.v6[1]);
-    format!(
-        "table inet {TABLE}\ndelete table inet {TABLE}\ntable inet {TABLE} {{
-  map sources4 {{ type ipv4_addr : ipv4_addr; flags interval; }}
-  map sources6 {{ type ipv6_addr : ipv6_addr; flags interval; }}
-  set frontends4 {{ type ipv4_addr; elements = {{ {v4} }} }}
-  set frontends6 {{ type ipv6_addr; elements = {{ {v6} }} }}
-  chain postrouting {{
-    type nat hook postrouting priority srcnat; policy accept;
-    ct original ip daddr @frontends4 ip daddr != @frontends4 snat ip to ip daddr map @sources4
-    ct original ip6 daddr @frontends6 ip6 daddr != @frontends6 snat ip6 to ip6 daddr map @sources6
-    oifname \"{NAMESPACE_END}\" masquerade
-  }}
-  chain forward {{
-    type filter hook forward priority mangle; policy accept;
-    tcp flags syn tcp option maxseg size set rt mtu
-  }}
-}}\n"
-    )
+fn table() -> Table {
+    let sources = [
+        "ct original ip daddr @frontends4 ip daddr != @frontends4 snat ip to ip daddr map @sources4",
+        "ct original ip6 daddr @frontends6 ip6 daddr != @frontends6 snat ip6 to ip6 daddr map @sources6",
+        &format!("oifname \"{NAMESPACE_END}\" masquerade"),
+    ];
+    let clamp = ["tcp flags syn tcp option maxseg size set rt mtu"];
+    Table::new(INET, TABLE, SETS)
+        .chain(
+            "postrouting",
+            "nat hook postrouting priority srcnat",
+            sources,
+        )
+        .chain("forward", "filter hook forward priority mangle", clamp)
 }
 
 fn parse_source(element: &Value) -> Option<(IpNet, IpAddr)> {

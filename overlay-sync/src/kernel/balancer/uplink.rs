@@ -64,7 +64,7 @@ impl Uplinks {
         {
             return Ok(BTreeSet::new());
         }
-        let ports = self.rules.read_ports()?.unwrap_or_default();
+        let ports = self.rules.read_ports()?;
         // Ports that this process has not reserved count as missing, so that a restarted process publishes them again.
         let own = self.ports_of(number);
         Ok(own.filter(|it| ports.get(it) == Some(&number)).collect())

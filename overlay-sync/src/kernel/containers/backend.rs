@@ -12,7 +12,8 @@ use socket2::{Domain, Type};
 
 use super::namespace::Namespace;
 use crate::kernel::KernelError;
-use crate::kernel::nft::table::{Chain, Table, header};
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{Table, header};
 use crate::kernel::sys::links::{self, parse_ip};
 use crate::kernel::sys::netns;
 use crate::kernel::sys::policy::{self, MAIN, Rule, Selector};
@@ -161,17 +162,8 @@ fn udp_table(link: u32, addresses: &[(ipnet::IpNet, IpAddr)]) -> Table {
             ),
         )
     });
-    let (asking, replying) = rules.unzip();
-    Table {
-        name: format!("networkdb-replies-{link}"),
-        objects: ASKED,
-        chains: vec![
-            Chain::new(
-                "prerouting",
-                "type filter hook prerouting priority raw",
-                asking,
-            ),
-            Chain::new("output", "type route hook output priority raw", replying),
-        ],
-    }
+    let (asking, replying): (Vec<_>, Vec<_>) = rules.unzip();
+    Table::new(INET, &format!("networkdb-replies-{link}"), ASKED)
+        .chain("prerouting", "filter hook prerouting priority raw", asking)
+        .chain("output", "route hook output priority raw", replying)
 }

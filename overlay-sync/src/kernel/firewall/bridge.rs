@@ -7,7 +7,8 @@ use ipnet::IpNet;
 use super::{TABLE_PREFIX, flows, host};
 use crate::kernel::host::ports::ForwardedPort;
 use crate::kernel::nft;
-use crate::kernel::nft::table::{self, Chain, Table, header};
+use crate::kernel::nft::netlink::{INET, count_rules};
+use crate::kernel::nft::table::{Table, header};
 use crate::kernel::sys::socket::RequestError;
 
 // Chains that have rules only in some bridges.
@@ -39,13 +40,13 @@ pub(in crate::kernel) fn set(bridge: &HostBridge) -> Result<(), RequestError> {
 
 /// Removes the rules of a bridge that no longer exists.
 pub(in crate::kernel) fn remove(bridge: &str) -> Result<(), RequestError> {
-    nft::remove(None, &[&table_name(bridge)])?;
+    nft::remove(None, INET, &[&table_name(bridge)])?;
     host::reconcile()
 }
 
 /// Returns if the rules of a bridge keep its containers inside, and if they publish ports to other hosts.
 pub(super) fn read_purpose(bridge: &str) -> Result<(bool, bool), RequestError> {
-    let counts = table::count_rules(&table_name(bridge))?;
+    let counts = count_rules(&table_name(bridge))?;
     let has = |chain| counts.keys().any(|name| name.starts_with(chain));
     Ok((has(INTERNAL), has(PUBLISHED)))
 }
@@ -90,53 +91,32 @@ fn table_of(bridge: &HostBridge) -> Table {
         }
     }
     let internal = format!("{leaves} reject with icmpx type admin-prohibited");
-    let internal = Vec::from_iter(bridge.is_internal.then_some(internal));
+    let internal = bridge.is_internal.then_some(internal);
     // `route_localnet` would let containers reach programs that listen on 127.0.0.1 only, and pose as the host.
     let loopback =
         ["daddr", "saddr"].map(|field| format!("iifname \"{name}\" ip {field} 127.0.0.0/8 drop"));
     // A neighbour can send packets for 127.0.0.1 to this host, and the kernel refuses them only after the translation.
     let public = translated(bridge).filter(|port| !port.host_ip.is_some_and(|ip| ip.is_loopback()));
-    let (public, all) = (
-        public.map(rule).collect(),
-        translated(bridge).map(rule).collect(),
-    );
+    let (public, all) = (public.map(rule), translated(bridge).map(rule));
     // A packet from ::1 cannot leave the host. A refusal lets a client of `localhost` try 127.0.0.1 at once.
     let of_any = translated(bridge).filter(|port| port.host_ip.is_none() && port.to.is_ipv6());
     let refused = of_any.map(|port| {
         let (protocol, port) = (port.protocol.name(), port.host_port);
         format!("ip6 daddr ::1 {protocol} dport {port} reject")
     });
-    let filter = "type filter hook forward priority filter";
-    let chains = vec![
-        Chain::new(
-            "loopback",
-            "type filter hook prerouting priority raw",
-            loopback.into(),
-        ),
-        Chain::new(
-            PUBLISHED,
-            "type nat hook prerouting priority dstnat",
-            public,
-        ),
-        Chain::new(
-            "refuse",
-            "type filter hook output priority -110",
-            refused.collect(),
-        ),
-        Chain::new("output", "type nat hook output priority -100", all),
-        Chain::new("forward", filter, forward),
-        Chain::new(INTERNAL, filter, internal),
-        Chain::new(
+    let filter = "filter hook forward priority filter";
+    Table::new(INET, &table_name(name), "")
+        .chain("loopback", "filter hook prerouting priority raw", loopback)
+        .chain(PUBLISHED, "nat hook prerouting priority dstnat", public)
+        .chain("refuse", "filter hook output priority -110", refused)
+        .chain("output", "nat hook output priority -100", all)
+        .chain("forward", filter, forward)
+        .chain(INTERNAL, filter, internal)
+        .chain(
             "postrouting",
-            "type nat hook postrouting priority srcnat",
+            "nat hook postrouting priority srcnat",
             postrouting,
-        ),
-    ];
-    Table {
-        name: table_name(name),
-        objects: "",
-        chains,
-    }
+        )
 }
 
 /// Returns the rule that translates the destination.

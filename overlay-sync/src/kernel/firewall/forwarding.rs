@@ -10,7 +10,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use super::host::OwnLink;
-use crate::kernel::nft::table::{self, Chain, Table};
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{self, Table};
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::netns;
 use crate::kernel::sys::socket::{RequestError, Socket};
@@ -65,7 +66,7 @@ pub(super) fn reconcile(socket: &mut Socket, own: &[OwnLink]) -> Result<(), Requ
         }
     }
     if guarded.is_empty() {
-        return table::remove(TABLE);
+        return table::remove(INET, TABLE);
     }
     let mut others = links::list_all(socket)?;
     // The chain sees the bridge or the bond on which a packet arrives, not its port.
@@ -111,12 +112,8 @@ fn guard(versions: &[&str], others: &[Link]) -> Table {
             )
         }));
     }
-    let hook = "type filter hook forward priority filter";
-    Table {
-        name: TABLE.to_owned(),
-        objects: "",
-        chains: vec![Chain::new("forward", hook, rules)],
-    }
+    let hook = "filter hook forward priority filter";
+    Table::new(INET, TABLE, "").chain("forward", hook, rules)
 }
 
 /// Returns the name of a link for a rule. `nft` cannot quote every character, so a wildcard replaces the first odd one.

@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::host::OwnLink;
 use crate::kernel::host::uplink::UplinkNumber;
-use crate::kernel::nft::table;
+use crate::kernel::nft::netlink;
 use crate::kernel::sys::socket::RequestError;
 use crate::program;
 
@@ -42,16 +42,16 @@ impl Iptables {
         for (is_v6, family, [plain, nft, legacy]) in [
             (
                 false,
-                table::IPV4,
+                netlink::IPV4,
                 ["iptables", "iptables-nft", "iptables-legacy"],
             ),
             (
                 true,
-                table::IPV6,
+                netlink::IPV6,
                 ["ip6tables", "ip6tables-nft", "ip6tables-legacy"],
             ),
         ] {
-            let chains = table::chains(family, "filter")?;
+            let chains = netlink::chains(family, "filter")?;
             let is_builtin = |name: &String| ["INPUT", "FORWARD", "OUTPUT"].contains(&&**name);
             let variants = [
                 (
@@ -117,12 +117,12 @@ pub(super) fn reconcile(own: &[OwnLink]) -> Result<(), RequestError> {
     let links: Vec<&str> = own.iter().map(|link| link.name.as_str()).collect();
     for program in Iptables::in_use()? {
         let family = if program.is_v6 {
-            table::IPV6
+            netlink::IPV6
         } else {
-            table::IPV4
+            netlink::IPV4
         };
         let is_concerned = |name: &String| name == CHAIN || name == DOCKER_CHAIN && !own.is_empty();
-        if !program.is_legacy && !table::chains(family, "filter")?.iter().any(is_concerned) {
+        if !program.is_legacy && !netlink::chains(family, "filter")?.iter().any(is_concerned) {
             continue;
         }
         // A variant that does not work here must not keep containers from starting.

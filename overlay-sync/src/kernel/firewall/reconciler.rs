@@ -20,6 +20,7 @@ use super::tunnels::{self, Filter, Refused, Tunnels};
 use super::{host, source};
 use crate::kernel::KernelError;
 use crate::kernel::host::watch::{AnyChange, HostWatch};
+use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table;
 use crate::kernel::sys::socket::{RequestError, kernel_error};
 use crate::vni::Vni;
@@ -79,7 +80,7 @@ pub struct Members {
 
 /// Removes the filter of the tunnels, and what no link needs any more.
 pub fn clear() -> Result<(), KernelError> {
-    let removed = table::remove(tunnels::TABLE).and(table::remove(source::TABLE));
+    let removed = table::remove(INET, tunnels::TABLE).and(table::remove(INET, source::TABLE));
     let cleared = removed.and(host::reconcile());
     cleared.map_err(|error| kernel_error("remove the rules of this host".to_owned(), error))
 }

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::kernel::nft::table::{self, Chain, Table, set_of};
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{self, Table, header, set_of};
 use crate::kernel::sys::socket::RequestError;
 
 pub(super) const TABLE: &str = "networkdb-source";
@@ -17,16 +18,13 @@ pub(super) fn write(
     misrouted: &BTreeSet<IpAddr>,
 ) -> Result<(), RequestError> {
     let Some(local) = wireguard.filter(|_| !misrouted.is_empty()) else {
-        return table::remove(TABLE);
+        return table::remove(INET, TABLE);
     };
     let (ip, port, members) = (local.ip(), local.port(), set_of(misrouted.iter()));
-    let header = if ip.is_ipv4() { "ip" } else { "ip6" };
+    let header = header(ip);
     let rule = format!("udp sport {port} {header} daddr {members} {header} saddr set {ip}");
-    let hook = "type route hook output priority raw";
-    let table = Table {
-        name: TABLE.to_owned(),
-        objects: "",
-        chains: vec![Chain::new("output", hook, vec![rule])],
-    };
-    table.set()
+    let hook = "route hook output priority raw";
+    Table::new(INET, TABLE, "")
+        .chain("output", hook, [rule])
+        .set()
 }

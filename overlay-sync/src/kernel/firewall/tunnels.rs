@@ -16,7 +16,8 @@ use tokio::sync::Notify;
 use super::paths::Paths;
 use crate::kernel::host::uplink::UPLINK_PREFIX;
 use crate::kernel::nft;
-use crate::kernel::nft::table::{self, Chain, Table, set_of};
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{self, Table, set_of};
 use crate::kernel::sys::socket::RequestError;
 use crate::kernel::{ActualSegment, Op};
 use crate::mac::Mac;
@@ -210,13 +211,9 @@ impl Filter {
     /// Writes the table in one transaction. The counter stays if only members have changed.
     pub(super) fn write(&self) -> Result<(), RequestError> {
         if self.known.is_empty() {
-            return table::remove(TABLE);
+            return table::remove(INET, TABLE);
         }
-        let table = self.table();
-        let mut script = match table.is_intact()? {
-            true => String::new(),
-            false => table.definition(),
-        };
+        let mut script = String::new();
         for (set, is_v6) in [("members4", false), ("members6", true)] {
             script.push_str(&format!("flush set inet {TABLE} {set}\n"));
             let members = self.members.iter().filter(|ip| ip.is_ipv6() == is_v6);
@@ -227,7 +224,7 @@ impl Filter {
                 ));
             }
         }
-        nft::apply(None, &script)
+        self.table().update(&script, &script).map(drop)
     }
 
     /// Reads the links and routes that the rules depend on.
@@ -301,35 +298,20 @@ impl Filter {
                 "udp dport {port} {containers} {VNI} {vnis} fib saddr . iif oif missing counter name dropped drop"
             )
         });
-        Table {
-            name: TABLE.to_owned(),
-            objects: OBJECTS,
-            chains: vec![
-                Chain::new(
-                    "forged",
-                    "type filter hook prerouting priority raw",
-                    forged.collect(),
-                ),
-                Chain::new(
-                    "input",
-                    "type filter hook input priority filter + 20",
-                    input.collect(),
-                ),
-                Chain::new(
-                    "forward",
-                    "type filter hook forward priority filter + 20",
-                    forward.chain(self.stray_rules()).collect(),
-                ),
-            ],
-        }
+        let forward = forward.chain(self.stray_rules());
+        Table::new(INET, TABLE, OBJECTS)
+            .chain("forged", "filter hook prerouting priority raw", forged)
+            .chain("input", "filter hook input priority filter + 20", input)
+            .chain(
+                "forward",
+                "filter hook forward priority filter + 20",
+                forward,
+            )
     }
 }
 
 /// Reads the members that the table accepts, and what it has dropped.
 pub(super) fn read() -> Result<(BTreeSet<IpAddr>, Refused), RequestError> {
-    if table::chains(table::INET, TABLE)?.is_empty() {
-        return Ok(Default::default());
-    }
     let objects = nft::list(None, TABLE)?.unwrap_or_default();
     let addresses = |start: &str| {
         let sets = objects.iter().filter_map(|object| object.get("set"));

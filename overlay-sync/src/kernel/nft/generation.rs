@@ -8,12 +8,13 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 
-use netlink_packet_core::NetlinkSerializable;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use parking_lot::Mutex;
+use rustix::net::{RecvFlags, recv};
 
+use super::netlink::{HEADER, Request};
 use crate::kernel::sys::netns::{self, NamespaceId};
-use crate::kernel::sys::socket::{Attributes, Socket, enlarge, parse_text};
+use crate::kernel::sys::socket::{Attributes, Frame, Frames, RequestError, Socket, enlarge};
 
 /// Multicast group for rules (`NFNLGRP_NFTABLES` in linux/netfilter/nfnetlink.h).
 const GROUP: u32 = 7;
@@ -21,16 +22,15 @@ const GROUP: u32 = 7;
 /// Prefix of the names of our tables.
 const TABLE_PREFIX: &[u8] = b"networkdb-";
 
-// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_GETTABLE`, `NFT_MSG_NEWGEN` and `NFT_MSG_GETGEN` (linux/netfilter/nf_tables.h).
-const GET_TABLE: u16 = 0xa01;
+// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_NEWGEN` and `NFT_MSG_GETGEN` (linux/netfilter/nf_tables.h).
 const NEW_GENERATION: u16 = 0xa0f;
 const GET_GENERATION: u16 = 0xa10;
 
-/// Size of the header after that of the message (`struct nfgenmsg`).
-const HEADER: usize = 4;
-
 /// First attribute: the number in messages about a generation (`NFTA_GEN_ID`), the name of the table in all others.
 const FIRST: u16 = 1;
+
+/// Size of the receive buffer.
+const RECEIVE_BYTES: usize = 16 * 1_024;
 
 /// Limit on the noted transactions. The rules are read once more if the kernel reports an older one.
 const OWN_MAX: usize = 1_000;
@@ -85,6 +85,36 @@ impl ReadAt {
     }
 }
 
+/// Receives the changes of one table in the calling thread's namespace.
+#[derive(Debug)]
+pub(super) struct TableWatch<'a>(io::Result<netlink_sys::Socket>, (u8, &'a str));
+
+impl<'a> TableWatch<'a> {
+    pub(super) fn open(table: (u8, &'a str)) -> Self {
+        Self(join(), table)
+    }
+
+    /// Counts the transactions that have changed the table since. It stops where the kernel has lost messages.
+    pub(super) fn count_transactions(self) -> usize {
+        let Self(socket, (family, table)) = self;
+        let name = [table.as_bytes(), &[0]].concat();
+        let (mut buffer, mut count, mut is_changed) = (vec![0; RECEIVE_BYTES], 0, false);
+        while let Ok(socket) = &socket
+            && let Ok((length, _)) = recv(socket, &mut *buffer, RecvFlags::DONTWAIT)
+        {
+            for Frame { kind, payload, .. } in Frames(&buffer[..length]) {
+                let mut attributes = Attributes(payload.get(HEADER..).unwrap_or_default());
+                is_changed |=
+                    payload.first() == Some(&family) && attributes.any(|it| it == (FIRST, &name));
+                if kind == NEW_GENERATION {
+                    count += usize::from(std::mem::take(&mut is_changed));
+                }
+            }
+        }
+        count
+    }
+}
+
 /// Opens a socket that receives the changes in the calling thread's namespace.
 pub(in crate::kernel) fn join() -> io::Result<netlink_sys::Socket> {
     let mut socket = netlink_sys::Socket::new(NETLINK_NETFILTER)?;
@@ -95,7 +125,9 @@ pub(in crate::kernel) fn join() -> io::Result<netlink_sys::Socket> {
 }
 
 /// Runs a transaction in the calling thread's namespace and notes its generation.
-pub(in crate::kernel) fn transact<T>(run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+pub(super) fn transact<T>(
+    run: impl FnOnce() -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
     let mut socket = Socket::open_netfilter()?;
     let before = generation(&mut socket);
     let outcome = run()?;
@@ -117,40 +149,13 @@ pub(in crate::kernel) fn is_own(namespace: NamespaceId, generation: u32) -> bool
     OWN.lock().contains(&(namespace, generation))
 }
 
-/// Returns true if the calling thread's namespace certainly has no table with a name.
-pub(in crate::kernel) fn lacks_table(name: &str) -> io::Result<bool> {
-    let names = Socket::open_netfilter()?.dump(Get(GET_TABLE), |_, payload| {
-        let mut attributes = Attributes(payload.get(HEADER..)?);
-        parse_text(attributes.find(|(kind, _)| *kind == FIRST)?.1)
-    });
-    Ok(names.is_ok_and(|names| names.iter().all(|other| other != name)))
-}
-
 /// Returns the present generation.
 pub(in crate::kernel) fn generation(socket: &mut Socket) -> Option<u32> {
-    let found = socket.get(Get(GET_GENERATION), Message::parse);
+    let found = socket.get(Request::new(GET_GENERATION, 0, &[]), Message::parse);
     match found {
         Ok(Some(Message::Generation(number))) => Some(number),
         // The kernel then reports a change of unknown origin.
         Ok(Some(Message::OurTable) | None) | Err(_) => None,
-    }
-}
-
-/// Request of a type that needs no attributes.
-#[derive(Debug)]
-struct Get(u16);
-
-impl NetlinkSerializable for Get {
-    fn message_type(&self) -> u16 {
-        self.0
-    }
-
-    fn buffer_len(&self) -> usize {
-        HEADER
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        buffer.fill(0);
     }
 }
 

@@ -1,12 +1,14 @@
-//! Runs the program `nft` in a namespace. A script is one transaction; tables are read as JSON.
+//! Tables of nftables: [`table`] writes them, [`netlink`] reads them, and [`generation`] follows their changes.
+//!
+//! This file runs the program `nft` in a namespace. A script is one transaction; tables are read as JSON.
 //!
 //! The program is the stable interface of nftables. Its netlink messages contain register expressions, and the
 //! available libraries are copyleft or run the same program.
 
 pub(super) mod generation;
+pub(super) mod netlink;
 pub(super) mod table;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::process::Stdio;
@@ -14,10 +16,10 @@ use std::thread;
 
 use serde_json::Value;
 
+use self::netlink::{BRIDGE, INET};
 use super::sys::netns;
 use super::sys::socket::RequestError;
 use crate::program;
-use crate::record::Protocol;
 
 /// Error text if the program is not installed.
 const MISSING: &str =
@@ -44,9 +46,7 @@ pub(super) fn list(
     table: &str,
 ) -> Result<Option<Vec<Value>>, RequestError> {
     // Most networks have no services, and the program takes milliseconds.
-    if let Some(namespace) = namespace
-        && netns::inside(namespace, || generation::lacks_table(table))?
-    {
+    if !inside(namespace, || netlink::has_table(INET, table))? {
         return Ok(None);
     }
     let output = run(namespace, &["-j", "list", "table", "inet", table], "");
@@ -77,49 +77,33 @@ fn parse_objects(output: &[u8]) -> Result<Vec<Value>, RequestError> {
     Ok(objects)
 }
 
-/// Counts the rules of each chain in the output of [`list`].
-pub(super) fn count_rules(objects: &[Value]) -> BTreeMap<&str, usize> {
-    let mut counts = BTreeMap::new();
-    let rules = objects.iter().filter_map(|object| object.get("rule"));
-    for chain in rules.filter_map(|rule| rule["chain"].as_str()) {
-        *counts.entry(chain).or_default() += 1;
-    }
-    counts
-}
-
-/// Returns true if each chain has the expected number of rules. It has not if another program flushed a chain; the
-/// table is then created again.
-pub(super) fn has_rules(objects: &[Value], wanted: &[(&str, usize)]) -> bool {
-    let counts = count_rules(objects);
-    let mut wanted = wanted.iter();
-    wanted.all(|(chain, count)| counts.get(chain).copied().unwrap_or_default() == *count)
-}
-
 /// Returns the elements of a set or a map.
 pub(super) fn elements(set: &Value) -> impl Iterator<Item = &Value> {
     set["elem"].as_array().into_iter().flatten()
 }
 
-/// Parses a protocol and a port number.
-pub(super) fn parse_port(value: &Value) -> Option<(Protocol, u16)> {
-    let [protocol, port] = value["concat"].as_array()?.as_slice() else {
-        return None;
-    };
-    let port = u16::try_from(port.as_u64()?).ok()?;
-    Some((Protocol::from_name(protocol.as_str()?)?, port))
-}
-
-/// Removes the existing ones of these tables of the family `inet`.
-pub(super) fn remove(namespace: Option<&File>, tables: &[&str]) -> Result<(), RequestError> {
-    // `delete table` fails for a missing table, and `table` has no effect on an existing one.
-    let lines = tables
-        .iter()
-        .map(|table| format!("table inet {table}\ndelete table inet {table}\n"));
-    let script: String = lines.collect();
+/// Removes the existing ones of these tables.
+pub(super) fn remove(
+    namespace: Option<&File>,
+    family: u8,
+    tables: &[&str],
+) -> Result<(), RequestError> {
+    let script: String = tables.iter().map(|table| removal(family, table)).collect();
     match apply(namespace, &script) {
         // Without the program, no table was created.
         Err(error) if error.to_string() == MISSING => Ok(()),
         outcome => outcome,
+    }
+}
+
+/// Runs `work` in a namespace, or in that of the calling thread.
+pub(super) fn inside<T: Send>(
+    namespace: Option<&File>,
+    work: impl FnOnce() -> Result<T, RequestError> + Send,
+) -> Result<T, RequestError> {
+    match namespace {
+        Some(namespace) => netns::inside(namespace, || Ok(work()))?,
+        None => work(),
     }
 }
 
@@ -130,6 +114,16 @@ pub(super) fn unavailable_reason(namespace: Option<&File>) -> Option<String> {
         .err()
         .map(|error| error.to_string())
         .or_else(too_old)
+}
+
+/// Returns commands that remove a table. `delete table` fails for a missing one, and `table` has no effect on an existing one.
+fn removal(family: u8, table: &str) -> String {
+    let family = keyword(family);
+    format!("table {family} {table}\ndelete table {family} {table}\n")
+}
+
+fn keyword(family: u8) -> &'static str {
+    if family == BRIDGE { "bridge" } else { "inet" }
 }
 
 /// Returns the reason if the program is too old.
@@ -169,14 +163,10 @@ fn run(namespace: Option<&File>, args: &[&str], script: &str) -> Result<Vec<u8>,
             child.wait_with_output()
         })
     };
-    let work = || match script {
-        "" => work(),
-        _ => generation::transact(work),
-    };
-    let output = match namespace {
-        Some(namespace) => netns::inside(namespace, work),
-        None => work(),
-    }?;
+    let output = inside(namespace, || match script {
+        "" => Ok(work()?),
+        _ => generation::transact(|| Ok(work()?)),
+    })?;
     if output.status.success() {
         return Ok(output.stdout);
     }

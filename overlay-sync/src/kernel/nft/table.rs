@@ -1,189 +1,187 @@
-//! Tables that are replaced as a whole, and requests about rules that need no program. All concern the calling thread's namespace.
-//! The family is `inet` unless a call has one.
+//! Writes tables in the calling thread's namespace, and notices when their rules differ.
+//!
+//! Only `nft` can compile a rule, so the text of a rule cannot be compared with the kernel. After a write, the table therefore
+//! gets an empty chain `checksum-HASH`. The hash covers the text and the rules that the kernel has made of it. It stops matching
+//! when a release changes the text or another program changes the rules, also while no agent runs. A check runs no program.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
-use netlink_packet_core::NetlinkSerializable;
 use rustix::io::Errno;
 
-use crate::kernel::nft;
-use crate::kernel::sys::socket::{Attributes, RequestError, Socket, parse_text, push_attribute};
+use super::generation::{self, TableWatch};
+use super::netlink;
+use super::{apply, keyword, removal};
+use crate::kernel::sys::socket::RequestError;
 
-// Families (`NFPROTO_*` in linux/netfilter.h).
-pub(in crate::kernel) const INET: u8 = 1;
-pub(in crate::kernel) const IPV4: u8 = 2;
-pub(in crate::kernel) const BRIDGE: u8 = 7;
-pub(in crate::kernel) const IPV6: u8 = 10;
+/// Start of the name of the chain that has the checksum.
+const CHECKSUM: &str = "checksum-";
 
-// `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_GETCHAIN`, `NFT_MSG_GETRULE` and `NFT_MSG_GETSETELEM` (linux/netfilter/nf_tables.h).
-const GET_CHAIN: u16 = 0xa04;
-const GET_RULE: u16 = 0xa07;
-const GET_ELEMENTS: u16 = 0xa0d;
-
-// Attributes: the table of a rule or a chain, the chain of a rule, and the name of a chain.
-const TABLE: u16 = 1;
-const RULE_CHAIN: u16 = 2;
-const CHAIN_NAME: u16 = 3;
-
-// Attributes of a list of elements (`NFTA_SET_ELEM_LIST_*`), of an element (`NFTA_SET_ELEM_*`), and of its data (`NFTA_DATA_*`).
-const MAP: u16 = 2;
-const ELEMENTS: u16 = 3;
-const KEY: u16 = 1;
-const DATA: u16 = 2;
-const VALUE: u16 = 1;
-const VERDICT: u16 = 2;
-const VERDICT_CHAIN: u16 = 2;
-
-/// Size of the header after that of the message (`struct nfgenmsg`).
-const HEADER: usize = 4;
-
-/// A table.
-#[derive(Debug, Hash)]
+/// Desired state of a table, without the elements of its sets and maps.
+#[derive(Debug)]
 pub(in crate::kernel) struct Table {
-    pub(in crate::kernel) name: String,
-    /// Definitions of sets and counters.
-    pub(in crate::kernel) objects: &'static str,
-    pub(in crate::kernel) chains: Vec<Chain>,
-}
-
-/// A chain with a hook.
-#[derive(Debug, Hash)]
-pub(in crate::kernel) struct Chain {
-    pub(in crate::kernel) name: &'static str,
-    pub(in crate::kernel) hook: &'static str,
-    pub(in crate::kernel) rules: Vec<String>,
-}
-
-impl Chain {
-    pub(in crate::kernel) fn new(
-        name: &'static str,
-        hook: &'static str,
-        rules: Vec<String>,
-    ) -> Self {
-        Self { name, hook, rules }
-    }
+    family: u8,
+    name: String,
+    /// Definitions of sets, maps and counters, one in each line.
+    objects: String,
+    /// Names and bodies of the chains.
+    chains: Vec<(String, String)>,
 }
 
 impl Table {
-    /// Creates or replaces the table, unless it is complete.
-    pub(in crate::kernel) fn set(&self) -> Result<(), RequestError> {
-        self.set_in(INET)
-    }
-
-    /// Does the same in a family.
-    pub(in crate::kernel) fn set_in(&self, family: u8) -> Result<(), RequestError> {
-        match self.is_intact_in(family)? {
-            true => Ok(()),
-            false => nft::apply(None, &self.definition_in(family)),
+    /// Returns an empty table.
+    pub(in crate::kernel) fn new(family: u8, name: &str, objects: &str) -> Self {
+        Self {
+            family,
+            name: name.to_owned(),
+            objects: objects.to_owned(),
+            chains: Vec::new(),
         }
     }
 
-    /// Returns true if the kernel has these chains, each with its number of rules.
+    /// Adds a chain that accepts by default. `hook` is such as `filter hook input priority 0`, or empty for the target of a jump.
+    pub(in crate::kernel) fn chain(
+        mut self,
+        name: &str,
+        hook: &str,
+        rules: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Self {
+        let mut body = match hook {
+            "" => String::new(),
+            hook => format!("type {hook}; policy accept;\n"),
+        };
+        body.extend(rules.into_iter().map(|rule| format!("{}\n", rule.as_ref())));
+        self.chains.push((name.to_owned(), body));
+        self
+    }
+
+    /// Returns true if the kernel has exactly these chains and rules.
     pub(in crate::kernel) fn is_intact(&self) -> Result<bool, RequestError> {
-        self.is_intact_in(INET)
+        Ok(netlink::chains(self.family, &self.name)?.contains(&self.checksum()?))
     }
 
-    fn is_intact_in(&self, family: u8) -> Result<bool, RequestError> {
-        let wanted = self.named_chains().filter(|(_, it)| !it.rules.is_empty());
-        let wanted = wanted.map(|(name, chain)| (name, chain.rules.len()));
-        Ok(count_rules_in(family, &self.name)? == wanted.collect())
+    /// Creates the table or replaces its rules, unless it is intact.
+    pub(in crate::kernel) fn set(&self) -> Result<(), RequestError> {
+        self.update("", "").map(drop)
     }
 
-    /// Returns commands that create the table again.
+    /// Does the same, and runs `changes` of elements in that transaction. Returns true if the table was not intact.
+    ///
+    /// Sets and maps keep their elements, and counters start at 0. If a set has another type or a chain another hook, the table is
+    /// created again, also in one transaction, and `all` must add the wanted elements.
+    pub(in crate::kernel) fn update(&self, changes: &str, all: &str) -> Result<bool, RequestError> {
+        if self.is_intact()? {
+            return apply(None, changes).map(|()| false);
+        }
+        let (table, definition) = ((self.family, self.name.as_str()), self.definition());
+        let (flush, watch) = (self.flush()?, TableWatch::open(table));
+        if flush.is_none_or(|flush| apply(None, &format!("{flush}{definition}{changes}")).is_err())
+        {
+            let removal = removal(self.family, &self.name);
+            apply(None, &format!("{removal}{definition}{all}"))?;
+        }
+        let checksum = self.checksum()?;
+        // A second transaction may have altered the rules. It causes another check, which finds no checksum.
+        if watch.count_transactions() <= 1 {
+            match generation::transact(|| netlink::add_chain(table, &checksum)) {
+                Err(error) if !error.is(Errno::NOENT) => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns commands that remove all rules, the counters and the surplus chains; `None` if a script cannot name one.
+    fn flush(&self) -> Result<Option<String>, RequestError> {
+        let table = format!("{} {}", keyword(self.family), self.name);
+        let mut script = format!("table {table}\nflush table {table}\n");
+        let mut surplus = netlink::chains(self.family, &self.name)?;
+        surplus.retain(|held| self.chains.iter().all(|(name, _)| name != held));
+        if surplus
+            .concat()
+            .contains(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+        {
+            return Ok(None);
+        }
+        script.extend(
+            surplus
+                .iter()
+                .map(|chain| format!("delete chain {table} {chain}\n")),
+        );
+        for counter in self
+            .objects
+            .lines()
+            .filter_map(|it| it.strip_prefix("counter ")?.split(' ').next())
+        {
+            script += &format!("add counter {table} {counter}\ndelete counter {table} {counter}\n");
+        }
+        Ok(Some(script))
+    }
+
+    /// Returns commands that create what is missing of the table, and append the rules.
     pub(in crate::kernel) fn definition(&self) -> String {
-        self.definition_in(INET)
+        let chains = self
+            .chains
+            .iter()
+            .map(|(name, body)| format!("chain {name} {{\n{body}}}\n"));
+        let (family, chains) = (keyword(self.family), chains.collect::<String>());
+        format!(
+            "table {family} {} {{\n{}\n{chains}}}\n",
+            self.name, self.objects
+        )
     }
 
-    fn definition_in(&self, family: u8) -> String {
-        let chains = self.named_chains().map(|(name, chain)| {
-            let (hook, rules) = (chain.hook, chain.rules.join("\n"));
-            format!("chain {name} {{ {hook}; policy accept;\n{rules}\n}}\n")
-        });
-        let (table, objects, chains) = (&self.name, self.objects, chains.collect::<String>());
-        let (removal, family) = (removal(family, table), keyword(family));
-        format!("{removal}table {family} {table} {{\n{objects}\n{chains}}}\n")
-    }
-
-    /// Returns the chains with their names in the kernel. These contain a hash of the table, so a changed rule creates it again.
-    fn named_chains(&self) -> impl Iterator<Item = (String, &Chain)> {
-        let mut hasher = DefaultHasher::new();
-        self.hash(&mut hasher);
-        let hash = hasher.finish();
-        let chains = self.chains.iter();
-        chains.map(move |chain| (format!("{}-{hash:016x}", chain.name), chain))
+    /// Returns the name of the chain that confirms the present rules. The hash is FNV-1a, which is the same in every build.
+    fn checksum(&self) -> Result<String, RequestError> {
+        let content = netlink::content((self.family, &self.name), CHECKSUM)?;
+        let hash = self
+            .definition()
+            .bytes()
+            .chain(content)
+            .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+                (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+            });
+        Ok(format!("{CHECKSUM}{hash:016x}"))
     }
 }
 
 /// Removes a table if it exists.
-pub(in crate::kernel) fn remove(table: &str) -> Result<(), RequestError> {
-    remove_in(INET, table)
-}
-
-/// Does the same in a family.
-pub(in crate::kernel) fn remove_in(family: u8, table: &str) -> Result<(), RequestError> {
-    match chains(family, table)?.is_empty() {
-        true => Ok(()),
-        false if family == INET => nft::remove(None, &[table]),
-        false => nft::apply(None, &removal(family, table)),
+pub(in crate::kernel) fn remove(family: u8, table: &str) -> Result<(), RequestError> {
+    match netlink::has_table(family, table)? {
+        true => super::remove(None, family, &[table]),
+        false => Ok(()),
     }
 }
 
-/// Returns commands that remove a table if it exists.
-fn removal(family: u8, table: &str) -> String {
-    let family = keyword(family);
-    format!("table {family} {table}\ndelete table {family} {table}\n")
-}
-
-fn keyword(family: u8) -> &'static str {
-    if family == BRIDGE { "bridge" } else { "inet" }
-}
-
-/// Counts the rules of each chain that has some.
-pub(in crate::kernel) fn count_rules(table: &str) -> Result<BTreeMap<String, usize>, RequestError> {
-    count_rules_in(INET, table)
-}
-
-fn count_rules_in(family: u8, table: &str) -> Result<BTreeMap<String, usize>, RequestError> {
-    let mut counts = BTreeMap::new();
-    for chain in dump(GET_RULE, (family, table), RULE_CHAIN)? {
-        *counts.entry(chain).or_default() += 1;
+/// Returns commands that turn the `held` elements into the `wanted` ones, in a table of the family `inet`. `describe` returns the
+/// map, the key and the value of an element.
+pub(in crate::kernel) fn element_changes<K: Ord, V: PartialEq>(
+    table: &str,
+    held: &BTreeMap<K, V>,
+    wanted: &BTreeMap<K, V>,
+    describe: impl Fn(&K, &V) -> [String; 3],
+) -> String {
+    let mut script = String::new();
+    for (key, value) in held
+        .iter()
+        .filter(|(key, value)| wanted.get(key) != Some(value))
+    {
+        let [map, key, _] = describe(key, value);
+        script += &format!("delete element inet {table} {map} {{ {key} }}\n");
     }
-    Ok(counts)
+    for (key, value) in wanted
+        .iter()
+        .filter(|(key, value)| held.get(key) != Some(value))
+    {
+        let [map, key, value] = describe(key, value);
+        script += &format!("add element inet {table} {map} {{ {key} : {value} }}\n");
+    }
+    script
 }
 
-/// Lists the chains of a table.
-pub(in crate::kernel) fn chains(family: u8, table: &str) -> Result<Vec<String>, RequestError> {
-    dump(GET_CHAIN, (family, table), CHAIN_NAME)
-}
-
-/// Reads the elements of a map. `parse` gets the bytes of a key, and those of its value or the chain of its verdict.
-pub(in crate::kernel) fn elements<T>(
-    (table, map): (&str, &str),
-    parse: impl Fn(&[u8], &[u8]) -> Option<T>,
-) -> Result<Vec<T>, RequestError> {
-    fn part(of: &[u8], wanted: u16) -> Option<&[u8]> {
-        Some(Attributes(of).find(|(kind, _)| *kind == wanted)?.1)
-    }
-    let mut payload = vec![INET, 0, 0, 0];
-    for (kind, name) in [(TABLE, table), (MAP, map)] {
-        push_attribute(&mut payload, kind, &[name.as_bytes(), &[0]].concat());
-    }
-    let element = |element: &[u8]| {
-        let data = part(element, DATA)?;
-        let value = part(data, VALUE).or_else(|| part(part(data, VERDICT)?, VERDICT_CHAIN))?;
-        parse(part(part(element, KEY)?, VALUE)?, value)
-    };
-    let request = Dump {
-        kind: GET_ELEMENTS,
-        payload,
-    };
-    let found = Socket::open_netfilter()?.dump(request, |_, answer| {
-        let listed = Attributes(part(answer.get(HEADER..)?, ELEMENTS)?);
-        Some(listed.filter_map(|(_, it)| element(it)).collect::<Vec<T>>())
-    });
-    Ok(found?.into_iter().flatten().collect())
+/// Returns the name of the set for the IP version of an address, such as `members4`.
+pub(in crate::kernel) fn set_for(name: &str, ip: IpAddr) -> String {
+    format!("{name}{}", if ip.is_ipv4() { 4 } else { 6 })
 }
 
 /// Returns the keyword for the header that has an address.
@@ -195,44 +193,4 @@ pub(in crate::kernel) fn header(ip: IpAddr) -> &'static str {
 pub(in crate::kernel) fn set_of(values: impl IntoIterator<Item = impl ToString>) -> String {
     let values: Vec<String> = values.into_iter().map(|it| it.to_string()).collect();
     format!("{{ {} }}", values.join(", "))
-}
-
-/// Returns one attribute of each object in a table.
-fn dump(kind: u16, (family, table): (u8, &str), wanted: u16) -> Result<Vec<String>, RequestError> {
-    let mut payload = vec![family, 0, 0, 0];
-    push_attribute(&mut payload, TABLE, &[table.as_bytes(), &[0]].concat());
-    let parse = |_, answer: &[u8]| {
-        let text = |wanted| {
-            let mut attributes = Attributes(answer.get(HEADER..)?);
-            parse_text(attributes.find(|(kind, _)| *kind == wanted)?.1)
-        };
-        // The kernel may ignore the filter.
-        text(wanted).filter(|_| text(TABLE).is_some_and(|found| found == table))
-    };
-    let socket = Socket::open_netfilter().map_err(RequestError::from);
-    match socket.and_then(|mut socket| socket.dump(Dump { kind, payload }, parse)) {
-        // The kernel has no nftables.
-        Err(error) if error.is(Errno::PROTONOSUPPORT) || error.is(Errno::INVAL) => Ok(Vec::new()),
-        found => found,
-    }
-}
-
-#[derive(Debug)]
-struct Dump {
-    kind: u16,
-    payload: Vec<u8>,
-}
-
-impl NetlinkSerializable for Dump {
-    fn message_type(&self) -> u16 {
-        self.kind
-    }
-
-    fn buffer_len(&self) -> usize {
-        self.payload.len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        buffer.copy_from_slice(&self.payload);
-    }
 }

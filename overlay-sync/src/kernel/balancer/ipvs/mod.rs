@@ -149,6 +149,10 @@ impl TargetSelector for Ipvs {
         Ok(counts)
     }
 
+    fn are_rules_intact(&self, namespace: &File) -> Result<bool, RequestError> {
+        Ok(Marks::read(namespace)?.is_intact)
+    }
+
     fn fingerprint(&mut self, namespace: &File) -> Option<u64> {
         let listed = netns::inside(namespace, || fs::read_to_string(LIST)).ok()?;
         Some(fingerprint(&listed))
@@ -212,12 +216,7 @@ impl IpvsSocket {
         (namespace, uplink): Place<'_>,
     ) -> Result<BTreeMap<Frontend, (Key, ServiceSettings)>, RequestError> {
         let services = self.services()?;
-        let is_marked = |key: &Key| matches!(key, Key::Mark { .. });
-        let marks = match services.keys().any(is_marked) {
-            true => Marks::read(namespace)?,
-            // Reading the marks takes longer than everything else.
-            false => Marks::default(),
-        };
+        let marks = Marks::read(namespace)?;
         Ok(marked_and_published(&marks, &services, uplink))
     }
 }
@@ -229,8 +228,7 @@ fn marked_and_published(
     uplink: UplinkNumber,
 ) -> BTreeMap<Frontend, (Key, ServiceSettings)> {
     let mut known = BTreeMap::new();
-    let marked = marks.by_ip.iter().filter(|_| marks.is_intact);
-    for (ip, mark) in marked {
+    for (ip, mark) in &marks.by_ip {
         let key = mark_key(*ip, *mark);
         if let Some(settings) = services.get(&key) {
             let settings = ServiceSettings {

@@ -36,7 +36,7 @@ fn only_complete_frontends_are_returned() {
         (ip("10.0.0.2"), 257),
         (ip("fd00::1"), 258),
     ];
-    let mut marks = Marks {
+    let marks = Marks {
         by_ip: by_ip.into(),
         is_intact: true,
     };
@@ -50,8 +50,6 @@ fn only_complete_frontends_are_returned() {
     let found = marked_and_published(&marks, &services, UplinkNumber::default());
     let frontends: Vec<_> = found.keys().copied().collect();
     assert_eq!(frontends, [Frontend::Address(ip("10.0.0.1"))]);
-    marks.is_intact = false;
-    assert!(marked_and_published(&marks, &services, UplinkNumber::default()).is_empty());
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use crate::kernel::nft;
+use crate::record::Protocol;
 use crate::service::{Frontend, Published, Scheduler, Target, VirtualService};
 
 /// Number of rules in each fixed chain.
@@ -39,7 +40,7 @@ fn parse_frontend(key: &Value, is_v6: bool) -> Option<Frontend> {
     if let Some(ip) = key.as_str() {
         return Some(Frontend::Address(ip.parse().ok()?));
     }
-    let (protocol, port) = nft::parse_port(key)?;
+    let (protocol, port) = parse_port(key)?;
     Some(Frontend::Published(Published {
         is_v6,
         protocol,
@@ -92,4 +93,13 @@ fn parse_target(value: &Value) -> Option<Target> {
         ip: ip(address)?,
         port: u16::try_from(port.as_u64()?).ok()?,
     })
+}
+
+/// Parses a protocol and a port number.
+fn parse_port(value: &Value) -> Option<(Protocol, u16)> {
+    let [protocol, port] = value["concat"].as_array()?.as_slice() else {
+        return None;
+    };
+    let port = u16::try_from(port.as_u64()?).ok()?;
+    Some((Protocol::from_name(protocol.as_str()?)?, port))
 }

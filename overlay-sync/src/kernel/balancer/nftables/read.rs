@@ -8,7 +8,7 @@ use super::super::INDEX_MIN;
 use super::compat;
 use super::table::{Entry, OWN_CHAINS, RULES, ServicesTable, TABLE};
 use crate::kernel::nft;
-use crate::kernel::nft::table::{INET, chains, count_rules, elements};
+use crate::kernel::nft::netlink::{INET, chains, count_rules, elements};
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::{RequestError, parse_text};
 use crate::record::Protocol;

@@ -1,0 +1,206 @@
+//! Requests to nftables that need no program. All concern the calling thread's namespace.
+//! Numbers and names are those of linux/netfilter/nf_tables.h.
+
+use std::collections::BTreeMap;
+
+use netlink_packet_core::{NLM_F_CREATE, NetlinkSerializable};
+use rustix::io::Errno;
+
+use crate::kernel::sys::socket::{Attributes, RequestError, Socket, parse_text, push_attribute};
+
+// Families (`NFPROTO_*` in linux/netfilter.h).
+pub(in crate::kernel) const INET: u8 = 1;
+pub(in crate::kernel) const IPV4: u8 = 2;
+pub(in crate::kernel) const BRIDGE: u8 = 7;
+pub(in crate::kernel) const IPV6: u8 = 10;
+
+// Types of messages: the limits of a batch, and `NFNL_SUBSYS_NFTABLES << 8` with `NFT_MSG_*`.
+const BATCH: [u16; 2] = [0x10, 0x11];
+const GET_TABLE: u16 = 0xa01;
+const NEW_CHAIN: u16 = 0xa03;
+const GET_CHAIN: u16 = 0xa04;
+const GET_RULE: u16 = 0xa07;
+const GET_SET: u16 = 0xa0a;
+const GET_ELEMENTS: u16 = 0xa0d;
+
+// Attributes: the table of any object, the chain of a rule, the name of a chain, and the name of an expression.
+const TABLE: u16 = 1;
+const RULE_CHAIN: u16 = 2;
+const CHAIN_NAME: u16 = 3;
+const EXPRESSION_NAME: u16 = 1;
+
+// Attributes that decide what a table does: its flags; the name, hook, policy and type of a chain; the name and handle of a set;
+// the expressions of a rule. An anonymous set is constant, so other elements give it another handle.
+const TABLE_CONTENT: [u16; 1] = [2];
+const CHAIN_CONTENT: [u16; 4] = [CHAIN_NAME, 4, 5, 7];
+const SET_CONTENT: [u16; 2] = [2, 16];
+const EXPRESSIONS: u16 = 4;
+
+// Attributes of a list of elements (`NFTA_SET_ELEM_LIST_*`), of an element (`NFTA_SET_ELEM_*`), and of its data (`NFTA_DATA_*`).
+const MAP: u16 = 2;
+const ELEMENTS: u16 = 3;
+const KEY: u16 = 1;
+const DATA: u16 = 2;
+const VALUE: u16 = 1;
+const VERDICT: u16 = 2;
+const VERDICT_CHAIN: u16 = 2;
+
+/// Size of the header after that of the message (`struct nfgenmsg`).
+pub(super) const HEADER: usize = 4;
+
+/// Message to nftables: its type and its payload.
+#[derive(Debug)]
+pub(super) struct Request(u16, Vec<u8>);
+
+impl Request {
+    /// Returns a request whose attributes are names.
+    pub(super) fn new(kind: u16, family: u8, names: &[(u16, &str)]) -> Self {
+        let mut payload = vec![family, 0, 0, 0];
+        for (kind, name) in names {
+            push_attribute(&mut payload, *kind, &[name.as_bytes(), &[0]].concat());
+        }
+        Self(kind, payload)
+    }
+}
+
+impl NetlinkSerializable for Request {
+    fn message_type(&self) -> u16 {
+        self.0
+    }
+
+    fn buffer_len(&self) -> usize {
+        self.1.len()
+    }
+
+    fn serialize(&self, buffer: &mut [u8]) {
+        buffer.copy_from_slice(&self.1);
+    }
+}
+
+/// Returns true if a table exists.
+pub(super) fn has_table(family: u8, table: &str) -> Result<bool, RequestError> {
+    Ok(!dump(GET_TABLE, (family, table), |_| Some(()))?.is_empty())
+}
+
+/// Counts the rules of each chain that has some, in a table of the family `inet`.
+pub(in crate::kernel) fn count_rules(table: &str) -> Result<BTreeMap<String, usize>, RequestError> {
+    let mut counts = BTreeMap::new();
+    for chain in dump(GET_RULE, (INET, table), |rule| text(rule, RULE_CHAIN))? {
+        *counts.entry(chain).or_default() += 1;
+    }
+    Ok(counts)
+}
+
+/// Lists the chains of a table.
+pub(in crate::kernel) fn chains(family: u8, table: &str) -> Result<Vec<String>, RequestError> {
+    dump(GET_CHAIN, (family, table), |chain| text(chain, CHAIN_NAME))
+}
+
+/// Returns bytes that change with the chains, sets and rules of a table, but not with traffic or the elements of named sets.
+/// The chains whose names start with `ignored` count only with their rules.
+pub(super) fn content(table: (u8, &str), ignored: &str) -> Result<Vec<u8>, RequestError> {
+    let select = |object: &[u8], kinds: &[u16]| {
+        let values = kinds.iter().filter_map(|kind| part(object, *kind));
+        Some(values.collect::<Vec<_>>().concat())
+    };
+    let chain = |chain: &[u8]| {
+        select(chain, &CHAIN_CONTENT).filter(|bytes| !bytes.starts_with(ignored.as_bytes()))
+    };
+    let rule = |rule: &[u8]| {
+        let expressions = Attributes(part(rule, EXPRESSIONS)?).map(|(_, expression)| {
+            let name = part(expression, EXPRESSION_NAME);
+            name.filter(|name| name == b"counter\0")
+                .unwrap_or(expression)
+        });
+        Some(
+            [part(rule, RULE_CHAIN)?]
+                .into_iter()
+                .chain(expressions)
+                .collect::<Vec<_>>()
+                .concat(),
+        )
+    };
+    let objects = [
+        dump(GET_TABLE, table, |it| select(it, &TABLE_CONTENT))?,
+        dump(GET_CHAIN, table, chain)?,
+        dump(GET_SET, table, |it| select(it, &SET_CONTENT))?,
+        dump(GET_RULE, table, rule)?,
+    ];
+    Ok(objects.concat().join(&b'\n'))
+}
+
+/// Same as `nft add chain FAMILY TABLE CHAIN`.
+pub(super) fn add_chain((family, table): (u8, &str), chain: &str) -> Result<(), RequestError> {
+    let request = Request::new(NEW_CHAIN, family, &[(TABLE, table), (CHAIN_NAME, chain)]);
+    let [subsystem, _] = NEW_CHAIN.to_be_bytes();
+    let [begin, end] = BATCH.map(|kind| Request(kind, vec![0, 0, 0, subsystem]));
+    Socket::open_netfilter()?.transact(begin, [(request, NLM_F_CREATE)], end)
+}
+
+/// Reads the elements of a map. `parse` gets the bytes of a key, and those of its value or the chain of its verdict.
+pub(in crate::kernel) fn elements<T>(
+    (table, map): (&str, &str),
+    parse: impl Fn(&[u8], &[u8]) -> Option<T>,
+) -> Result<Vec<T>, RequestError> {
+    let element = |element: &[u8]| {
+        let data = part(element, DATA)?;
+        let value = part(data, VALUE).or_else(|| part(part(data, VERDICT)?, VERDICT_CHAIN))?;
+        parse(part(part(element, KEY)?, VALUE)?, value)
+    };
+    let request = Request::new(GET_ELEMENTS, INET, &[(TABLE, table), (MAP, map)]);
+    let found = Socket::open_netfilter()?.dump(request, |_, answer| {
+        let listed = Attributes(part(answer.get(HEADER..)?, ELEMENTS)?);
+        Some(listed.filter_map(|(_, it)| element(it)).collect::<Vec<T>>())
+    });
+    Ok(found?.into_iter().flatten().collect())
+}
+
+/// Does the same for the maps `NAME4` and `NAME6`. A missing one is empty.
+pub(in crate::kernel) fn held_elements<K: Ord, V>(
+    table: &str,
+    name: &str,
+    parse: impl Fn(&[u8], &[u8]) -> Option<(K, V)>,
+) -> Result<BTreeMap<K, V>, RequestError> {
+    let mut held = BTreeMap::new();
+    for version in [4, 6] {
+        match elements((table, &format!("{name}{version}")), &parse) {
+            Err(error) if error.is(Errno::NOENT) => {}
+            found => held.extend(found?),
+        }
+    }
+    Ok(held)
+}
+
+/// Parses the attributes of each object of one kind in a table.
+fn dump<T>(
+    kind: u16,
+    (family, table): (u8, &str),
+    parse: impl Fn(&[u8]) -> Option<T>,
+) -> Result<Vec<T>, RequestError> {
+    let parse = |_, answer: &[u8]| {
+        // The kernel may ignore the filter.
+        let is_in_table = |object: &&[u8]| text(object, TABLE).is_some_and(|found| found == table);
+        parse(answer.get(HEADER..).filter(is_in_table)?)
+    };
+    let request = Request::new(kind, family, &[(TABLE, table)]);
+    let socket = Socket::open_netfilter().map_err(RequestError::from);
+    match socket.and_then(|mut socket| socket.dump(request, parse)) {
+        // The kernel has no nftables, or the table is missing.
+        Err(error)
+            if [Errno::PROTONOSUPPORT, Errno::INVAL, Errno::NOENT]
+                .iter()
+                .any(|it| error.is(*it)) =>
+        {
+            Ok(Vec::new())
+        }
+        found => found,
+    }
+}
+
+fn part(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    Some(Attributes(attributes).find(|(kind, _)| *kind == wanted)?.1)
+}
+
+fn text(attributes: &[u8], wanted: u16) -> Option<String> {
+    parse_text(part(attributes, wanted)?)
+}
