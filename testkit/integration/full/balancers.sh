@@ -85,6 +85,27 @@ kill -KILL "$(cat /tmp/pid1)"
 gets 'a 10.77.0.3,b 10.77.0.3' http://10.77.0.1:8080 h3
 start_agent 1
 check
+# Runs nft in the namespace of the network `app` on host 1.
+in_app() {
+    for namespace in /tmp/netns1/*-????????????; do
+        ! nsenter --net="$namespace" nft list set inet networkdb-sources frontends4 | grep -qwF "$vip" || break
+    done
+    nsenter --net="$namespace" nft "$@"
+}
+is_repaired() {
+    rules=$(in_app list table inet "$1") && [ "${rules#*7e57}" = "$rules" ]
+}
+# An altered rule is repaired. The elements stay, and so does the handle of their map.
+alter() {
+    map=$(in_app -a list map inet "$1" "$3")
+    handle=$(in_app -a list chain inet "$1" "$2" | sed -n "/@$3/s/.*# handle //p")
+    in_app replace rule inet "$1" "$2" handle "$handle" meta mark 0x7e57 drop
+    eventually is_repaired "$1"
+    [ "$(in_app -a list map inet "$1" "$3")" = "$map" ]
+    ip netns exec a wget -qO- "http://$vip"
+}
+alter networkdb-sources postrouting sources4
+[ "$balancer" != ipvs ] || alter networkdb-ipvs input marks4
 call 2 detach --network app b
 eventually gets 'a 10.77.0.3' http://10.77.0.2:8080 h3
 if [ "$balancer" = ipvs ]; then

@@ -4,6 +4,8 @@ load ../helpers
 load ../profiles
 load ../cluster
 load ../encryption
+load ../services
+load ../rules
 
 # Runs a function with the released program.
 released() {
@@ -62,4 +64,43 @@ setup() {
     grows "$BATS_TEST_TMPDIR/answers" 30
     run -1 grep -vx 'c[12]' "$BATS_TEST_TMPDIR/answers"
     echo "# $(wc -l <"$BATS_TEST_TMPDIR/answers") requests, none lost" >&3
+}
+
+@test "an upgrade replaces altered rules, and loses no connection" {
+    released on 1 networkdb up
+    released join 2
+    released on 1 networkdb network create app --subnet 10.50.0.0/24
+    released on 1 networkdb service create --network app --publish 8080:80 web
+    released replica 1 app web a
+    released replica 2 app web b
+    eventually served_by a,b "${ADDRESS[1]}" 8080 on 4
+    open_overlay 1
+    # The requests need neither rule.
+    for rule in 'networkdb-ingress choose on 1' 'networkdb-sources postrouting in_overlay'; do
+        read -r table chain place <<<"$rule"
+        handle=$($place nft -a list chain inet "$table" "$chain" | awk '/ip6 daddr/ { print $NF }')
+        $place nft replace rule inet "$table" "$chain" handle "$handle" meta mark 0x7e57 drop
+    done
+    start_load 8080 "${ADDRESS[1]}" "${ADDRESS[2]}"
+    # These connections stay open during the upgrade.
+    for name in first second; do
+        on 4 python3 "$CLIENTS" hold "$BATS_TEST_TMPDIR/go" "${ADDRESS[1]}" 8080 >"$BATS_TEST_TMPDIR/$name" 2>&1 3>&- &
+        eventually grep -x open "$BATS_TEST_TMPDIR/$name"
+    done
+    on 1 networkdb down
+    on 1 nft list ruleset | grep 7e57
+    in_overlay nft list ruleset | grep 7e57
+
+    on 1 networkdb up 3>&-
+    eventually prints_no 7e57 on 1 nft list ruleset
+    eventually prints_no 7e57 in_overlay nft list ruleset
+    on 2 networkdb down
+    on 2 networkdb up 3>&-
+    eventually on 1 networkdb status
+    eventually on 2 networkdb status
+    touch "$BATS_TEST_TMPDIR/go"
+    for name in first second; do
+        eventually grep -x "[ab] ${ADDRESS[4]}" "$BATS_TEST_TMPDIR/$name"
+    done
+    no_request_failed
 }
