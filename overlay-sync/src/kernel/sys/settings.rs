@@ -1,6 +1,6 @@
 //! Settings (sysctls) that the data path relies on in the namespaces of networks.
 //!
-//! The kernel reports changes of forwarding, but not of other settings. [`monitor`](super::monitor) therefore reads
+//! The kernel reports changes of forwarding, but not of other settings. `overlay::monitor` therefore reads
 //! them once a second from files that stay open.
 
 use std::collections::BTreeSet;

@@ -48,7 +48,7 @@ pub struct NetlinkKernel {
 }
 
 impl NetlinkKernel {
-    /// Opens the netlink socket. `dir` holds the namespaces of networks, by default [`DIR`](super::netns::DIR); it is
+    /// Opens the netlink socket. `dir` holds the namespaces of networks, by default [`DIR`](crate::kernel::netns::DIR); it is
     /// created when needed.
     pub fn new(dir: &Path) -> io::Result<Self> {
         Ok(Self {
