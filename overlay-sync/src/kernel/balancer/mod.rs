@@ -5,16 +5,13 @@
 
 mod bridge_addresses;
 mod clients;
-pub(super) mod conntrack;
 mod ipvs;
 #[cfg(any(test, feature = "memory-kernel"))]
 pub mod memory;
 pub(crate) mod mss;
-pub(super) mod nft;
 mod nftables;
 mod source_nat;
 mod uplink;
-mod uplink_number;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,16 +26,13 @@ use self::ipvs::Ipvs;
 use self::nftables::Nftables;
 use self::source_nat::SourceNat;
 use self::uplink::Uplinks;
-pub(in crate::kernel) use self::uplink::{
-    NAMESPACE_END, are_host_settings_right, list as list_uplinks,
-};
-pub(in crate::kernel) use self::uplink_number::{
-    PREFIX as UPLINK_PREFIX, RANGES as UPLINK_RANGES, UplinkNumber,
-};
-use super::devices::OpenNamespace;
-use super::netns::{self, NamespaceId, Namespaces};
-use super::socket::{RequestError, Socket};
-use super::{KernelError, OpFailure, rules};
+use super::host::uplink::UplinkNumber;
+use super::nft::netlink::INET;
+use super::nft::{self, generation};
+use super::overlay::devices::OpenNamespace;
+use super::sys::netns::{self, NamespaceId, Namespaces};
+use super::sys::socket::{RequestError, Socket};
+use super::{KernelError, OpFailure};
 use crate::service::plan::ServiceOp;
 use crate::service::{BalancerConfig, Frontend, ReturnPaths, Target, VirtualService};
 
@@ -53,7 +47,7 @@ pub struct BalancerState {
     /// Number of each frontend in this namespace, at least [`INDEX_MIN`]. With IPVS it is the firewall mark of the
     /// packets. It stays the same while the frontend exists and may differ between hosts.
     pub indices: BTreeMap<Frontend, u32>,
-    /// Frontends whose packets are not forwarded: rules are missing, for an address in the namespace and for a
+    /// Frontends whose packets are not forwarded: rules are missing or differ, for an address in the namespace and for a
     /// published port on the host. The reconciler sets them again as a whole.
     pub unreachable: BTreeSet<Frontend>,
 }
@@ -171,6 +165,11 @@ trait TargetSelector: fmt::Debug + Send {
         &mut self,
         place: Place<'_>,
     ) -> Result<BTreeMap<(Frontend, Target), u64>, RequestError>;
+
+    /// Returns false if [`Self::read`] lists addresses although their rules differ. [`ServiceOp::Set`] repairs those.
+    fn are_rules_intact(&self, _namespace: &File) -> Result<bool, RequestError> {
+        Ok(true)
+    }
 
     /// Returns a number that changes with each service and target in a namespace. Returns `None` if the kernel reports
     /// changes.
@@ -307,7 +306,7 @@ impl KernelBalancer {
     fn remove_leftovers(&mut self, namespace: &OpenNamespace) -> Result<(), RequestError> {
         if !self.cleared.contains(&namespace.id) {
             self.other_selector.clear(namespace.file())?;
-            nft::remove(Some(namespace.file()), &[self.other_selector.table()])?;
+            nft::remove(Some(namespace.file()), INET, &[self.other_selector.table()])?;
             self.cleared.insert(namespace.id);
         }
         Ok(())
@@ -351,12 +350,12 @@ impl KernelBalancer {
             true => self.uplinks.read(&mut self.host, (network, namespace))?,
             false => BTreeSet::new(),
         };
+        let selects = services.is_empty() || self.selector.are_rules_intact(namespace.file())?;
         for (frontend, (index, service)) in services {
             let is_intact = match &frontend {
-                Frontend::Address(ip) => source_nat.frontends.contains(ip),
+                Frontend::Address(ip) => selects && source_nat.translates(*ip),
                 Frontend::Published(port) => {
-                    let ip = uplink.inner(port.is_v6);
-                    published.contains(port) && source_nat.frontends.contains(&ip)
+                    published.contains(port) && source_nat.translates(uplink.inner(port.is_v6))
                 }
             };
             held.indices.insert(frontend, index);
@@ -436,9 +435,7 @@ impl KernelBalancer {
         }
         Ok(failures)
     }
-}
 
-impl KernelBalancer {
     /// Changes source addresses, and the services in `sent`. Returns the positions in `sent` and errors of operations
     /// that failed.
     fn change_rules(
@@ -456,6 +453,7 @@ impl KernelBalancer {
             };
         }
         let mut source_nat = self.take_source_nat(namespace)?;
+        source_nat.repair(namespace.file())?;
         let script = source_nat.script(uplink, selected);
         let failures = self.selector.apply(place, &script, sent)?;
         self.source_nat.insert(namespace.id, source_nat);
@@ -535,6 +533,7 @@ impl Balancer for KernelBalancer {
                 (balancer.selector.table(), balancer.other_selector.table());
             nft::remove(
                 Some(namespace.file()),
+                INET,
                 &[selector, other_selector, source_nat::TABLE],
             )?;
             balancer.cleared.insert(namespace.id);
@@ -569,7 +568,7 @@ impl Balancer for KernelBalancer {
             Some(network) => self.in_use.get(network).map(|namespace| namespace.id),
             None => Some(self.host_id),
         };
-        namespace.is_some_and(|namespace| rules::is_own(namespace, generation))
+        namespace.is_some_and(|namespace| generation::is_own(namespace, generation))
     }
 
     fn has_unreported_change(&mut self, network: &NetworkId) -> Option<bool> {

@@ -13,11 +13,13 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::super::balancer::{UPLINK_PREFIX, nft};
-use super::super::socket::RequestError;
-use super::super::{ActualSegment, Op};
-use super::table::{self, Chain, Table, set_of};
-use super::ways::Ways;
+use super::paths::Paths;
+use crate::kernel::host::uplink::UPLINK_PREFIX;
+use crate::kernel::nft;
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{self, Table, set_of};
+use crate::kernel::sys::socket::RequestError;
+use crate::kernel::{ActualSegment, Op};
 use crate::mac::Mac;
 use crate::vni::Vni;
 
@@ -72,7 +74,7 @@ pub(super) struct Filter {
     pub(super) encrypted: Vec<IpNet>,
     /// Tunnel address and port of WireGuard, if it carries a network.
     pub(super) wireguard: Option<SocketAddr>,
-    pub(super) ways: Ways,
+    pub(super) paths: Paths,
 }
 
 impl Tunnels {
@@ -209,13 +211,9 @@ impl Filter {
     /// Writes the table in one transaction. The counter stays if only members have changed.
     pub(super) fn write(&self) -> Result<(), RequestError> {
         if self.known.is_empty() {
-            return table::remove(TABLE);
+            return table::remove(INET, TABLE);
         }
-        let table = self.table();
-        let mut script = match table.is_intact()? {
-            true => String::new(),
-            false => table.definition(),
-        };
+        let mut script = String::new();
         for (set, is_v6) in [("members4", false), ("members6", true)] {
             script.push_str(&format!("flush set inet {TABLE} {set}\n"));
             let members = self.members.iter().filter(|ip| ip.is_ipv6() == is_v6);
@@ -226,19 +224,19 @@ impl Filter {
                 ));
             }
         }
-        nft::apply(None, &script)
+        self.table().update(&script, &script).map(drop)
     }
 
     /// Reads the links and routes that the rules depend on.
-    pub(super) fn with_ways(mut self) -> Result<Self, RequestError> {
+    pub(super) fn with_paths(mut self) -> Result<Self, RequestError> {
         let tunnel = self.wireguard.map(|addr| addr.ip());
-        self.ways = Ways::read(&self.members, &self.encrypted, tunnel)?;
+        self.paths = Paths::read(&self.members, &self.encrypted, tunnel)?;
         Ok(self)
     }
 
     /// Returns the match for packets of containers. It includes a bridge from the moment that it exists.
     fn container_match(&self) -> String {
-        match &self.ways.outside_bridges {
+        match &self.paths.outside_bridges {
             none if none.is_empty() => "meta iifkind \"bridge\"".to_owned(),
             outside => format!("meta iifkind \"bridge\" iif != {}", set_of(outside.iter())),
         }
@@ -246,7 +244,7 @@ impl Filter {
 
     /// Returns the rules that drop packets of containers for encrypted networks on their way out of this host.
     fn stray_rules(&self) -> Vec<String> {
-        let local = self.ways.local_subnets.iter().map(|(bridge, net)| {
+        let local = self.paths.local_subnets.iter().map(|(bridge, net)| {
             let ip = if net.addr().is_ipv4() { "ip" } else { "ip6" };
             format!("oif {bridge} {ip} daddr {net} accept")
         });
@@ -300,35 +298,20 @@ impl Filter {
                 "udp dport {port} {containers} {VNI} {vnis} fib saddr . iif oif missing counter name dropped drop"
             )
         });
-        Table {
-            name: TABLE.to_owned(),
-            objects: OBJECTS,
-            chains: vec![
-                Chain::new(
-                    "forged",
-                    "type filter hook prerouting priority raw",
-                    forged.collect(),
-                ),
-                Chain::new(
-                    "input",
-                    "type filter hook input priority filter + 20",
-                    input.collect(),
-                ),
-                Chain::new(
-                    "forward",
-                    "type filter hook forward priority filter + 20",
-                    forward.chain(self.stray_rules()).collect(),
-                ),
-            ],
-        }
+        let forward = forward.chain(self.stray_rules());
+        Table::new(INET, TABLE, OBJECTS)
+            .chain("forged", "filter hook prerouting priority raw", forged)
+            .chain("input", "filter hook input priority filter + 20", input)
+            .chain(
+                "forward",
+                "filter hook forward priority filter + 20",
+                forward,
+            )
     }
 }
 
 /// Reads the members that the table accepts, and what it has dropped.
 pub(super) fn read() -> Result<(BTreeSet<IpAddr>, Refused), RequestError> {
-    if table::chains(table::INET, TABLE)?.is_empty() {
-        return Ok(Default::default());
-    }
     let objects = nft::list(None, TABLE)?.unwrap_or_default();
     let addresses = |start: &str| {
         let sets = objects.iter().filter_map(|object| object.get("set"));

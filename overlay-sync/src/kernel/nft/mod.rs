@@ -1,0 +1,194 @@
+//! Tables of nftables: [`table`] writes them, [`netlink`] reads them, and [`generation`] follows their changes.
+//!
+//! This file runs the program `nft` in a namespace. A script is one transaction; tables are read as JSON.
+//!
+//! The program is the stable interface of nftables. Its netlink messages contain register expressions, and the
+//! available libraries are copyleft or run the same program.
+
+pub(super) mod generation;
+pub(super) mod netlink;
+pub(super) mod table;
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::process::Stdio;
+use std::thread;
+
+use serde_json::Value;
+
+use self::netlink::{BRIDGE, INET};
+use super::sys::netns;
+use super::sys::socket::RequestError;
+use crate::program;
+
+/// Error text if the program is not installed.
+const MISSING: &str =
+    "the program nft is not installed in /usr/sbin or another system directory (Debian: nftables)";
+
+/// Oldest version of the program that accepts all our rules.
+const VERSION_MIN: [u32; 3] = [0, 9, 8];
+
+/// Longest part of the program's error output that is reported, in characters.
+const ERROR_CHARS_MAX: usize = 300;
+
+/// Applies a script in a namespace, or in that of the calling thread. On an error, nothing has changed.
+pub(super) fn apply(namespace: Option<&File>, script: &str) -> Result<(), RequestError> {
+    if script.is_empty() {
+        return Ok(());
+    }
+    let applied = run(namespace, &["-f", "-"], script).map(drop);
+    applied.map_err(|error| too_old().map_or(error, |reason| RequestError::custom(&reason)))
+}
+
+/// Reads a table of the family `inet`; returns `None` if it does not exist.
+pub(super) fn list(
+    namespace: Option<&File>,
+    table: &str,
+) -> Result<Option<Vec<Value>>, RequestError> {
+    // Most networks have no services, and the program takes milliseconds.
+    if !inside(namespace, || netlink::has_table(INET, table))? {
+        return Ok(None);
+    }
+    let output = run(namespace, &["-j", "list", "table", "inet", table], "");
+    let output = match output {
+        Err(error) if error.to_string().contains("No such file or directory") => {
+            return Ok(None);
+        }
+        output => output?,
+    };
+    parse_objects(&output).map(Some)
+}
+
+/// Reads all tables of the calling thread's namespace. There are none without the program.
+pub(super) fn list_all() -> Result<Vec<Value>, RequestError> {
+    match run(None, &["-j", "list", "ruleset"], "") {
+        Err(error) if error.to_string() == MISSING => Ok(Vec::new()),
+        output => parse_objects(&output?),
+    }
+}
+
+fn parse_objects(output: &[u8]) -> Result<Vec<Value>, RequestError> {
+    // Comments can have any bytes.
+    let mut read: Value = serde_json::from_str(&String::from_utf8_lossy(output))
+        .map_err(|error| RequestError::custom(&format!("nft did not return JSON: {error}")))?;
+    let Value::Array(objects) = read["nftables"].take() else {
+        return Err(RequestError::custom("nft did not return a list of objects"));
+    };
+    Ok(objects)
+}
+
+/// Returns the elements of a set or a map.
+pub(super) fn elements(set: &Value) -> impl Iterator<Item = &Value> {
+    set["elem"].as_array().into_iter().flatten()
+}
+
+/// Removes the existing ones of these tables.
+pub(super) fn remove(
+    namespace: Option<&File>,
+    family: u8,
+    tables: &[&str],
+) -> Result<(), RequestError> {
+    let script: String = tables.iter().map(|table| removal(family, table)).collect();
+    match apply(namespace, &script) {
+        // Without the program, no table was created.
+        Err(error) if error.to_string() == MISSING => Ok(()),
+        outcome => outcome,
+    }
+}
+
+/// Runs `work` in a namespace, or in that of the calling thread.
+pub(super) fn inside<T: Send>(
+    namespace: Option<&File>,
+    work: impl FnOnce() -> Result<T, RequestError> + Send,
+) -> Result<T, RequestError> {
+    match namespace {
+        Some(namespace) => netns::inside(namespace, || Ok(work()))?,
+        None => work(),
+    }
+}
+
+/// Returns the reason if the program cannot be used here.
+pub(super) fn unavailable_reason(namespace: Option<&File>) -> Option<String> {
+    let outcome = run(namespace, &["list", "tables"], "");
+    outcome
+        .err()
+        .map(|error| error.to_string())
+        .or_else(too_old)
+}
+
+/// Returns commands that remove a table. `delete table` fails for a missing one, and `table` has no effect on an existing one.
+fn removal(family: u8, table: &str) -> String {
+    let family = keyword(family);
+    format!("table {family} {table}\ndelete table {family} {table}\n")
+}
+
+fn keyword(family: u8) -> &'static str {
+    if family == BRIDGE { "bridge" } else { "inet" }
+}
+
+/// Returns the reason if the program is too old.
+fn too_old() -> Option<String> {
+    let output = program::command(&program::find("nft")?)
+        .arg("--version")
+        .output();
+    judge_version(&String::from_utf8_lossy(&output.ok()?.stdout))
+}
+
+/// Does the same for a line such as `nftables v0.9.3 (Topsy)`.
+fn judge_version(line: &str) -> Option<String> {
+    let version = line.split(' ').nth(1)?.strip_prefix('v')?;
+    let numbers = version.split('.').map(|it| it.trim().parse().ok());
+    let numbers: Vec<u32> = numbers.collect::<Option<_>>()?;
+    let [major, minor, patch] = VERSION_MIN;
+    (numbers[..] < VERSION_MIN[..]).then(|| {
+        format!("the program nft has version {version}; upgrade nftables to {major}.{minor}.{patch} or later")
+    })
+}
+
+fn run(namespace: Option<&File>, args: &[&str], script: &str) -> Result<Vec<u8>, RequestError> {
+    let path = program::find("nft").ok_or_else(|| RequestError::custom(MISSING))?;
+    let work = || -> io::Result<_> {
+        let mut command = program::command(&path);
+        command.args(args).stdin(Stdio::piped());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        // A child process runs in the namespace of the thread that starts it.
+        let mut child = command.spawn()?;
+        let mut input = child.stdin.take();
+        thread::scope(|scope| {
+            // The program may write output before it has read all input.
+            scope.spawn(move || {
+                // If the program does not read all input, it reports an error itself.
+                input.as_mut().map(|to| to.write_all(script.as_bytes()))
+            });
+            child.wait_with_output()
+        })
+    };
+    let output = inside(namespace, || match script {
+        "" => Ok(work()?),
+        _ => generation::transact(|| Ok(work()?)),
+    })?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    let message = String::from_utf8_lossy(&output.stderr);
+    let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+    let message: String = message.chars().take(ERROR_CHARS_MAX).collect();
+    Err(RequestError::custom(&format!("nft: {message}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_versions_are_named() {
+        let old = judge_version("nftables v0.9.3 (Topsy)\n").unwrap();
+        assert!(old.contains("0.9.3; upgrade nftables to 0.9.8"), "{old}");
+        for version in ["0.9.8", "0.10.0", "1.0.6.1"] {
+            assert_eq!(
+                judge_version(&format!("nftables v{version} (Name)\n")),
+                None
+            );
+        }
+    }
+}

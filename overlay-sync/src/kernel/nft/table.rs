@@ -1,0 +1,196 @@
+//! Writes tables in the calling thread's namespace, and notices when their rules differ.
+//!
+//! Only `nft` can compile a rule, so the text of a rule cannot be compared with the kernel. After a write, the table therefore
+//! gets an empty chain `checksum-HASH`. The hash covers the text and the rules that the kernel has made of it. It stops matching
+//! when a release changes the text or another program changes the rules, also while no agent runs. A check runs no program.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use rustix::io::Errno;
+
+use super::generation::{self, TableWatch};
+use super::netlink;
+use super::{apply, keyword, removal};
+use crate::kernel::sys::socket::RequestError;
+
+/// Start of the name of the chain that has the checksum.
+const CHECKSUM: &str = "checksum-";
+
+/// Desired state of a table, without the elements of its sets and maps.
+#[derive(Debug)]
+pub(in crate::kernel) struct Table {
+    family: u8,
+    name: String,
+    /// Definitions of sets, maps and counters, one in each line.
+    objects: String,
+    /// Names and bodies of the chains.
+    chains: Vec<(String, String)>,
+}
+
+impl Table {
+    /// Returns an empty table.
+    pub(in crate::kernel) fn new(family: u8, name: &str, objects: &str) -> Self {
+        Self {
+            family,
+            name: name.to_owned(),
+            objects: objects.to_owned(),
+            chains: Vec::new(),
+        }
+    }
+
+    /// Adds a chain that accepts by default. `hook` is such as `filter hook input priority 0`, or empty for the target of a jump.
+    pub(in crate::kernel) fn chain(
+        mut self,
+        name: &str,
+        hook: &str,
+        rules: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Self {
+        let mut body = match hook {
+            "" => String::new(),
+            hook => format!("type {hook}; policy accept;\n"),
+        };
+        body.extend(rules.into_iter().map(|rule| format!("{}\n", rule.as_ref())));
+        self.chains.push((name.to_owned(), body));
+        self
+    }
+
+    /// Returns true if the kernel has exactly these chains and rules.
+    pub(in crate::kernel) fn is_intact(&self) -> Result<bool, RequestError> {
+        Ok(netlink::chains(self.family, &self.name)?.contains(&self.checksum()?))
+    }
+
+    /// Creates the table or replaces its rules, unless it is intact.
+    pub(in crate::kernel) fn set(&self) -> Result<(), RequestError> {
+        self.update("", "").map(drop)
+    }
+
+    /// Does the same, and runs `changes` of elements in that transaction. Returns true if the table was not intact.
+    ///
+    /// Sets and maps keep their elements, and counters start at 0. If a set has another type or a chain another hook, the table is
+    /// created again, also in one transaction, and `all` must add the wanted elements.
+    pub(in crate::kernel) fn update(&self, changes: &str, all: &str) -> Result<bool, RequestError> {
+        if self.is_intact()? {
+            return apply(None, changes).map(|()| false);
+        }
+        let (table, definition) = ((self.family, self.name.as_str()), self.definition());
+        let (flush, watch) = (self.flush()?, TableWatch::open(table));
+        if flush.is_none_or(|flush| apply(None, &format!("{flush}{definition}{changes}")).is_err())
+        {
+            let removal = removal(self.family, &self.name);
+            apply(None, &format!("{removal}{definition}{all}"))?;
+        }
+        let checksum = self.checksum()?;
+        // A second transaction may have altered the rules. It causes another check, which finds no checksum.
+        if watch.count_transactions() <= 1 {
+            match generation::transact(|| netlink::add_chain(table, &checksum)) {
+                Err(error) if !error.is(Errno::NOENT) => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns commands that remove all rules, the counters and the surplus chains; `None` if a script cannot name one.
+    fn flush(&self) -> Result<Option<String>, RequestError> {
+        let table = format!("{} {}", keyword(self.family), self.name);
+        let mut script = format!("table {table}\nflush table {table}\n");
+        let mut surplus = netlink::chains(self.family, &self.name)?;
+        surplus.retain(|held| self.chains.iter().all(|(name, _)| name != held));
+        if surplus
+            .concat()
+            .contains(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+        {
+            return Ok(None);
+        }
+        script.extend(
+            surplus
+                .iter()
+                .map(|chain| format!("delete chain {table} {chain}\n")),
+        );
+        for counter in self
+            .objects
+            .lines()
+            .filter_map(|it| it.strip_prefix("counter ")?.split(' ').next())
+        {
+            script += &format!("add counter {table} {counter}\ndelete counter {table} {counter}\n");
+        }
+        Ok(Some(script))
+    }
+
+    /// Returns commands that create what is missing of the table, and append the rules.
+    pub(in crate::kernel) fn definition(&self) -> String {
+        let chains = self
+            .chains
+            .iter()
+            .map(|(name, body)| format!("chain {name} {{\n{body}}}\n"));
+        let (family, chains) = (keyword(self.family), chains.collect::<String>());
+        format!(
+            "table {family} {} {{\n{}\n{chains}}}\n",
+            self.name, self.objects
+        )
+    }
+
+    /// Returns the name of the chain that confirms the present rules. The hash is FNV-1a, which is the same in every build.
+    fn checksum(&self) -> Result<String, RequestError> {
+        let content = netlink::content((self.family, &self.name), CHECKSUM)?;
+        let hash = self
+            .definition()
+            .bytes()
+            .chain(content)
+            .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+                (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+            });
+        Ok(format!("{CHECKSUM}{hash:016x}"))
+    }
+}
+
+/// Removes a table if it exists.
+pub(in crate::kernel) fn remove(family: u8, table: &str) -> Result<(), RequestError> {
+    match netlink::has_table(family, table)? {
+        true => super::remove(None, family, &[table]),
+        false => Ok(()),
+    }
+}
+
+/// Returns commands that turn the `held` elements into the `wanted` ones, in a table of the family `inet`. `describe` returns the
+/// map, the key and the value of an element.
+pub(in crate::kernel) fn element_changes<K: Ord, V: PartialEq>(
+    table: &str,
+    held: &BTreeMap<K, V>,
+    wanted: &BTreeMap<K, V>,
+    describe: impl Fn(&K, &V) -> [String; 3],
+) -> String {
+    let mut script = String::new();
+    for (key, value) in held
+        .iter()
+        .filter(|(key, value)| wanted.get(key) != Some(value))
+    {
+        let [map, key, _] = describe(key, value);
+        script += &format!("delete element inet {table} {map} {{ {key} }}\n");
+    }
+    for (key, value) in wanted
+        .iter()
+        .filter(|(key, value)| held.get(key) != Some(value))
+    {
+        let [map, key, value] = describe(key, value);
+        script += &format!("add element inet {table} {map} {{ {key} : {value} }}\n");
+    }
+    script
+}
+
+/// Returns the name of the set for the IP version of an address, such as `members4`.
+pub(in crate::kernel) fn set_for(name: &str, ip: IpAddr) -> String {
+    format!("{name}{}", if ip.is_ipv4() { 4 } else { 6 })
+}
+
+/// Returns the keyword for the header that has an address.
+pub(in crate::kernel) fn header(ip: IpAddr) -> &'static str {
+    if ip.is_ipv4() { "ip" } else { "ip6" }
+}
+
+/// Returns values as an anonymous set.
+pub(in crate::kernel) fn set_of(values: impl IntoIterator<Item = impl ToString>) -> String {
+    let values: Vec<String> = values.into_iter().map(|it| it.to_string()).collect();
+    format!("{{ {} }}", values.join(", "))
+}
