@@ -62,7 +62,7 @@ impl Counter {
             digests,
         } = std::mem::take(self);
         for network in networks.collect::<BTreeSet<_>>() {
-            let digest = db.digest(network);
+            let mut digest = db.digest(network);
             let is_same = digest.is_some() && digests.get(network) == Some(&digest);
             let ports = match census.remove(network).filter(|_| is_same) {
                 Some(ports) => ports,
@@ -70,8 +70,13 @@ impl Counter {
                     let ports = |all: Vec<ServiceRecord>| {
                         all.into_iter().map(|it| it.record.ingress_ports).collect()
                     };
-                    let records = definitions.service_records(network).into_iter().flatten();
-                    records.map(|(key, all)| (key, ports(all))).collect()
+                    let records = definitions.service_records(network).unwrap_or_default();
+                    // A hidden record ends without a change of the digest.
+                    digest = digest.filter(|_| records.values().flatten().all(|it| it.is_visible));
+                    records
+                        .into_iter()
+                        .map(|(key, all)| (key, ports(all)))
+                        .collect()
                 }
                 None => continue,
             };
