@@ -99,6 +99,8 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Engine(args)) => return block_on(engine::run(&args.action)),
         Some(Command::Network(args)) => return block_on(network::run(&args.action)),
         Some(Command::Service(args)) => return block_on(service::run(&args.action)),
+        Some(Command::Export(server)) => return block_on(commands::definitions::export(&server)),
+        Some(Command::Apply(args)) => return block_on(commands::definitions::apply(&args)),
         Some(Command::Attach(args)) => return block_on(attach::attach(&args)),
         Some(Command::Detach(args)) => return block_on(attach::detach(&args)),
         Some(Command::Run(args)) => return block_on(attach::run(&args)),

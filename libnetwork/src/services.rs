@@ -62,6 +62,9 @@ pub enum ServiceConflict {
     /// Another service of the network has the name.
     #[error("service {0} exists with other settings")]
     Name(Name),
+    /// Another service of the network has the name in another case.
+    #[error("service {0} exists, and names are equal regardless of case")]
+    Case(Name),
     /// Another service of the network has the VIP.
     #[error("service {name} has the VIP {vip}")]
     Vip {
@@ -157,6 +160,9 @@ impl ServiceDefinition {
             let name = || other.name.clone();
             if other.name == self.name {
                 return Some(ServiceConflict::Name(name()));
+            }
+            if other.name.as_str().eq_ignore_ascii_case(self.name.as_str()) {
+                return Some(ServiceConflict::Case(name()));
             }
             let vip = self.vip.filter(|vip| other.vip == Some(*vip))?;
             Some(ServiceConflict::Vip { name: name(), vip })

@@ -19,7 +19,7 @@ pub(crate) use self::containers::{
 };
 pub(crate) use self::host::{AddArgs, KeyAction, KeyArgs, UpArgs};
 pub(crate) use self::networks::{
-    CreateNetworkArgs, NetworkAction, NetworkArgs, OutputFormat, UpdateNetworkArgs,
+    ApplyArgs, CreateNetworkArgs, NetworkAction, NetworkArgs, OutputFormat, UpdateNetworkArgs,
 };
 pub(crate) use self::services::{
     CreateServiceArgs, Mode, Ports, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
@@ -95,6 +95,16 @@ pub(crate) enum Command {
     ///
     /// Queries the agent of this host. Exit codes: 0 done; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable.
     Service(ServiceArgs),
+    /// Print the networks and services of the cluster as a file for `networkdb apply`
+    ///
+    /// Leaves out the networks of single hosts, and the services that labels define. Exit codes: 0 printed; 2 wrong usage; 3 agent
+    /// not reachable.
+    Export(ServerArgs),
+    /// Create and update the networks and services of a file
+    ///
+    /// Removes no network and no service, and can be repeated. Changes nothing if the file has an error. Exit codes: 0 done; 1
+    /// refused or not finished; 2 wrong usage; 3 agent not reachable.
+    Apply(ApplyArgs),
     /// Attach a container of this host to a network, and print its address
     ///
     /// Creates an interface in the network namespace of the container. No other container of the cluster has its address. The

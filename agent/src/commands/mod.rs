@@ -5,6 +5,7 @@ pub(crate) mod attach;
 pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod datapath;
+pub(crate) mod definitions;
 pub(crate) mod demo;
 pub(crate) mod engine;
 pub(crate) mod host;

@@ -115,6 +115,9 @@ libnetwork::codes! {
         "remove the route, or remove the containers of the network and run: networkdb network rm {target} && networkdb network create {network}";
     service_without_network(service: Text, network: Text, request: Command) in "definition" after 5:
         "service {service} is defined in network {network}, which was removed", DELETE;
+    service_names_equal(one: Text, other: Word, network: Word) in "definition" after 5:
+        "the services {one} and {other} of network {network} have one name in DNS, which ignores case",
+        "move the containers of one to the other, then run: networkdb service rm --network {network} {other}";
     options_on_old_hosts(network: Text, hosts: Text) in "definition" after 5:
         "network {network} has an address range, a gateway or auxiliary addresses, which the old agents on {hosts} ignore", UPGRADE;
     swarm_on_old_hosts(network: Text, hosts: Text) in "definition" after 5:

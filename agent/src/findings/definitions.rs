@@ -45,6 +45,25 @@ pub(super) fn orphans(
     }
 }
 
+/// Finds services whose names differ only in case. Earlier releases create them, and so do the parts of a partition.
+pub(super) fn equal_names(
+    networks: &Networks,
+    services: &[ServiceDefinition],
+    causes: &mut Vec<Cause>,
+) {
+    let mut seen = BTreeMap::new();
+    for service in services {
+        let key = (&service.network, service.name.as_str().to_ascii_lowercase());
+        if let Some((one, network)) = seen
+            .insert(key, &service.name)
+            .zip(networks.find(service.network.as_str()))
+        {
+            let cause = codes::service_names_equal(one, &service.name, &network.name);
+            causes.push(Cause::new(format!("{}/case", service.key()), cause));
+        }
+    }
+}
+
 /// Finds endpoints of this host that have lost their address.
 pub(super) fn lost_addresses(networks: &Networks, lost: &[Disconnected], causes: &mut Vec<Cause>) {
     for lost in lost {

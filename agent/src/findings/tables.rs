@@ -106,6 +106,7 @@ pub(super) fn walk(
     facts.revoked = Revocations::read(db);
     facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
     definitions::conflicts(&networks, &mut facts.causes);
+    definitions::equal_names(&networks, &services, &mut facts.causes);
     definitions::orphans(&networks, &services, &mut facts.causes);
     definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);
     facts

@@ -392,6 +392,21 @@ fn endpoints_with_an_auxiliary_address_or_a_vip_are_found() {
 }
 
 #[test]
+fn services_whose_names_differ_in_case_are_found() {
+    let network = json!({"name": "app", "vni": 5_000, "subnets": ["10.0.1.0/24"]});
+    let network: NetworkDefinition = serde_json::from_value(network).unwrap();
+    let service =
+        |name| serde_json::from_value(json!({"network": network.id(), "name": name})).unwrap();
+    let (services, mut causes) = (["SHOP", "api", "shop"].map(service), Vec::new());
+    definitions::equal_names(&Networks::from_iter([network]), &services, &mut causes);
+    let texts = Vec::from_iter(causes.iter().map(ToString::to_string));
+    check(
+        &texts,
+        &["definition: the services SHOP and shop of network app"],
+    );
+}
+
+#[test]
 fn member_without_answers_is_found() {
     let found = found(|facts| facts.node.silent = vec![facts.members[1].id.clone()]);
     let expected = r#"silent: "n2" is up but does not answer requests"#;

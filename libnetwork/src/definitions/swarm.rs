@@ -36,7 +36,8 @@ pub struct SwarmNetwork {
 pub struct SwarmNameError(String);
 
 impl SwarmNetwork {
-    pub(crate) fn new(name: String) -> Result<Self, SwarmNameError> {
+    #[doc(hidden)]
+    pub fn new(name: String) -> Result<Self, SwarmNameError> {
         let is_valid = name.len() <= NAME_MAX && !name.contains('.') && !name.ends_with(['-', '_']);
         match Name::try_from(name.clone()) {
             Ok(name) if is_valid => Ok(Self {

@@ -26,9 +26,16 @@ impl Check {
     fn parse(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(':').unwrap_or(("tcp", text));
         // As in a URL.
-        let hosts = ["//:", "//localhost:", "//127.0.0.1:"].into_iter();
-        let rest = hosts.fold(rest, |rest, host| rest.strip_prefix(host).unwrap_or(rest));
+        let hosts = ["//:", "//localhost:", "//127.0.0.1:", "//"].into_iter();
+        let (is_url, rest) = (
+            rest.starts_with("//"),
+            hosts.fold(rest, |rest, host| rest.strip_prefix(host).unwrap_or(rest)),
+        );
         let (port, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let is_usual = is_url
+            && kind.eq_ignore_ascii_case("http")
+            && ["localhost", "127.0.0.1"].contains(&port);
+        let port = if is_usual { "80" } else { port };
         let port = port.parse().ok().filter(|port| *port != 0)?;
         let is_valid = path.len() <= PATH_MAX && hyper::Uri::try_from(path).is_ok();
         let path = match (kind.to_ascii_lowercase().as_str(), path) {

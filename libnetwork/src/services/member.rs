@@ -37,6 +37,9 @@ pub(crate) fn read_labels(all: &BTreeMap<String, String>) -> (Option<(Name, Labe
     let (mut service, mut labels, mut errors) = (None, Labels::default(), Vec::new());
     let has_service = all.contains_key(&format!("{LABEL_PREFIX}service"));
     for (key, value) in all {
+        // A list of labels in a Compose file leaves quotes in the value.
+        let unquoted = |quote| value.trim().strip_prefix(quote)?.strip_suffix(quote);
+        let value = unquoted('"').or(unquoted('\'')).unwrap_or(value);
         let error = match key.strip_prefix(LABEL_PREFIX) {
             None => None,
             Some("service") => Name::try_from(value.trim().to_owned())
@@ -80,9 +83,9 @@ mod tests {
     #[test]
     fn malformed_label_leaves_the_others_in_effect() {
         let (member, errors) = read(&[
-            ("networkdb.service", "web"),
+            ("networkdb.service", "\"web\""),
             ("networkdb.publish", "eighty"),
-            ("networkdb.check", "tcp:80"),
+            ("networkdb.check", "'tcp:80'"),
             ("other", "\n"),
         ]);
         let (name, labels) = member.unwrap();

@@ -1,7 +1,9 @@
 //! Commands for networks.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 
+use clap::builder::BoolishValueParser;
 use clap::{Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use ipnet::IpNet;
@@ -60,17 +62,17 @@ pub(crate) struct CreateNetworkArgs {
     #[arg(long, value_name = "BYTES")]
     pub(crate) mtu: Option<u32>,
     /// Containers reach nothing outside of the network
-    #[arg(long)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) internal: bool,
     /// Encrypt its traffic between hosts [default: as `networkdb up --encrypted` has set]
-    #[arg(long)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) encrypted: bool,
     /// Services of Docker swarm can use it. In Docker it is then also NAME-local, which needs no manager; an existing network keeps
     /// its name, and swarm gets it as NAME-swarm
-    #[arg(long)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) swarm: bool,
     /// Containers reach each other; false only with --driver bridge
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) icc: bool,
     /// Label
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label)]
@@ -123,6 +125,17 @@ pub(crate) struct NamedNetworksArgs {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     pub(crate) output: OutputFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ApplyArgs {
+    /// File in the format of `networkdb export`; - for standard input
+    pub(crate) file: PathBuf,
+    /// Print what would change, and change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
     #[command(flatten)]
     pub(crate) server: ServerArgs,
 }

@@ -61,7 +61,7 @@ pub(crate) struct CreateServiceArgs {
     #[arg(short, long, value_name = "HOST_PORT:PORT[/PROTOCOL]", value_parser = ports)]
     pub(crate) publish: Vec<Ports>,
     /// Other name of the service
-    #[arg(long = "alias", value_name = "NAME", value_parser = name)]
+    #[arg(long = "alias", value_name = "NAME", value_delimiter = ',', value_parser = name)]
     pub(crate) aliases: Vec<Name>,
     /// Check that a container must pass to get requests: tcp:PORT or http:PORT/PATH
     #[arg(long, value_name = "CHECK")]
@@ -70,7 +70,7 @@ pub(crate) struct CreateServiceArgs {
     #[arg(long, value_name = "IP")]
     pub(crate) vip: Option<IpAddr>,
     /// Meaning of its name
-    #[arg(long, value_name = "MODE", default_value = "vip")]
+    #[arg(long, value_name = "MODE", default_value = "vip", ignore_case = true)]
     pub(crate) endpoint_mode: Mode,
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
@@ -93,10 +93,10 @@ pub(crate) struct UpdateServiceArgs {
     #[arg(long, value_name = "HOST_PORT[/PROTOCOL]", value_parser = host_ports)]
     pub(crate) publish_rm: Vec<Ports>,
     /// Other name to add
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = name)]
     pub(crate) alias_add: Vec<Name>,
     /// Other name to remove
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = name)]
     pub(crate) alias_rm: Vec<Name>,
     /// Check that a container must pass to get requests: tcp:PORT or http:PORT/PATH
     #[arg(long, value_name = "CHECK")]

@@ -1,0 +1,205 @@
+//! The file of `networkdb export` and `networkdb apply`.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::net::IpAddr;
+use std::path::Path;
+
+use agent::api::definitions::{EndpointMode, NewNetwork, overlay};
+use agent::api::networks::{NetworkDetails, NetworkRequest};
+use agent::api::services::ServiceDetails;
+use ipnet::IpNet;
+use libnetwork::services::{Check, checked_ports, parse_ports, ports_text};
+use libnetwork::{Name, Subnets};
+use networkdb::internal::input::{SmallFile, decode, shorten};
+use overlay_sync::Vni;
+use overlay_sync::record::PortConfig;
+use serde::{Deserialize, Serialize};
+
+/// Limits on the size of a file, and on its networks.
+const BYTES_MAX: usize = 8 << 20;
+const NETWORKS_MAX: usize = 4_096;
+
+/// Limit on the length of an error that quotes the file.
+const ERROR_MAX: usize = 400;
+
+/// Networks and services.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct File {
+    pub(super) networks: Vec<Network>,
+    pub(super) services: Vec<Service>,
+}
+
+/// A network of the cluster.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Network {
+    pub(super) name: Name,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) subnets: Option<Subnets>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) vni: Option<Vni>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) mtu: Option<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) internal: bool,
+    /// If it is absent, a new network follows the cluster, and an existing one stays as it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) encrypted: Option<bool>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) swarm: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    ip_ranges: Vec<IpNet>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    gateways: Vec<IpAddr>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    aux_addresses: BTreeMap<String, IpAddr>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) labels: BTreeMap<String, String>,
+}
+
+/// A service.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Service {
+    pub(super) name: Name,
+    pub(super) network: Name,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) endpoint_mode: EndpointMode,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) vip: Option<IpAddr>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) aliases: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<Ports>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) check: Option<Check>,
+}
+
+/// Ports as `--publish` takes them, or one as the API has it.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(untagged, expecting = "expected ports as a text, such as \"8080:80\"")]
+enum Ports {
+    Text(String),
+    Full(PortConfig),
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl File {
+    /// Reads a file, or standard input for `-`.
+    pub(super) fn read(path: &Path) -> Result<Self, String> {
+        let text = match path == Path::new("-") {
+            true => read_input(),
+            false => SmallFile::open(path).and_then(|it| it.limit(BYTES_MAX).text()),
+        };
+        Self::parse(&text.map_err(|error| error.to_string())?)
+    }
+
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        if !text.trim_start().starts_with('{') {
+            return Err("expected a JSON object, as `networkdb export` prints it".to_owned());
+        }
+        let mut json = serde_json::Deserializer::from_str(text);
+        let short = |error: String| shorten(&error, ERROR_MAX).into_owned();
+        let file: Self =
+            serde_path_to_error::deserialize(&mut json).map_err(|it| short(it.to_string()))?;
+        json.end().map_err(|error| error.to_string())?;
+        match file.networks.len() > NETWORKS_MAX {
+            true => Err(format!("a file has at most {NETWORKS_MAX} networks")),
+            false => Ok(file),
+        }
+    }
+}
+
+fn read_input() -> io::Result<String> {
+    let mut bytes = Vec::new();
+    io::stdin()
+        .take(BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)?;
+    match bytes.len() > BYTES_MAX {
+        true => Err(io::Error::other(format!(
+            "it is larger than {} MiB",
+            BYTES_MAX >> 20
+        ))),
+        false => decode(&bytes),
+    }
+}
+
+impl Network {
+    /// Returns the request that creates it.
+    pub(super) fn request(&self) -> NetworkRequest {
+        let mut request = NetworkRequest::from(NewNetwork {
+            name: self.name.clone(),
+            driver: overlay(),
+            vni: self.vni,
+            subnets: self.subnets,
+            mtu: self.mtu,
+            internal: self.internal,
+            icc: true,
+            labels: self.labels.clone(),
+        });
+        (request.ip_ranges, request.gateways) = (self.ip_ranges.clone(), self.gateways.clone());
+        request.aux_addresses.clone_from(&self.aux_addresses);
+        (request.swarm, request.encrypted) = (self.swarm, self.encrypted == Some(true));
+        request
+    }
+}
+
+impl From<&NetworkDetails> for Network {
+    fn from(details: &NetworkDetails) -> Self {
+        let definition = &details.definition;
+        Self {
+            name: definition.name.clone(),
+            subnets: Some(definition.subnets),
+            vni: definition.vni,
+            mtu: definition.mtu,
+            internal: definition.internal,
+            encrypted: details.encrypted.then_some(true),
+            swarm: details.swarm_name.is_some(),
+            ip_ranges: details.ip_ranges.clone(),
+            gateways: details.gateways.clone(),
+            aux_addresses: details.aux_addresses.clone(),
+            labels: definition.labels.clone(),
+        }
+    }
+}
+
+impl Service {
+    pub(super) fn new(details: &ServiceDetails, network: Name) -> Self {
+        let definition = &details.definition;
+        let ports = definition.ports.chunks(1).map(|port| {
+            let text = ports_text(port);
+            match parse_ports(&text).is_ok_and(|parsed| parsed == port) {
+                true => Ports::Text(text),
+                false => Ports::Full(port[0].clone()),
+            }
+        });
+        Self {
+            name: definition.name.clone(),
+            endpoint_mode: definition
+                .vip
+                .map_or(EndpointMode::Dnsrr, |_| EndpointMode::Vip),
+            vip: definition.vip,
+            aliases: definition.aliases.clone(),
+            ports: ports.collect(),
+            check: details.check.clone(),
+            network,
+        }
+    }
+
+    pub(super) fn ports(&self) -> Result<Vec<PortConfig>, String> {
+        let mut all = Vec::new();
+        for ports in &self.ports {
+            match ports {
+                Ports::Text(text) => all.extend(parse_ports(text).map_err(|it| it.to_string())?),
+                Ports::Full(port) => all.push(port.clone()),
+            }
+            all = checked_ports(all).map_err(|error| error.to_string())?;
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,172 @@
+//! `networkdb export` and `networkdb apply`: the networks and services of a cluster as a file.
+
+mod file;
+mod plan;
+
+use std::process::ExitCode;
+
+use agent::api::definitions::overlay;
+use agent::api::networks::{NetworkDetails, NetworkList};
+use agent::api::services::ServiceList;
+use anyhow::Result;
+use diagnostic::Client;
+use diagnostic::flags::ServerArgs;
+
+use self::file::{File, Network, Service};
+use self::plan::{Present, Step};
+use super::args::ApplyArgs;
+use super::cluster;
+use super::report::{Refused, exit_code, print_json};
+use crate::names::line;
+use crate::process::{print_error, print_line};
+
+/// Largest number of errors that are printed.
+const ERRORS_MAX: usize = 20;
+
+/// Runs `export`.
+pub(crate) async fn export(server: &ServerArgs) -> Result<ExitCode> {
+    let client = server.client()?;
+    let printed = async { print_json(&file_of(&read(&client).await?)) };
+    Ok(exit_code(&client, printed.await))
+}
+
+/// Runs `apply`.
+pub(crate) async fn apply(args: &ApplyArgs) -> Result<ExitCode> {
+    let client = args.server.client()?;
+    Ok(exit_code(&client, apply_file(&client, args).await))
+}
+
+async fn read(client: &Client) -> Result<Present> {
+    Ok(Present {
+        networks: agent::call(client, &NetworkList::get()).await?.networks,
+        services: agent::call(client, &ServiceList::get()).await?.services,
+        ..Present::default()
+    })
+}
+
+/// Returns the file with all definitions. Labels define their services again, so those are left out.
+fn file_of(present: &Present) -> File {
+    let networks = present
+        .networks
+        .iter()
+        .filter(|it| it.definition.driver == overlay());
+    for network in networks.clone().filter(|it| !it.driver_options.is_empty()) {
+        print_error(&format!(
+            "warning: the file lacks the driver options of network {}",
+            network.definition.name
+        ));
+    }
+    let services = present
+        .services
+        .iter()
+        .filter(|it| !it.from_labels)
+        .filter_map(|service| {
+            let network = networks
+                .clone()
+                .find(|it| it.definition.id == service.definition.network);
+            if network.is_none() {
+                print_error(&format!(
+                    "warning: the file lacks service {}, whose network was removed",
+                    service.definition.name
+                ));
+            }
+            Some(Service::new(service, network?.definition.name.clone()))
+        });
+    let mut file = File {
+        services: services.collect(),
+        networks: networks.map(Network::from).collect(),
+    };
+    file.networks.sort_by_key(|it| it.name.clone());
+    file.services
+        .sort_by_key(|it| (it.network.clone(), it.name.clone()));
+    file
+}
+
+async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
+    let path = line(&args.file.to_string_lossy());
+    let file =
+        File::read(&args.file).map_err(|error| Refused(format!("{path}: {}", line(&error))))?;
+    let mut present = read(client).await?;
+    if file.services.iter().any(|it| it.vip.is_some()) {
+        for container in cluster::read(client, false).await?.containers {
+            let addresses = container
+                .addresses
+                .iter()
+                .map(|ip| (container.network.clone(), *ip));
+            present
+                .containers
+                .extend(addresses.map(|it| (it, container.name.clone())));
+        }
+    }
+    let steps = plan::plan(&file, &present).map_err(|errors| {
+        for error in errors.iter().take(ERRORS_MAX) {
+            print_error(&format!("{path}: {}", line(error)));
+        }
+        Refused("nothing has changed".to_owned())
+    })?;
+    if steps.is_empty() {
+        print_line("nothing to change");
+    }
+    for step in &steps {
+        let (subject, done) = describe(step);
+        if args.dry_run {
+            print_line(&format!("{subject} would be {done}"));
+            continue;
+        }
+        let warnings = perform(client, step).await.inspect_err(|_| {
+            print_error(&format!(
+                "{subject} was not {done}; to continue, remove the cause and run the command again"
+            ));
+        })?;
+        print_line(&format!("{subject} {done}"));
+        for warning in warnings {
+            print_error(&format!("warning: {subject}: {}", line(&warning)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns what a step changes, and how.
+fn describe(step: &Step) -> (String, &'static str) {
+    match step {
+        Step::CreateNetwork(new) => (format!("network {}", new.name), "created"),
+        Step::AddToSwarm(new) => (format!("network {}", new.name), "given to swarm"),
+        Step::Encrypt(name) => (format!("network {name}"), "encrypted"),
+        Step::UpdateNetwork(name, _) => (format!("network {name}"), "updated"),
+        Step::ReleasePorts(network, name, _) => (
+            format!("ports of service {name} of network {network}"),
+            "released",
+        ),
+        Step::CreateService(new) => (
+            format!("service {} of network {}", new.name, new.network),
+            "created",
+        ),
+        Step::UpdateService(network, name, _) => {
+            (format!("service {name} of network {network}"), "updated")
+        }
+    }
+}
+
+/// Performs a step, and returns the warnings of the agent.
+async fn perform(client: &Client, step: &Step) -> Result<Vec<String>> {
+    let network = async |call| agent::call::<NetworkDetails>(client, &call).await;
+    Ok(match step {
+        Step::CreateNetwork(new) | Step::AddToSwarm(new) => network(new.create()).await?.warnings,
+        Step::Encrypt(name) => {
+            network(NetworkDetails::encrypt(name.as_str(), false))
+                .await?
+                .warnings
+        }
+        Step::UpdateNetwork(name, settings) => {
+            network(NetworkDetails::put(name.as_str(), settings))
+                .await?
+                .warnings
+        }
+        Step::CreateService(new) => agent::call(client, &new.create()).await?.warnings,
+        Step::ReleasePorts(network, name, change) | Step::UpdateService(network, name, change) => {
+            agent::call(client, &change.put(network.as_str(), name.as_str()))
+                .await?
+                .warnings
+        }
+    })
+}
