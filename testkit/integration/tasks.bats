@@ -22,7 +22,7 @@ task_names() {
 }
 
 @test "the panic of each lasting task ends the agent with its name" {
-    at 1 docker swarm init --advertise-addr eth0
+    at 1 docker swarm init --advertise-addr 10.77.0.2
     at 1 networkdb up
     at 1 networkdb network create app
     eventually at 1 docker network inspect app

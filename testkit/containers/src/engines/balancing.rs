@@ -80,16 +80,7 @@ pub(super) fn check_services(run: &Run, all: &[Connection<'_>]) -> Result<usize,
         };
         let (key, members) = (service.key(), all.iter().filter(|it| it.is_in(service)));
         if members.clone().chain(broken()).next().is_none() {
-            let records = |it: &Connection<'_>| {
-                it.host
-                    .definitions()?
-                    .service_records(&service.network)?
-                    .remove(&key)
-            };
-            return Err(format!(
-                "C8: {key} has no containers; records: {:?}",
-                all.iter().find_map(records)
-            ));
+            return Err(format!("C8: {key} has no containers"));
         }
         let has_ports = !service.ports.is_empty();
         let mut unrouted = members
@@ -111,30 +102,43 @@ pub(super) fn check_services(run: &Run, all: &[Connection<'_>]) -> Result<usize,
             .filter(|it| it.is_ready())
             .filter_map(|it| it.address)
             .collect();
-        let balanced = balanced(run, network)?;
-        let is_own = |frontend: &Frontend| match frontend {
-            Frontend::Address(vip) => service.vip == Some(*vip),
-            Frontend::Published(it) => {
-                let defined = agent.definitions.services_for_balancer();
-                let own = &defined[&service.network][&key].ports;
-                !it.is_v6 && own.iter().any(|own| own.published_port == it.port)
-            }
-        };
-        let mut own: Vec<_> = balanced.into_iter().filter(|it| is_own(&it.0)).collect();
-        if own.is_empty() && !ready.is_empty() {
-            return Err(format!("C7: {key} is not balanced to {ready:?}"));
-        }
-        for (frontend, targets) in &mut own {
-            targets.retain(|ip| ready.contains(ip) || broken().all(|it| it.address != Some(*ip)));
-            if *targets != ready {
-                return Err(format!(
-                    "C7: {frontend:?} of {key} leads to {targets:?}, not to {ready:?}"
-                ));
-            }
-        }
+        let unknown = broken().filter_map(|it| it.address).collect();
+        check_targets(run, (network, service), &ready, &unknown)?;
         count += ready.len();
     }
     Ok(count)
+}
+
+/// Checks that a host balances a service to the `ready` containers. Those that are `unknown` do not work, and may be among them.
+fn check_targets(
+    run: &Run,
+    (network, service): (&NetworkDefinition, &ServiceDefinition),
+    ready: &BTreeSet<IpAddr>,
+    unknown: &BTreeSet<IpAddr>,
+) -> Result<(), String> {
+    let (agent, key) = (&run.driver.agent, service.key());
+    let balanced = balanced(run, network)?;
+    let is_own = |frontend: &Frontend| match frontend {
+        Frontend::Address(vip) => service.vip == Some(*vip),
+        Frontend::Published(it) => {
+            let defined = agent.definitions.services_for_balancer();
+            let own = &defined[&service.network][&key].ports;
+            !it.is_v6 && own.iter().any(|own| own.published_port == it.port)
+        }
+    };
+    let mut own: Vec<_> = balanced.into_iter().filter(|it| is_own(&it.0)).collect();
+    if own.is_empty() && !ready.is_empty() {
+        return Err(format!("C7: {key} is not balanced to {ready:?}"));
+    }
+    for (frontend, targets) in &mut own {
+        targets.retain(|ip| ready.contains(ip) || !unknown.contains(ip));
+        if targets != ready {
+            return Err(format!(
+                "C7: {frontend:?} of {key} leads to {targets:?}, not to {ready:?}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the containers that get the new connections of each frontend, as the data path of a host would decide.

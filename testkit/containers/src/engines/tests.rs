@@ -42,6 +42,14 @@ async fn container_of_a_removed_network_does_not_enter_the_next_one_with_its_sub
     assert_eq!(refused, expected);
 }
 
+/// In the first one a service has outlived its containers, and in the second one its ports changed without end.
+#[test]
+fn seeds_that_have_found_faults_of_services_pass() {
+    for seed in [73, 446] {
+        assert_eq!(run_engines(seed, 40).err().map(|it| it.why), None);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn container_starts_before_its_engine_answers() {
     let cluster = Cluster::new(2);
