@@ -6,10 +6,12 @@ mod backend;
 mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkId};
+use tokio::time::Instant;
 
 pub(super) use self::backend::Backend;
 pub(super) use self::plan::{Census, Known, Step, network_name, plan};
@@ -21,12 +23,15 @@ use crate::services::Member;
 /// Holds the networks with published ports, as an engine holds its own.
 pub(super) const HOLDER: &str = "services";
 
+/// A network is read again after this time. Its digest does not show that the records of a host have ended with its attachment.
+const READ_EVERY: Duration = Duration::from_secs(5);
+
 /// Reads the records in the networks with services of labels.
 #[derive(Debug, Default)]
 pub(super) struct Counter {
     census: Census,
-    /// Digests of the networks in the census.
-    digests: BTreeMap<NetworkId, Option<Digest>>,
+    /// When each network of the census was read, and its digest.
+    digests: BTreeMap<NetworkId, (Instant, Option<Digest>)>,
 }
 
 impl Controller {
@@ -50,7 +55,7 @@ impl Controller {
 }
 
 impl Counter {
-    /// Returns the census. Reads only the networks that have changed.
+    /// Returns the census.
     pub(super) async fn count(
         &mut self,
         (db, definitions): (&NetworkDb, &Definitions),
@@ -62,17 +67,17 @@ impl Counter {
             digests,
         } = std::mem::take(self);
         for network in networks.collect::<BTreeSet<_>>() {
-            let mut digest = db.digest(network);
-            let is_same = digest.is_some() && digests.get(network) == Some(&digest);
-            let ports = match census.remove(network).filter(|_| is_same) {
+            let digest = db.digest(network);
+            let read = digests.get(network).filter(|(at, old)| {
+                digest.is_some() && *old == digest && at.elapsed() < READ_EVERY
+            });
+            let ports = match read.and(census.remove(network)) {
                 Some(ports) => ports,
                 None if definitions.knows_containers(network).await? => {
                     let ports = |all: Vec<ServiceRecord>| {
                         all.into_iter().map(|it| it.record.ingress_ports).collect()
                     };
                     let records = definitions.service_records(network).unwrap_or_default();
-                    // A hidden record ends without a change of the digest.
-                    digest = digest.filter(|_| records.values().flatten().all(|it| it.is_visible));
                     records
                         .into_iter()
                         .map(|(key, all)| (key, ports(all)))
@@ -81,7 +86,8 @@ impl Counter {
                 None => continue,
             };
             self.census.insert(network.clone(), ports);
-            self.digests.insert(network.clone(), digest);
+            let read = read.copied().unwrap_or((Instant::now(), digest));
+            self.digests.insert(network.clone(), read);
         }
         Ok(&self.census)
     }

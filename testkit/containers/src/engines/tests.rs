@@ -84,5 +84,5 @@ async fn container_that_started_during_a_crash_keeps_its_address() {
 
     engine.state.lock().failures = 0;
     sleep(SETTLED).await;
-    assert_eq!(check::check(&[host], false), Ok(1));
+    assert_eq!(check::check(&[host], false), Ok([1, 0]));
 }
