@@ -3,6 +3,7 @@
 //! The parts of the agent know ids only. Their texts get names when they leave it: as a finding, an error or a line of the log.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use agent::api::hosts::Hosts;
@@ -33,6 +34,7 @@ pub(crate) struct Directory {
     hostnames: BTreeMap<String, String>,
     hosts: BTreeMap<String, String>,
     networks: BTreeMap<String, String>,
+    addresses: Vec<(IpAddr, String)>,
 }
 
 /// Returns the directory of this process.
@@ -56,13 +58,21 @@ pub(crate) fn update(hosts: Hosts, networks: &Networks) -> Arc<Directory> {
 
 fn replace(hosts: Hosts, networks: impl Iterator<Item = (String, String)>) -> Arc<Directory> {
     let before = current();
+    let addresses = hosts
+        .hosts
+        .iter()
+        .filter_map(|it| Some((it.address?, it.node.to_string())));
+    let addresses = addresses.collect();
     let hosts = hosts.hosts.into_iter().map(|host| {
         // A host that starts again has no valid record for a moment.
         let id = host.node.to_string();
         let name = host.name.or_else(|| before.hostnames.get(&id).cloned());
         (id, name)
     });
-    let new = Arc::new(Directory::new(hosts, networks));
+    let new = Arc::new(Directory {
+        addresses,
+        ..Directory::new(hosts, networks)
+    });
     *CURRENT.write() = Arc::clone(&new);
     new
 }
@@ -97,6 +107,7 @@ impl Directory {
             hostnames,
             hosts: unique(names),
             networks: unique(networks.collect()),
+            addresses: Vec::new(),
         }
     }
 
@@ -110,13 +121,17 @@ impl Directory {
         self.networks.get(id).map_or(id, String::as_str)
     }
 
-    /// Returns the ids of the hosts that an argument can mean: an id, a name, or a host name without its domain.
+    /// Returns the ids of the hosts that an argument can mean: an id, an address, a name, or a host name without its domain.
     pub(crate) fn find_hosts(&self, text: &str) -> Vec<&str> {
         let mut exact = self.hosts.iter();
         if let Some((id, _)) =
             exact.find(|(id, name)| *id == text || name.ends_with(')') && *name == text)
         {
             return vec![id];
+        }
+        if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+            let found = self.addresses.iter().filter(|(address, _)| *address == ip);
+            return found.map(|(_, id)| id.as_str()).collect();
         }
         let with = |part: fn(&str) -> &str| {
             let found = self.hostnames.iter();

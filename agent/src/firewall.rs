@@ -52,7 +52,7 @@ async fn follow(
         let peers = db.cluster_peers();
         if peers != live || looks.is_multiple_of(LOOKS) {
             live = peers;
-            let all = db.members().await?;
+            let all = libnetwork::cluster::life::members(db).await?;
             let addresses = |has_left: bool| {
                 let selected = all
                     .iter()

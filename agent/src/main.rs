@@ -81,10 +81,13 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Demo(args)) => demo::run(&args)?,
         Some(Command::Hello(args)) => demo::hello(&args)?,
         Some(Command::Agent(flags)) => {
-            match block_on(daemon::run(&flags)).map_err(|it| duplicate::explain(it, &flags))? {
-                daemon::End::Stopped => {}
-                daemon::End::Moved => return Err(daemon::start_again()),
+            let identity = duplicate::Identity::read(&flags);
+            match block_on(daemon::run(&flags)) {
+                Ok(daemon::End::Stopped) => return Ok(ExitCode::SUCCESS),
+                Ok(daemon::End::Moved) => {}
+                Err(error) => identity.renew_after(error)?,
             }
+            return Err(daemon::start_again());
         }
         Some(Command::Up(args)) => return block_on(host::up(&args)),
         Some(Command::Down) => return host::down(),
@@ -106,8 +109,11 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Run(args)) => return block_on(attach::run(&args)),
         Some(Command::Status(args)) => return block_on(status::run(&args)),
         Some(Command::Node(args)) => {
-            let NodeAction::Ls(args) = args.action;
-            return block_on(cluster::nodes(&args));
+            return match args.action {
+                NodeAction::Ls(args) => block_on(cluster::nodes(&args)),
+                NodeAction::Rm(args) => block_on(leave::remove(&args)),
+                NodeAction::Prune(args) => block_on(leave::prune(&args)),
+            };
         }
         Some(Command::Ps(args)) => return block_on(cluster::containers(&args)),
         Some(Command::Check(args)) => return block_on(commands::check::run(&args)),

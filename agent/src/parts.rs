@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use agent::api::definitions::NetworkDefinition;
 use diagnostic::api::Problem;
 use libnetwork::cluster::leases::Addresses;
+use libnetwork::cluster::rotation::Keys;
 use libnetwork::cluster::{self, Definitions};
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::Health;
@@ -21,7 +22,6 @@ use tokio::sync::watch;
 
 use crate::engines::docker::{Docker, ID_MIN};
 use crate::engines::plugged::Plugged;
-use crate::keys::Keys;
 use crate::shim;
 
 /// The parts that start in the background.

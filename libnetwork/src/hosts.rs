@@ -1,7 +1,7 @@
 //! The hosts of a cluster with their versions, and the gate for new features.
 //!
 //! Each host publishes a record with its name, version, capabilities and [underlay](crate::underlay).
-//! A host without a valid record runs release 86a5d80,
+//! A live host without a valid record runs release 86a5d80,
 //! which has no capabilities. A feature that such a host would violate calls [`Hosts::require`] first.
 //!
 //! A record names the epoch of its host, which rises with each start. So it does not count after a downgrade, although the old
@@ -60,6 +60,9 @@ pub(crate) struct HostRecord {
     /// Its operator has turned encryption on, and the host has not passed that on yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) wants_encryption: bool,
+    /// Seconds down after which the others remove the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) expires_after: Option<u64>,
 }
 
 /// A host of the cluster.
@@ -141,6 +144,7 @@ impl HostRecord {
             underlay: None,
             bootstrap: None,
             wants_encryption: false,
+            expires_after: None,
         }
     }
 
@@ -240,7 +244,11 @@ impl fmt::Display for Host {
 impl fmt::Display for UpgradeNeeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (hosts, harm) = (self.host_list(), self.capability.harm());
-        write!(f, "upgrade networkdb on {hosts} first: {harm}")
+        write!(f, "upgrade networkdb on {hosts} first: {harm}")?;
+        match self.hosts.iter().all(|host| host.is_up) {
+            true => Ok(()),
+            false => f.write_str("; `networkdb node rm HOST` removes a host that will not return"),
+        }
     }
 }
 

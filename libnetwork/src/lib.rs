@@ -37,6 +37,8 @@ pub mod fault;
 pub mod hosts;
 mod layout;
 pub mod leases;
+#[doc(hidden)]
+pub mod life;
 pub mod overlaps;
 mod peers;
 pub mod plugin;

@@ -116,6 +116,10 @@ pub struct ClusterNetwork {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub free_addresses: Option<usize>,
+    /// Number of addresses that hosts which are down hold; absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub held_addresses: Option<usize>,
 }
 
 /// A service.

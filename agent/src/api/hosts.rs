@@ -29,13 +29,13 @@ pub struct Host {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub name: Option<String>,
-    /// Its address; absent if it failed before this agent started.
+    /// Its last address; absent if that is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, required = false, nullable = false)]
     pub address: Option<IpAddr>,
     /// True if its agent answers.
     pub up: bool,
-    /// Version of its agent; `86a5d80` if it has published no record.
+    /// Version of its agent; `86a5d80` if it publishes no record, `unknown` if it is down and none is stored.
     pub version: String,
     /// Rules that its agent follows. A feature that needs one is refused until all hosts have it.
     #[schema(value_type = Vec<String>)]

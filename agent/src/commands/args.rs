@@ -12,7 +12,9 @@ use clap::{Parser, Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use networkdb::{NetworkId, NodeName};
 
-pub(crate) use self::cluster::{CheckArgs, ListArgs, NodeAction, NodeArgs, PsArgs};
+pub(crate) use self::cluster::{
+    CheckArgs, ListArgs, NodeAction, NodeArgs, PruneArgs, PsArgs, RemoveArgs,
+};
 pub(crate) use self::containers::{
     AttachArgs, CniArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RemoveEngineArgs,
     RunArgs,
@@ -142,9 +144,9 @@ pub(crate) enum Command {
     /// Prints one line for each further finding. Queries the agent of this host, which also knows what it sees of the other
     /// hosts. Exit codes: 0 all is well; 1 something is not; 2 wrong usage; 3 the agent does not answer.
     Status(StatusArgs),
-    /// List the hosts of the cluster
+    /// List the hosts of the cluster, or remove dead ones
     ///
-    /// Asks all hosts. Exit codes: 0 listed, also if some do not answer; 2 wrong usage; 3 agent not reachable.
+    /// `ls` asks all hosts. Exit codes: 0 listed, also if some do not answer; 2 wrong usage; 3 agent not reachable.
     Node(NodeArgs),
     /// List the containers of all hosts, one line for each container and network
     ///
@@ -191,7 +193,7 @@ pub(crate) enum Command {
 pub(crate) struct LeaveArgs {
     #[command(flatten)]
     pub(crate) server: ServerArgs,
-    /// Remove this dead host, by name or id, instead of this one
+    /// Remove this dead host, by name, id or address, instead of this one; the same as `networkdb node rm`
     #[arg(long, value_name = "HOST")]
     pub(crate) node: Option<NodeName>,
     /// Leave although containers on this host use the networks; they are cut off. With --node: remove the node although its host

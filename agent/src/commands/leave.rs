@@ -1,14 +1,19 @@
-//! `networkdb leave`: takes this node or a dead one out of the cluster for good.
+//! `networkdb leave`, `node rm` and `node prune`: take this node or dead ones out of the cluster for good.
 
 use std::process::ExitCode;
 
 use agent::api;
+use agent::api::hosts::Hosts;
 use anyhow::{Result, bail};
-use diagnostic::ClientError;
+use diagnostic::{Client, ClientError};
+use networkdb::NodeName;
 
-use crate::commands::args::LeaveArgs;
+use crate::commands::args::{LeaveArgs, PruneArgs, RemoveArgs};
 use crate::commands::host;
-use crate::process::print_line;
+use crate::commands::report::{Refused, exit_code};
+use crate::directory;
+use crate::names::line;
+use crate::process::{print_error, print_line};
 
 /// Exit code if the agent did not answer.
 const EXIT_NO_ANSWER: u8 = 3;
@@ -36,8 +41,65 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
         }
         Err(ClientError::Refused(problem)) => bail!("{problem}"),
         Err(error) => {
-            crate::process::print_error(&agent::describe(&client, &error.into()));
+            print_error(&agent::describe(&client, &error.into()));
             Ok(ExitCode::from(EXIT_NO_ANSWER))
         }
     }
+}
+
+/// Runs `node rm`.
+pub(crate) async fn remove(args: &RemoveArgs) -> Result<ExitCode> {
+    let client = args.server.client()?;
+    let removed = async {
+        let hosts = args.hosts.iter().map(|it| (it.clone(), it.to_string()));
+        match remove_each(&client, hosts.collect(), args.force).await? {
+            0 => Ok(()),
+            kept => Err(Refused(format!(
+                "{kept} of {} hosts are not removed",
+                args.hosts.len()
+            ))
+            .into()),
+        }
+    };
+    Ok(exit_code(&client, removed.await))
+}
+
+/// Runs `node prune`.
+pub(crate) async fn prune(args: &PruneArgs) -> Result<ExitCode> {
+    let client = args.server.client()?;
+    let pruned = async {
+        let (hosts, names) = (
+            client.call(&Hosts::get()).await?.hosts,
+            directory::load(&client).await,
+        );
+        let down = hosts.into_iter().filter(|it| !it.up);
+        let down: Vec<_> = down
+            .map(|it| (it.node.clone(), names.host(it.node.as_str()).to_owned()))
+            .collect();
+        if down.is_empty() {
+            print_line("No host is down.");
+        }
+        remove_each(&client, down, false).await.map(drop)
+    };
+    Ok(exit_code(&client, pruned.await))
+}
+
+/// Removes hosts, each given with its name, and prints the results. Returns the number of refusals.
+async fn remove_each(
+    client: &Client,
+    hosts: Vec<(NodeName, String)>,
+    is_forced: bool,
+) -> Result<usize> {
+    let mut kept = 0;
+    for (host, name) in hosts {
+        match client.call(&api::remove_member(&host, is_forced)).await {
+            Ok(()) => print_line(&format!("{} is removed", line(&name))),
+            Err(ClientError::Refused(problem)) => {
+                kept += 1;
+                print_error(&problem.to_string());
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(kept)
 }

@@ -26,6 +26,8 @@ struct Inspected<'a> {
     details: NetworkDetails,
     #[serde(skip_serializing_if = "Option::is_none")]
     free_addresses: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    held_addresses: Option<usize>,
     containers: Vec<&'a Listed<'a>>,
 }
 
@@ -197,11 +199,10 @@ async fn inspect(client: &Client, networks: &[String], output: OutputFormat) -> 
     let all = cluster::listed(&cluster);
     let found = found.into_iter().map(|details| {
         let id = details.definition.id.as_str();
-        let mut networks = cluster.networks.iter();
+        let network = cluster.networks.iter().find(|it| it.id == id);
         Inspected {
-            free_addresses: networks
-                .find(|it| it.id == id)
-                .and_then(|it| it.free_addresses),
+            free_addresses: network.and_then(|it| it.free_addresses),
+            held_addresses: network.and_then(|it| it.held_addresses),
             containers: all.iter().filter(|it| it.container.network == id).collect(),
             details,
         }
@@ -254,6 +255,11 @@ impl Inspected<'_> {
         }
         if let Some(free) = self.free_addresses {
             print_line(&format!("  free:     {free} addresses"));
+        }
+        if let Some(held) = self.held_addresses {
+            print_line(&format!(
+                "  held:     {held} addresses, by hosts that are down; `networkdb node prune` frees them"
+            ));
         }
         for it in &self.containers {
             let (name, host) = (&it.container.name, it.host);

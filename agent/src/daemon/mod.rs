@@ -15,6 +15,7 @@ use anyhow::{Result, anyhow, bail};
 use futures_util::FutureExt as _;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::{self, Addresses};
+use libnetwork::cluster::rotation::Keys;
 use libnetwork::controller::{HeldByShim, OfKernel};
 use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
 use libnetwork::fault::{Coded, Registry, codes};
@@ -35,7 +36,6 @@ use crate::datapath::RunningDataPath;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
 use crate::findings::Monitor;
-use crate::keys::Keys;
 use crate::parts::{Parts, Started};
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
@@ -45,7 +45,7 @@ use crate::routes::server::DiagnosticServer;
 use crate::rpc::Rpc;
 use crate::settings::args::AgentArgs;
 use crate::survey::Survey;
-use crate::{encryption, firewall, routes};
+use crate::{encryption, firewall, keys, routes};
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ pub(crate) fn start_again() -> anyhow::Error {
     let mut args = std::env::args_os();
     let mut again = Command::new("/proc/self/exe");
     again.arg0(args.next().unwrap_or_default()).args(args);
-    anyhow!(again.exec()).context("cannot start again with the new address of this host")
+    anyhow!(again.exec()).context("cannot start the agent again")
 }
 
 /// Runs a node until SIGTERM or Ctrl-C, or until one of its tasks panics.
@@ -127,13 +127,15 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
     duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
-    let known = open_definitions(&db, has_lost_state).await?;
+    let known = open_definitions(&db, has_lost_state)
+        .await?
+        .with_expiry(settings.expiry);
     let loaded = loading.end();
     data_path.iter().for_each(|path| path.follow(&known));
     let (started, receiver) = watch::channel(Started::default());
     let parts = Parts {
         db: db.clone(),
-        keys: Keys::new(&db, &known, settings.key_file),
+        keys: Keys::new(&known, settings.key_file.map(keys::file)),
         definitions: known,
         has_state_dir,
         data_path: data_path.as_ref().map(|it| it.parts.clone()),
@@ -250,15 +252,12 @@ impl Agent {
         } else if self.data_path.is_some() != settings.data_path.is_some() {
             warn!("turning the data path on or off requires a restart; setting unchanged");
         }
-        match self.keys.reload(settings.key_file).await {
+        match self.keys.reload(settings.key_file.map(keys::file)).await {
             Ok(true) => self.info.set_key_file(&settings.shown),
             Ok(false) => {
                 warn!("turning gossip encryption on or off requires a restart; setting unchanged")
             }
-            Err(error) => error!(
-                error = format!("{error:#}"),
-                "could not change the gossip keys"
-            ),
+            Err(error) => error!(error, "could not change the gossip keys"),
         }
     }
 

@@ -4,6 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use networkdb::internal::Config;
@@ -21,6 +22,9 @@ use crate::settings::{read_config, system_hostname};
 /// Default gossip port.
 const GOSSIP_PORT: u16 = 7946;
 
+/// Time down after which an ephemeral host is removed.
+const EPHEMERAL: Duration = Duration::from_secs(600);
+
 /// Settings of `networkdb agent`.
 #[derive(Debug)]
 pub(super) struct Settings {
@@ -30,6 +34,8 @@ pub(super) struct Settings {
     pub(super) key_file: Option<PathBuf>,
     /// True if new networks of the cluster must be encrypted; `None` to change nothing.
     pub(super) encrypted: Option<bool>,
+    /// Time down after which the other hosts remove this one.
+    pub(super) expiry: Option<Duration>,
     /// The TCP address of the diagnostic server; `None` if it is off.
     pub(super) diagnostic: Option<ServerSettings>,
     /// The Unix socket of the diagnostic server.
@@ -59,7 +65,16 @@ impl Settings {
             protocol.memory_max = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
         protocol.cluster = args.cluster.clone().unwrap_or(protocol.cluster);
+        let expiry = match args.ephemeral {
+            Some(true) => Some(EPHEMERAL),
+            // Without a state directory it cannot return after a crash.
+            Some(false) | None => args
+                .state_dir
+                .is_none()
+                .then_some(protocol.node_reap_interval),
+        };
         Ok(Self {
+            expiry,
             shown: PublicSettings::of(&args),
             data_path: DataPathSettings::read(&args)?,
             diagnostic: ServerSettings::read(&args)?,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use libnetwork::cluster::rotation::Mismatch;
 use networkdb::internal::node::MemberStatus;
 use overlay_sync::record::Protocol;
 
@@ -27,6 +28,15 @@ const DIFFERING_TIME: Duration = Duration::from_secs(60);
 /// Time for which the first sync of a network may take.
 const SYNC_TIME: Duration = Duration::from_secs(10);
 
+/// Largest number of dead hosts of which each has a finding.
+const DOWN_MAX: usize = 5;
+
+/// Returns the finding of a host whose gossip key is outdated.
+pub(super) fn own_key(facts: &Facts) -> Option<Cause> {
+    let (ip, _) = facts.mismatches.iter().find(|it| *it.1 == Mismatch::Ours)?;
+    Some(Cause::new("key", codes::own_key_outdated(facts.host(*ip))))
+}
+
 /// Finds causes in the state of the members.
 pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     if facts.node.has_left {
@@ -35,7 +45,11 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
         return;
     }
     let refused = refused(facts, causes);
-    let others: Vec<&MemberStatus> = facts.others().collect();
+    let is_refused = |it: &&MemberStatus| {
+        it.addr
+            .is_some_and(|it| facts.mismatches.contains_key(&it.ip()))
+    };
+    let others: Vec<&MemberStatus> = facts.others().filter(|it| !is_refused(it)).collect();
     let is_gone = |member: &&MemberStatus| {
         let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
         is_silent(member) && answer != Some(&TcpAnswer::Answers)
@@ -52,8 +66,21 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     } else {
         let causes_of = others
             .iter()
-            .filter_map(|member| member_cause(member, facts));
-        causes.extend(causes_of);
+            .filter_map(|member| Some((*member, member_cause(member, facts)?)));
+        let is_dead =
+            |(_, it): &(_, Cause)| *it.coded.code == codes::ALL[codes::Name::host_down as usize];
+        let (dead, rest): (Vec<_>, Vec<_>) = causes_of.partition(is_dead);
+        causes.extend(rest.into_iter().map(|(_, cause)| cause));
+        if dead.len() > DOWN_MAX {
+            let named: Vec<&str> = dead[..DOWN_MAX]
+                .iter()
+                .map(|(it, _)| it.id.as_str())
+                .collect();
+            let named = format!("{} and {} more", named.join(", "), dead.len() - DOWN_MAX);
+            causes.push(Cause::new("hosts", codes::hosts_down(dead.len(), named)));
+        } else {
+            causes.extend(dead.into_iter().map(|(_, cause)| cause));
+        }
     }
     super::flapping::causes(facts, causes);
     silent(facts, causes);
@@ -83,7 +110,16 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
         refused.filter(|it| !facts.tables.revoked.had_address(it.addr) || is_member(it.addr));
     let mut count = 0;
     for node in refused {
-        let cause = codes::messages_refused(facts.host(node.addr), &node.reason);
+        let is_back =
+            |it: &MemberStatus| !is_silent(it) && it.addr.is_some_and(|it| it.ip() == node.addr);
+        let cause = match facts.mismatches.contains_key(&node.addr) {
+            true => codes::member_key_outdated(facts.host(node.addr)),
+            // It has got a new token.
+            false if node.is_key && !node.addr.is_loopback() && facts.others().any(is_back) => {
+                continue;
+            }
+            false => codes::messages_refused(facts.host(node.addr), &node.reason),
+        };
         causes.push(Cause::new(node.addr, cause));
         count += 1;
     }
@@ -92,7 +128,13 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
 
 /// Returns why a member does not answer, if so.
 fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
-    let (id, addr) = (member.id.as_str(), member.addr?);
+    let id = member.id.as_str();
+    let Some(addr) = member.addr else {
+        return Some(Cause::new(
+            format!("{:?}", member.id),
+            codes::host_missing(id, id),
+        ));
+    };
     let (ip, port) = (addr.ip(), addr.port());
     let blocked = |closed: Protocol, open: Protocol| {
         let advice = firewall::open_port(facts, &shown(id), closed, port);

@@ -18,11 +18,17 @@ libnetwork::codes! {
     host_removed() in "left": "this host was removed from the cluster for good",
         "to join as a new host with a new token, first run: networkdb leave --force";
     messages_refused(host: Text, reason: Text) in "refused": "messages of {host} are refused: {reason}",
-        "after a rotation of the key, join the host again with a new token; else use the same --key-file, --cluster and version on both, then run: networkdb down && networkdb up";
+        "if one of the two has an ended token, join it again with a new one; else use the same --key-file, --cluster and version on both, then run: networkdb down && networkdb up";
+    own_key_outdated(host: Text) in "refused":
+        "this host is cut off, because its cluster has rotated the gossip key without it: {host} has the new one",
+        "on that host run `networkdb token`, and on this one the command that it prints";
+    member_key_outdated(host: Text) in "refused":
+        "messages of {host} are refused: it has missed a rotation of the gossip key, and still accepts earlier tokens",
+        "here run `networkdb token`, and on that host the command that it prints";
     not_joined(members: Text, request: Command) in "alone" after 10:
         "this node is alone: no member answers at {members}", "for the reason, run: {request}";
     no_member_reached(count: Number) in "alone" after 10:
-        "this host reaches none of the {count} other members", "check its network, run: ip -br addr; ip route";
+        "this host reaches none of the {count} other members", "if they will not return, `networkdb node prune` removes them; else check the network of this host, run: ip -br addr; ip route";
     member_silent(host: Id) in "silent":
         "{host} is up but does not answer requests, so no network and no service can be created, and hosts get no more addresses",
         "on {host} run: networkdb down && networkdb up";
@@ -46,7 +52,11 @@ libnetwork::codes! {
     agent_hangs(host: Id, address: Ip) in "down" after 10:
         "{host} at {address} is down: its agent hangs", "on {host} run: networkdb down && networkdb up";
     host_down(host: Id, address: Ip) in "down" after 10: "{host} at {address} is down: its host does not answer",
-        "check the machine and the network, run: ping -c 3 {address}";
+        "if it will not return, `networkdb node rm {address}` removes it; else check the machine and the network, run: ping -c 3 {address}";
+    host_missing(host: Id, id: Word) in "down" after 10: "{host} is down, and its address is not known",
+        "start it, or if it will not return, run: networkdb node rm {id}";
+    hosts_down(count: Number, hosts: Text) in "down" after 10: "{count} hosts are down and do not answer: {hosts}",
+        "start them, or if they will not return, run: networkdb node prune";
     containers_without_agent(host: Id) in "down" after 15:
         "{host} is down: its containers run, but no agent", "on its host, run: networkdb up";
     own_flapping(host: Id, count: Number) in "flapping":
@@ -128,6 +138,9 @@ libnetwork::codes! {
         "a rotation of the gossip key is not finished, so earlier tokens are still valid", "run: networkdb key rotate";
     addresses_on_old_hosts(network: Text, hosts: Text, count: Number) in "address" after 5:
         "network {network}: the old agents on {hosts} can give out {count} of its addresses a second time, among them", UPGRADE;
+    addresses_held(network: Text, count: Number, hosts: Number) in "address" after 10:
+        "network {network}: {hosts} hosts that are down hold {count} addresses, which is half of them or more",
+        "start them, or if they will not return, run: networkdb node prune";
     address_taken_over(endpoint: Id, network: Text, host: Id, addresses: Text, request: Command) in "address":
         "endpoint {endpoint} in network {network} was disconnected: {host} has given out its address {addresses}, too, during a partition",
         "follow the finding about its container; if a program has reserved the address through the API, run: {request}";

@@ -8,7 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use libnetwork::cluster::hosts;
+use libnetwork::cluster::rotation::{Keys, Mismatch};
+use libnetwork::cluster::{hosts, life};
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{
@@ -68,6 +69,8 @@ pub(super) struct Facts {
     pub(super) unix_time: Duration,
     /// All known nodes, this one included, sorted by id.
     pub(super) members: Vec<MemberStatus>,
+    /// Hosts of the cluster that have no gossip key in common with this one.
+    pub(super) mismatches: BTreeMap<IpAddr, Mismatch>,
     /// Number of times that each node was declared down and came back within the last minutes.
     pub(super) returns: BTreeMap<NodeId, usize>,
     /// Results of connections to gossip ports.
@@ -133,6 +136,9 @@ pub(super) struct Difference {
 #[derive(Debug)]
 pub(super) struct Reader {
     db: NetworkDb,
+    lives: life::Cache,
+    /// `None` in tests without keys.
+    pub(super) keys: Option<Keys>,
     /// Members to join, as configured.
     join: Vec<String>,
     seeds: Vec<SocketAddr>,
@@ -195,6 +201,8 @@ impl Reader {
     pub(super) fn new(db: NetworkDb, join: Vec<String>, source: Option<DataPathParts>) -> Self {
         Self {
             db,
+            lives: life::Cache::default(),
+            keys: None,
             join,
             seeds: Vec::new(),
             unresolved: Vec::new(),
@@ -245,7 +253,12 @@ impl Reader {
     /// Reads the facts. With `is_full`, also makes the checks that take long.
     pub(super) async fn read(&mut self, is_full: bool) -> Result<Facts, Closed> {
         let (node, members) = (self.db.status().await?, self.db.members().await?);
-        let me = self.db.id().clone();
+        let lives = self.lives.get(&self.db, &members).await?;
+        let mismatches = self
+            .keys
+            .as_ref()
+            .map(|it| it.mismatches(&node.refused, lives));
+        let (me, members) = (self.db.id().clone(), lives.members(members));
         let others: Vec<&MemberStatus> = members
             .iter()
             .filter(|member| member.id != me && member.state != MemberState::Left)
@@ -262,6 +275,7 @@ impl Reader {
         let mut facts = Facts {
             firewall: FirewallFacts::default(),
             unix_time: self.db.unix_time(),
+            mismatches: mismatches.unwrap_or_default(),
             returns: self.returns.update(&me, &members, now()),
             unresolved: self.unresolved.clone(),
             last_member: self.last_member,

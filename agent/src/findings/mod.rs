@@ -81,6 +81,10 @@ fn causes(facts: &Facts) -> Vec<Cause> {
     if facts.tables.revoked.contains(&facts.me) {
         return vec![Cause::new("revoked", codes::host_removed())];
     }
+    // A host with an outdated key knows nothing about the others.
+    if let Some(cause) = cluster::own_key(facts) {
+        return vec![cause];
+    }
     let mut causes = facts.tables.causes.clone();
     // A host that is cut off by its own address knows nothing about the others.
     if address::causes(facts, &mut causes) == address::Reach::CutOff {
@@ -91,6 +95,12 @@ fn causes(facts: &Facts) -> Vec<Cause> {
     cluster::members(facts, &mut causes);
     cluster::database(facts, &mut causes);
     datapath::causes(facts, &mut causes);
+    // All else that fails with such a host has this cause.
+    causes.retain(|it| {
+        it.place
+            .host
+            .is_none_or(|ip| !facts.mismatches.contains_key(&ip))
+    });
     causes
 }
 
@@ -222,7 +232,8 @@ impl Monitor {
     ) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (sender, latest) = watch::channel(Vec::new());
-        let reader = Reader::new(host.db.clone(), join, host.data_path.clone());
+        let mut reader = Reader::new(host.db.clone(), join, host.data_path.clone());
+        reader.keys = Some(host.keys.clone());
         let watcher = Watcher {
             host: Some(host.clone()),
             ..Watcher::new(reader.with_address(address))

@@ -105,6 +105,16 @@ pub(super) fn walk(
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.is_encrypted());
     facts.revoked = Revocations::read(db);
     facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
+    for network in networks.iter() {
+        let held = leases::held_by_down_hosts(db, &network.id());
+        let (count, hosts) = (held.offsets.len(), held.hosts.len());
+        if hosts > 1 && count * 2 >= network.free_addresses(std::iter::empty()) {
+            let cause = codes::addresses_held(&network.name, count, hosts);
+            facts
+                .causes
+                .push(Cause::new(format!("held/{}", network.id()), cause));
+        }
+    }
     definitions::conflicts(&networks, &mut facts.causes);
     definitions::equal_names(&networks, &services, &mut facts.causes);
     definitions::orphans(&networks, &services, &mut facts.causes);

@@ -65,6 +65,7 @@ fn facts() -> Facts {
             store_error: None,
         },
         members,
+        mismatches: BTreeMap::new(),
         returns: BTreeMap::new(),
         tcp: BTreeMap::new(),
         seeds: Vec::new(),
@@ -171,6 +172,8 @@ fn differences_between_hosts_are_found_on_both_sides() {
                 addr: [192, 0, 2, 9].into(),
                 reason: "another key".to_owned(),
                 silent_for: Duration::from_secs(seconds),
+                is_key: true,
+                key: None,
             })
             .into();
     });

@@ -16,12 +16,12 @@ const GAP: Duration = Duration::from_secs(3);
 /// Something that is not well at the moment. It becomes a finding when it has lasted for some time.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Cause {
-    coded: Coded,
+    pub(super) coded: Coded,
     value: Option<String>,
     /// Distinguishes causes of one kind. Their codes and arguments can change while a finding lasts.
     subject: String,
     after: Duration,
-    place: Place,
+    pub(super) place: Place,
 }
 
 #[derive(Debug)]

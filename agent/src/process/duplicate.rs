@@ -1,12 +1,10 @@
-//! Explains why an agent has stopped on its own: another process has its identity.
+//! Handles an agent that has stopped on its own, because another process has its identity.
 
-use std::path::Path;
-
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Context as _, Error, Result, bail};
 use futures_util::FutureExt as _;
 use networkdb::StopReason;
-use networkdb::internal::input::shell_word;
-use networkdb::internal::node::NetworkDb;
+use networkdb::internal::node::{NetworkDb, renew_identity};
+use tracing::warn;
 
 use crate::settings::args::AgentArgs;
 use crate::settings::read_config;
@@ -19,25 +17,40 @@ pub(crate) fn or_stopped<T>(db: &NetworkDb, result: Result<T, impl Into<Error>>)
     })
 }
 
-/// Adds the remedy to the last error of an agent with a duplicate id.
-pub(crate) fn explain(error: Error, flags: &AgentArgs) -> Error {
-    let Some(StopReason::DuplicateNodeId { .. }) = error.downcast_ref() else {
-        return error;
-    };
-    let file = flags.config.as_deref().and_then(|it| read_config(it).ok());
-    let args = flags.clone().or(file.unwrap_or_default());
-    let Some(dir) = args.state_dir else {
-        return anyhow!("{error}; give this node another --node-id");
-    };
-    let file = |name| shell_word(&Path::join(&dir, name).to_string_lossy());
-    let first = match args.node_id {
-        Some(_) => "give it another --node-id, ",
-        None => "",
-    };
-    anyhow!(
-        "{error}; this host is a clone, or has a copy of that state directory. To make it a node of its own, {first}run `rm -f {} {}`, \
-         and start it again",
-        file("key"),
-        file("node.json")
-    )
+/// The settings that make the identity of an agent.
+#[derive(Debug)]
+pub(crate) struct Identity {
+    args: AgentArgs,
+    /// The state directory had a key before the agent started.
+    resumes: bool,
+}
+
+impl Identity {
+    /// Reads the settings before the agent starts. The agent reports an invalid file.
+    pub(crate) fn read(flags: &AgentArgs) -> Self {
+        let file = flags.config.as_deref().and_then(|it| read_config(it).ok());
+        let args = flags.clone().or(file.unwrap_or_default());
+        let resumes = args
+            .state_dir
+            .as_ref()
+            .is_some_and(|it| it.join("key").exists());
+        Self { args, resumes }
+    }
+
+    /// Gives a copy of another host an identity of its own, with which it must start again. Returns any other error of the agent.
+    pub(crate) fn renew_after(&self, error: Error) -> Result<()> {
+        let Some(StopReason::DuplicateNodeId { addr }) = error.downcast_ref() else {
+            return Err(error);
+        };
+        let configured = self.args.node_id.as_ref();
+        let dir = self.args.state_dir.as_ref();
+        let Some(dir) = dir.filter(|_| self.resumes || configured.is_none()) else {
+            bail!("{error}; give this node another --node-id");
+        };
+        let node = renew_identity(dir, configured);
+        let node = node
+            .with_context(|| format!("{error}, and this copy cannot become a node of its own"))?;
+        warn!(original = %addr, %node, "this host is a copy of another one; starting again as a node of its own");
+        Ok(())
+    }
 }

@@ -135,6 +135,7 @@ pub(crate) fn assign_problem(error: AssignError) -> Problem {
         AssignError::Fixed(_)
         | AssignError::HasAddress(_)
         | AssignError::Taken(_)
+        | AssignError::Held { .. }
         | AssignError::Exhausted => Problem::address_taken(error),
         AssignError::Upgrade(error) => Problem::upgrade_needed(error),
         AssignError::Write(error) => error.into(),

@@ -8,8 +8,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::StatusCode;
 use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
-use libnetwork::cluster::hosts;
-use libnetwork::cluster::leases::end_leases;
+use libnetwork::cluster::life::RemoveError;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RemovalError;
 use networkdb::{Key, NodeName, TableName};
@@ -50,7 +49,7 @@ pub(crate) struct LeaveQuery {
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub(crate) struct MemberPath {
-    /// Id of the node or name of its host, percent-encoded, 1 to 255 bytes of UTF-8.
+    /// Id of the node, or name or address of its host, percent-encoded, 1 to 255 bytes of UTF-8.
     #[param(value_type = String, min_length = 1, max_length = 255)]
     member: NodeName,
 }
@@ -103,6 +102,9 @@ async fn leave(
         }
     }
     info!("leaving the cluster for good");
+    if let Err(error) = parts.definitions.end_own_life().await {
+        warn!(%error, "the other hosts may list this one as down; `networkdb node rm` removes it");
+    }
     parts.db.depart().await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -127,18 +129,26 @@ async fn await_unused(parts: &Parts) -> Result<(), Problem> {
 
 /// Removes a failed node that will not return, and frees the addresses of its containers.
 ///
-/// Without this request that happens a day after the failure. If the node returns, it is a member again.
+/// Without this request the node stays down, and its addresses are free a day after the failure. If it returns, it is a member again.
 #[utoipa::path(delete, path = "/v1/members/{member}", tag = "node", operation_id = "removeMember", params(MemberPath, RemoveQuery), responses(
     (status = 204, description = "The node is removed, and the other nodes learn it by gossip."),
     (status = 404, description = "No node with this id is known.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "The node is up, or its host still forwards packets.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn remove(
-    State(Parts { db, .. }): State<Parts>,
+    State(Parts { definitions, .. }): State<Parts>,
     PathParams(MemberPath { member }): PathParams<MemberPath>,
     QueryParams(query): QueryParams<RemoveQuery>,
 ) -> Result<StatusCode, Problem> {
-    let member = match directory::current().find_hosts(member.as_str())[..] {
+    let hosts = definitions.hosts().await?;
+    let directory = directory::update(hosts.clone().into(), &definitions.known_networks());
+    let mut ids = directory.find_hosts(member.as_str());
+    // A new host often has the name of the one that it follows.
+    let is_down = |id: &&str| hosts.iter().any(|it| it.id.as_str() == *id && !it.is_up);
+    if ids.iter().any(is_down) {
+        ids.retain(is_down);
+    }
+    let member = match ids[..] {
         [] => member,
         [id] => NodeName::new(id).map_err(Problem::name)?,
         ref ids => {
@@ -146,20 +156,15 @@ async fn remove(
             return Err(Problem::bad_request(format!("{text}; use an id")));
         }
     };
-    let removed = db.remove_failed(&member, query.force).await;
-    removed.map_err(removal_problem)?;
-    // A host that failed before this node started is known by its entries only.
-    let is_host = hosts(&db)
-        .await?
-        .iter()
-        .any(|host| *host.id.name() == member);
-    let ended = end_leases(&db, &member).await?;
-    let members = db.members().await?;
-    if !is_host && ended == 0 && members.iter().all(|known| *known.id.name() != member) {
-        let text = format!("no node {member} is known; `networkdb node ls` lists them");
-        return Err(Problem::unknown_member(text));
-    }
-    info!(node = %member, leases = ended, "dead node removed");
+    let removed = definitions.remove_host(&member, query.force).await;
+    removed.map_err(|error| match error {
+        RemoveError::Refused(error) => removal_problem(error),
+        RemoveError::Unknown => Problem::unknown_member(format!(
+            "no node {member} is known; `networkdb node ls` lists them"
+        )),
+        RemoveError::Write(error) => error.into(),
+        RemoveError::Closed(error) => error.into(),
+    })?;
     Ok(StatusCode::NO_CONTENT)
 }
 

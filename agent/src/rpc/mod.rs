@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use libnetwork::cluster::rotation::Step;
 use networkdb::NodeId;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
@@ -23,7 +24,6 @@ use self::probe::{Probe, Prober};
 pub(crate) use self::report::Report;
 use crate::encryption::Question;
 use crate::findings::Monitor;
-use crate::keys;
 use crate::parts::Parts;
 
 /// Time for the answer of a host that first makes the checks that take long.
@@ -42,7 +42,7 @@ pub(crate) enum Request {
     Report { is_full: bool },
     Probe(Probe),
     Encryption(Question),
-    Keys(keys::Step),
+    Keys(Step),
 }
 
 /// Asks other hosts, and answers them. Cheap to clone.

@@ -64,6 +64,9 @@ pub(crate) struct AgentArgs {
     /// Allow unencrypted gossip on addresses other than loopback
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) insecure_gossip: Option<bool>,
+    /// Let the other hosts remove this one after ten minutes down, as for autoscaling. It joins again if it was only cut off
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub(crate) ephemeral: Option<bool>,
     /// Protocol timing: a crashed node is detected within 4 s (default) or 2 s (fast), or later for slow links (wan)
     /// [default: default]
     #[arg(long)]
@@ -269,6 +272,7 @@ impl AgentArgs {
             data_path_port: self.data_path_port.or(file.data_path_port),
             wireguard_port: self.wireguard_port.or(file.wireguard_port),
             encrypted: self.encrypted.or(file.encrypted),
+            ephemeral: self.ephemeral.or(file.ephemeral),
             data_path_hold: self.data_path_hold.or(file.data_path_hold),
             data_path_dir: self.data_path_dir.or(file.data_path_dir),
             data_path_probe: self.data_path_probe.or(file.data_path_probe),

@@ -12,12 +12,16 @@ use agent::api::cluster::{
 use libnetwork::hosts::Host;
 use libnetwork::services::ports_text;
 use libnetwork::{Networks, ServiceDefinition};
+use networkdb::NetworkId;
 
 use super::common::{self, Reported};
 use crate::directory::Directory;
 use crate::findings::{Located, codes};
 use crate::names::line;
 use crate::rpc::Report;
+
+/// Returns the offsets of the addresses that hosts which are down hold in a network.
+type Held<'a> = &'a dyn Fn(&NetworkId) -> BTreeSet<u32>;
 
 /// A host with its report, or with the reason for which it has sent none.
 #[derive(Debug)]
@@ -61,7 +65,7 @@ pub(super) fn cluster(
     me: &str,
     mut answers: Vec<Answer>,
     (networks, services): (&Networks, &[ServiceDefinition]),
-    directory: &Directory,
+    (directory, held): (&Directory, Held<'_>),
 ) -> Cluster {
     answers.sort_by_cached_key(|it| natural(directory.host(&it.host.node)));
     // A live host takes precedence over a failed one that had its address.
@@ -90,7 +94,7 @@ pub(super) fn cluster(
     cluster.containers.sort_by_cached_key(order);
     cluster.services = services.iter().map(service).collect();
     cluster.services.sort_by_cached_key(|it| natural(&it.name));
-    cluster.networks = all_networks(&cluster, &answers, networks, directory);
+    cluster.networks = all_networks(&cluster, &answers, networks, (directory, held));
     let unanswered = unanswered(&cluster, &answers, &located);
     let asker = answers
         .iter()
@@ -169,7 +173,7 @@ fn all_networks(
     cluster: &Cluster,
     answers: &[Answer],
     defined: &Networks,
-    directory: &Directory,
+    (directory, held): (&Directory, Held<'_>),
 ) -> Vec<ClusterNetwork> {
     let mut used: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
     for container in &cluster.containers {
@@ -201,7 +205,13 @@ fn all_networks(
         network.subnets = definition.subnets.iter().collect();
         network.encrypted = definition.is_encrypted();
         let used = used.remove(network.id.as_str()).unwrap_or_default();
-        network.free_addresses = Some(definition.free_addresses(used.into_iter()));
+        let held = held(&definition.id());
+        network.held_addresses = Some(held.len()).filter(|it| *it > 0);
+        let held = held
+            .into_iter()
+            .filter_map(|it| definition.subnets.addresses(it).next());
+        let used = used.into_iter().chain(held.map(|it| it.addr()));
+        network.free_addresses = Some(definition.free_addresses(used));
         all.insert(network.id.clone(), network);
     }
     let mut all: Vec<ClusterNetwork> = all.into_values().collect();
@@ -291,7 +301,12 @@ mod tests {
             answer(1, HostState::Silent, Some(report)),
         ];
         let defined = (&Networks::default(), &[][..]);
-        let cluster = cluster("host1", answers, defined, &Directory::default());
+        let cluster = cluster(
+            "host1",
+            answers,
+            defined,
+            (&Directory::default(), &|_| BTreeSet::new()),
+        );
         let hosts = cluster
             .hosts
             .iter()

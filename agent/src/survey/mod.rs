@@ -53,7 +53,10 @@ impl Survey {
     /// Asks all hosts at once.
     pub(crate) async fn cluster(&self, depth: Depth) -> Result<Cluster, Closed> {
         let (db, definitions) = (&self.rpc.parts.db, &self.rpc.parts.definitions);
-        let (hosts, members) = (definitions.hosts().await?, db.members().await?);
+        let (hosts, members) = (
+            definitions.hosts().await?,
+            cluster::life::members(db).await?,
+        );
         let answers = join_all(hosts.iter().map(async |host| {
             let member = members.binary_search_by(|it| it.id.cmp(&host.id));
             let member = member.ok().map(|at| &members[at]);
@@ -68,11 +71,12 @@ impl Survey {
         let (answers, networks) = (answers.await, definitions.known_networks());
         let directory = directory::update(hosts.into(), &networks);
         let defined = (&networks, &cluster::services(db)[..]);
+        let held = |network: &_| cluster::leases::held_by_down_hosts(db, network).offsets;
         Ok(merge::cluster(
             db.id().as_str(),
             answers,
             defined,
-            &directory,
+            (&directory, &held),
         ))
     }
 
@@ -94,7 +98,7 @@ impl Survey {
             let report = read.map_err(|_| no_answer(FULL_MAX))??;
             return Ok((Arc::new(report), None));
         }
-        let peer = peer.ok_or("it failed before this agent started")?;
+        let peer = peer.ok_or("its address is not known")?;
         let (report, round_trip) = match is_full {
             true => peers::report(db, &peer, None, true, limit).await?.0,
             false => self.reports.get(db, peer, limit, wait).await?,

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use networkdb::internal::engine::{MemberState, MemberStatus};
+use networkdb::internal::engine::MemberState;
 use networkdb::internal::{NetworkDb, node::NodeStatus};
 use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError};
 use tokio::time::sleep;
 
-use super::leases::failed_owners;
-use super::{Definitions, cluster, each_record, keys};
+use super::{Definitions, cluster, each_record, life};
 use crate::hosts::{Capability, Host, HostRecord, Hosts, UpgradeNeeded};
 
 /// Version in the record of a program that sets none.
@@ -71,6 +70,7 @@ impl Definitions {
     pub(super) async fn publish_host(&self, status: NodeStatus) -> Result<(), WriteError> {
         let mut record = HostRecord::new(status.hostname, self.version.to_string(), status.epoch);
         record.underlay = self.local.borrow().as_ref().map(|it| it.underlay.clone());
+        record.expires_after = self.expiry.map(|it| it.as_secs());
         {
             let known = self.knowledge.lock();
             (record.bootstrap, record.wants_encryption) =
@@ -139,12 +139,6 @@ pub(super) async fn require(
     Ok(hosts(db).await?.require(capability))
 }
 
-/// Returns true if a member is this host before it lost its state: it is not up, and has the address of this node.
-pub(super) fn is_predecessor(db: &NetworkDb, member: &MemberStatus) -> bool {
-    let is_up = matches!(member.state, MemberState::Alive | MemberState::Suspect);
-    !is_up && member.id != *db.id() && member.addr == Some(db.advertised_addr())
-}
-
 /// Returns the name of the table of all records. Every host writes its own one.
 pub(super) fn table() -> TableName {
     let options = TableOptions::default().stored();
@@ -154,25 +148,13 @@ pub(super) fn table() -> TableName {
 /// Returns the hosts. This one has `version` until it has published its record.
 async fn read(db: &NetworkDb, version: &str) -> Result<Hosts, Closed> {
     let (members, mut records) = (db.members().await?, known_records(db));
-    let members: BTreeMap<&NodeId, &MemberStatus> = members.iter().map(|it| (&it.id, it)).collect();
-    // A node that is not attached has no definitions and no addresses. A restarted node knows failed hosts by their entries only.
-    let mut ids = BTreeSet::from_iter(db.attached_nodes(&cluster()).await?);
-    ids.extend(failed_owners(db.store()));
-    ids.extend(records.keys().cloned());
-    if let Some(me) = members.get(db.id())
+    if let Some(me) = members.iter().find(|it| it.id == *db.id())
         && records.get(&me.id).is_none_or(|record| record.is_stale(me))
     {
         let record = HostRecord::new(db.status().await?.hostname, version.to_owned(), me.epoch);
         records.insert(me.id.clone(), record);
     }
-    let revoked = keys::Revocations::read(db);
-    ids.retain(|id| id == db.id() || !revoked.contains(id));
-    let hosts = ids.into_iter().filter_map(|id| {
-        let (member, record) = (members.get(&id).copied(), records.remove(&id));
-        let is_gone = |it: &MemberStatus| it.state == MemberState::Left || is_predecessor(db, it);
-        (!member.is_some_and(is_gone)).then(|| Host::new(id, member, record))
-    });
-    Ok(hosts.collect())
+    Ok(life::read(db, records).await?.hosts())
 }
 
 fn records(db: &NetworkDb) -> Table<Raw> {

@@ -2,7 +2,7 @@
 //!
 //! Every host stores all records. So an agent that restarts knows its peers, also while no other agent runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::{debug, error};
 
-use super::hosts::is_predecessor;
-use super::leases::end_leases;
+use super::life::lives;
 use super::{Definitions, SECURITY, each_record, table, table_name};
 use crate::definitions::NetworkDefinition;
 use crate::fault::{Fault, Subject, codes};
+use crate::life::Lives;
 use crate::peers::{self, Candidate, Selection, Statement, Tunnel};
 
 /// Table of the attestations, by the tags of their nodes.
-const KEYS: &str = "keys";
+pub(super) const KEYS: &str = "keys";
 
 /// Start of the keys of revoked hosts. The tag of the node follows.
 const REVOKED: &str = "revoked/";
@@ -102,6 +102,12 @@ impl Definitions {
         decode(&self.node, &entry.key, &entry.value)
     }
 
+    /// Returns whether a host had the primary gossip key of this one when it last published its keys; `None` if that is not known.
+    pub(super) fn had_own_key(&self, host: &NodeId) -> Option<bool> {
+        let keyring = self.node.keyring().borrow().clone()?;
+        Some(self.attestation(host.tag())?.proves(keyring.primary()))
+    }
+
     /// Revokes the key of a host's node. The host still has the gossip key, with which it can become another node.
     #[doc(hidden)]
     pub async fn revoke(&self, node: &NodeId, address: Option<IpAddr>) -> Result<(), WriteError> {
@@ -145,6 +151,7 @@ impl Definitions {
             let checked = checked
                 .inspect_err(|error| debug!(%error, "could not keep the keys; trying again"));
             tokio::select! {
+                biased;
                 changed = keys.changed() => changed?,
                 changed = security.changed() => changed?,
                 changed = networks.changed() => changed?,
@@ -164,7 +171,8 @@ impl Keeper {
         let published = records.get(&own).map_err(|_| WriteError::Closed)?;
         let members = db.members().await.map_err(|_| WriteError::Closed)?;
         let revoked = Revocations::read(&db);
-        self.configure(keyring.as_ref(), &members, &revoked);
+        let lives = lives(&db).await.map_err(|_| WriteError::Closed)?;
+        self.configure(keyring.as_ref(), (&members, &lives), &revoked);
         if revoked.contains(db.id()) {
             return self.isolate(keyring).await;
         }
@@ -178,18 +186,6 @@ impl Keeper {
         if published.is_none_or(|it| it.value != value) {
             records.unsynced().put(&own, &value).await?;
         }
-        for member in members.iter().filter(|it| it.id != *db.id()) {
-            let (key, is_revoked) = (member.id.tag().to_string(), revoked.contains(&member.id));
-            let is_gone =
-                is_revoked || member.state == MemberState::Left || is_predecessor(&db, member);
-            if is_gone && self.checked.contains_key(key.as_str()) {
-                records.unsynced().delete(&key).await?;
-            }
-            let has_failed = matches!(member.state, MemberState::Down | MemberState::Heard);
-            if is_revoked && has_failed && db.remove_failed(member.id.name(), true).await.is_ok() {
-                end_leases(&db, member.id.name()).await?;
-            }
-        }
         Ok(())
     }
 
@@ -197,7 +193,7 @@ impl Keeper {
     fn configure(
         &mut self,
         keyring: Option<&Keyring>,
-        members: &[MemberStatus],
+        (members, lives): (&[MemberStatus], &Lives),
         revoked: &Revocations,
     ) {
         let (definitions, db) = (&self.definitions, &self.definitions.node);
@@ -208,15 +204,25 @@ impl Keeper {
             let checked = same.map_or_else(|| decode(db, &entry.key, &entry.value), |it| it.1);
             self.checked.insert(entry.key, (entry.value, checked));
         }
+        // A host that was cut off may have taken a live one for dead. That one is about to publish its key again.
+        let live = db.cluster_peers();
+        before.retain(|key, _| {
+            live.iter()
+                .any(|it| it.id.tag().to_string() == key.as_str())
+        });
+        times.extend(before.keys().map(|key| (key.clone(), Default::default())));
+        self.checked.append(&mut before);
         let Some((wireguard, own)) = definitions.wireguard().zip(self.tunnel) else {
             return;
         };
         let members: BTreeMap<_, _> = members.iter().map(|it| (it.id.tag(), it)).collect();
+        let ended = lives.iter().filter(|(_, life)| life.has_ended());
+        let ended: BTreeSet<NodeTag> = ended.map(|(id, _)| id.tag()).collect();
         let candidates = self.checked.iter().filter_map(|(key, (_, attestation))| {
             let attestation = attestation.as_ref()?;
             let member = members.get(&attestation.tag());
             let state = member.map(|it| it.state);
-            let is_out = state == Some(MemberState::Left) || revoked.0.contains_key(key.as_str());
+            let is_out = ended.contains(&attestation.tag()) || revoked.0.contains_key(key.as_str());
             (!is_out).then(|| Candidate {
                 attestation,
                 is_up: matches!(state, Some(MemberState::Alive | MemberState::Suspect)),

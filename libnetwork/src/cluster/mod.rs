@@ -11,7 +11,11 @@ mod hosts;
 #[doc(hidden)]
 pub mod keys;
 pub mod leases;
+#[doc(hidden)]
+pub mod life;
 mod networks;
+#[doc(hidden)]
+pub mod rotation;
 mod service_records;
 mod services;
 mod underlay;
@@ -19,6 +23,7 @@ mod upkeep;
 mod vips;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -92,6 +97,9 @@ pub struct Definitions {
     #[doc(hidden)]
     pub faults: Registry,
     knowledge: Arc<Mutex<Knowledge>>,
+    /// Time down after which the others remove this host.
+    expiry: Option<Duration>,
+    is_leaving: Arc<AtomicBool>,
 }
 
 /// A definition that was created, or that existed.
@@ -244,6 +252,8 @@ impl Definitions {
             wireguard: Arc::default(),
             faults: Registry::default(),
             knowledge: Arc::new(Mutex::new(Knowledge::resume(node))),
+            expiry: Some(node.protocol().node_reap_interval),
+            is_leaving: Arc::default(),
         })
     }
 

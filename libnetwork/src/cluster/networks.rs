@@ -278,6 +278,8 @@ impl Definitions {
         let unknown = hosts.iter().filter(|host| !known.contains(&host.id));
         let holders = unknown.filter(|host| leases.iter().any(|lease| lease.host == host.id));
         users.extend(holders.map(|host| host.id.clone()));
+        let lives = super::life::lives(&self.node).await?;
+        users.retain(|host| !lives.has_ended(host));
         Ok(users)
     }
 

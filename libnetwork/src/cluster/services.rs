@@ -71,7 +71,13 @@ impl VipRequest {
             Self::Any => {
                 let offset = allocation.next_vip(name, attempt, reach);
                 let vip = offset.and_then(|it| allocation.layout.subnets.addresses(it).next());
-                Ok(Some(vip.ok_or(CreateError::Exhausted("VIP"))?.addr()))
+                let what = match reach.are_all_up {
+                    true => "VIP",
+                    false => {
+                        "VIP outside the addresses of hosts that are down, which `networkdb node prune` removes,"
+                    }
+                };
+                Ok(Some(vip.ok_or(CreateError::Exhausted(what))?.addr()))
             }
             Self::Fixed(vip) => match allocation.unused_offset(vip) {
                 Ok(_) => Ok(Some(vip)),

@@ -1,6 +1,7 @@
 //! Keeps the definitions that a host uses.
 //!
 //! * It is attached to [`CLUSTER`](super::CLUSTER), and publishes its own record there.
+//! * It stores which hosts are members, and deletes what the others have held (`life`).
 //! * It writes the definition of a network again while it is attached to it. Another host may have removed the definition
 //!   because it did not know of this one. Each network therefore has a copy of its definition in a table of its own.
 //! * It encrypts the plain networks that hosts have created without knowing that the cluster encrypts.
@@ -16,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
 
 use super::vips::CheckedVips;
-use super::{COPY_TABLE, ChangeError, Definitions, table_name};
+use super::{COPY_TABLE, ChangeError, Definitions, life, table_name};
 use crate::definitions::{NetworkDefinition, Networks};
 
 /// Interval between two checks.
@@ -37,7 +38,7 @@ impl Definitions {
         let (mut checked, mut stale) = (CheckedVips::default(), Vec::new());
         let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
         let (mut local, mut kept) = (self.local.subscribe(), None);
-        let mut plain = BTreeSet::new();
+        let (mut plain, mut lives) = (BTreeSet::new(), life::Upkeep::default());
         for check in 1_u64.. {
             tokio::select! {
                 biased;
@@ -67,6 +68,9 @@ impl Definitions {
             }
             if let Err(error) = self.publish_host(status).await {
                 debug!(%error, "could not publish the record of this host; trying again");
+            }
+            if let Err(error) = self.keep_lives(&mut lives, uptime).await {
+                debug!(%error, "could not store the state of a host; trying again");
             }
             if check.is_multiple_of(STALE_CHECKS) {
                 match self.delete_stale_hosts(&stale).await {

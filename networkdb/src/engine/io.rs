@@ -298,6 +298,9 @@ pub struct Persistent {
     /// Addresses of other members, which the node joins at its next start.
     #[serde(default)]
     pub members: Vec<SocketAddr>,
+    /// The address of the node, and since when it has had it, in microseconds of the wall clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settled: Option<(SocketAddr, u64)>,
 }
 
 impl Persistent {

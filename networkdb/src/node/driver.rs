@@ -495,7 +495,7 @@ impl Driver {
                 Output::Notify(change) => self.notify_watchers(&WatchEvent::Change(change)),
                 Output::Lost(entry) => self.notify_watchers(&WatchEvent::Lost(entry)),
                 Output::DuplicateId { addr } => {
-                    tracing::error!(%addr, "duplicate node id: an older process uses the id or the key of this node, stopping");
+                    tracing::error!(%addr, "duplicate node id: another process uses the id or the key of this node, stopping");
                     self.duplicate = Some(addr);
                 }
                 Output::Joined { join, result } => self.state.joins.reply(join, result),

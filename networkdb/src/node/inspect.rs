@@ -50,6 +50,12 @@ pub struct Timings {
 }
 
 impl NetworkDb {
+    /// Tries once to join the node at an address. Unlike [`NetworkDb::join`], it keeps the seeds.
+    pub async fn call(&self, addr: std::net::SocketAddr) {
+        // The members show the result.
+        drop(self.request(|to| Command::Join(addr, to)).await);
+    }
+
     /// Returns the members through which this node joins its cluster, each as `HOST[:PORT]`.
     #[must_use]
     pub fn seeds(&self) -> Vec<String> {

@@ -27,6 +27,7 @@ mod callers;
 mod channel;
 mod check;
 mod consent;
+mod copy;
 mod disk;
 mod driver;
 mod history;
@@ -61,6 +62,7 @@ pub use address::{AdvertiseError, GOSSIP_PORT, resolve};
 pub use channel::{Channel, ChannelError, ChannelRequest};
 pub use check::{CheckError, CheckOutcome, PeerCheck};
 pub(crate) use consent::SeenRequests;
+pub use copy::renew_identity;
 pub use history::{HISTORY_BYTES, HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
 pub use refusals::RefusedNode;
@@ -129,7 +131,7 @@ pub struct Closed;
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// An older process uses the same node id or key.
+    /// Another process uses the same node id or key, and has had its address for longer.
     #[error("duplicate node id: the process at {addr} uses the id of this node")]
     DuplicateNodeId {
         /// Address of the other process.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use crate::keyring::KeyId;
 use crate::stats::Stats;
 use crate::sync::Mutex;
 use crate::wire::frame::SealError;
@@ -61,6 +62,10 @@ pub struct RefusedNode {
     pub reason: String,
     /// Time since its last message.
     pub silent_for: Duration,
+    /// True if the two nodes have no gossip key in common.
+    pub is_key: bool,
+    /// The key that it has used last, if that is known. A node that refuses this one does not name its own.
+    pub key: Option<KeyId>,
 }
 
 /// Log line about an address and a reason.
@@ -70,6 +75,7 @@ struct Line {
     logged: Instant,
     /// Time of the last refusal.
     last: Instant,
+    key: Option<KeyId>,
 }
 
 #[derive(Debug, Default)]
@@ -96,6 +102,7 @@ impl Refused {
                 error,
                 logged,
                 last,
+                key: None,
             };
             self.lines.insert((from, reason), line);
         }
@@ -135,6 +142,15 @@ impl Refusals {
         }
     }
 
+    /// Remembers the key of a message that was just reported.
+    pub(super) fn note_key(&self, from: SocketAddr, error: SealError, key: Option<KeyId>) {
+        if error == SealError::Key
+            && let Some(line) = self.refused.lock().lines.get_mut(&(from.ip(), "key"))
+        {
+            line.key = key;
+        }
+    }
+
     /// Counts that a limit was reached, and logs it at most once a minute.
     pub(super) fn limit_reached(&self, limit: Limit, now: Instant) {
         let mut limits = self.limits.lock();
@@ -163,6 +179,8 @@ impl Refusals {
             addr: *addr,
             reason: line.error.to_string(),
             silent_for: now.saturating_duration_since(line.last),
+            is_key: line.error == SealError::Key,
+            key: line.key,
         });
         nodes.collect()
     }

@@ -9,6 +9,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::address;
 use super::admission::Admission;
+use super::copy::is_copy_of;
 use super::disk::{Disk, DiskSync, Files};
 use super::driver::{self, Command, Driver, State as DriverState, Stop};
 use super::history::History;
@@ -95,6 +96,7 @@ fn choose_identity(
     host: &Host,
 ) -> Result<Identity, StartError> {
     let name = match (&config.node_id, state.as_ref().map(|state| &state.node_id)) {
+        (Some(configured), Some(stored)) if is_copy_of(stored, configured) => stored.clone(),
         (Some(configured), Some(stored)) if configured != stored => {
             return Err(StartError::OtherNode {
                 stored: stored.clone(),
@@ -148,7 +150,7 @@ fn new_engine(
     engine
 }
 
-fn random_name(host: &Host) -> NodeName {
+pub(super) fn random_name(host: &Host) -> NodeName {
     use std::fmt::Write as _;
     let mut id = String::new();
     for byte in host.random_bytes::<6>() {

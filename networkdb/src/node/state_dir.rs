@@ -297,6 +297,15 @@ impl StateDir {
         }
     }
 
+    /// Removes the node's key.
+    pub(super) fn remove_key(&self) -> Result<(), StateDirError> {
+        let path = self.path(KEY_FILE);
+        match fs::remove_file(&path).and_then(|()| sync_dir(&path)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(at(&path)(error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
     /// Stores the node's key.
     pub(crate) fn store_key(&self, key: &NodeKey) -> Result<(), StateDirError> {
         self.replace(KEY_FILE, &key.secret())

@@ -181,10 +181,13 @@ async fn run_incoming(
         peer: peer.ip(),
         context: &context,
     };
-    let mut seals = match timeout(PROOF_TIMEOUT, accept_hello(&mut socket, &context)).await {
+    let mut key = None;
+    let accepted = accept_hello(&mut socket, &context, &mut key);
+    let mut seals = match timeout(PROOF_TIMEOUT, accepted).await {
         Ok(Ok(seals)) => seals,
         Ok(Err(ConnectionError::Seal(error))) => {
             context.refusals.report(peer, error, now());
+            context.refusals.note_key(peer, error, key);
             return;
         }
         Ok(Err(
@@ -218,10 +221,12 @@ async fn run_incoming(
 async fn accept_hello(
     socket: &mut impl Stream,
     context: &Context,
+    key: &mut Option<KeyId>,
 ) -> Result<Seals, ConnectionError> {
     socket.set_nodelay()?;
     let nonce = context.host.random_bytes();
     let answered = read_hello(socket).await.and_then(|opening| {
+        *key = Some(opening.key_id());
         let keyring = context.keyring.borrow();
         let answered = Hello::answer(
             &opening,

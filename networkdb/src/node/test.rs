@@ -60,9 +60,10 @@ use super::shared::SharedEngine;
 use super::state_dir::State;
 use super::{GOSSIP_PORT, NetworkDb, NodeConfig, StartError};
 use crate::db::Db;
-use crate::engine::{Engine, TableRecord};
-use crate::id::NodeName;
+use crate::engine::{Engine, Persistent, TableRecord};
+use crate::id::{Epoch, NodeName, TableOptions};
 use crate::identity::NodeKey;
+use crate::keyring::Keyring;
 use crate::sync::Mutex;
 
 /// Longest time that [`eventually`] waits.
@@ -105,6 +106,41 @@ pub struct Disk {
     key: NodeKey,
     state: State,
     saved: Saved,
+}
+
+impl Disk {
+    /// Returns the disk after the loss of the node's key. With a name, the node has that one from now on.
+    #[must_use]
+    pub fn with_new_key(mut self, secret: [u8; 32], name: Option<NodeName>) -> Self {
+        let is_shared = |it: TableOptions| it.is_stored && it.is_cluster_owned;
+        let records = &mut self.saved.records;
+        records.retain(|it| is_shared(it.table.options()));
+        if let Some(last) = &mut self.state.last_run {
+            last.epoch = Epoch(0);
+            let is_kept = |network: &_| records.iter().any(|it| it.network == *network);
+            last.attachments.retain(|(network, _)| is_kept(network));
+        }
+        self.key = NodeKey::from_secret(secret);
+        self.state.node_id = name.unwrap_or(self.state.node_id);
+        self.config.node_id = Some(self.state.node_id.clone());
+        self
+    }
+
+    /// Returns the disk after the loss of its database.
+    #[must_use]
+    pub fn without_database(mut self) -> Self {
+        let last = self.state.last_run.take();
+        self.state.last_run = last.map(|it| Persistent::beginning_at(it.epoch));
+        self.saved = Saved::default();
+        self
+    }
+
+    /// Returns the disk with other gossip keys and seeds.
+    #[must_use]
+    pub fn with_settings(mut self, keyring: Keyring, join: Vec<String>) -> Self {
+        (self.config.keyring, self.config.join) = (Some(keyring), join);
+        self
+    }
 }
 
 /// Records on the disk of a node, and the time at which it crashed or the disk was copied.
@@ -212,10 +248,13 @@ impl Cluster {
         })
     }
 
-    /// Starts a node with a copy of its disk. Crashes the node first if it is running.
+    /// Starts a node with a copy of its disk, or of another one. Crashes the node first if it is running.
     #[doc(hidden)]
     pub async fn restore(&self, name: &str, disk: Disk) -> Db {
-        self.crash(name).await;
+        self.place(name);
+        if self.machines.lock()[name].run.is_some() {
+            self.crash(name).await;
+        }
         let last_run = (disk.state, disk.saved.aged());
         let started = self.run(name, disk.config, disk.key, Some(last_run)).await;
         started.map_or_else(

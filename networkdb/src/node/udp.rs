@@ -125,6 +125,8 @@ impl SealedSocket {
             Ok(opened) => opened,
             Err(error) => {
                 self.refusals.report(from, error, at);
+                self.refusals
+                    .note_key(from, error, DatagramSeal::key_of(datagram));
                 return !events.is_closed();
             }
         };

@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use diagnostic::flags::ServerArgs;
+use networkdb::NodeName;
 
 use super::OutputFormat;
 
@@ -19,6 +20,35 @@ pub(crate) enum NodeAction {
     /// its version cannot answer. An asterisk marks this host.
     #[command(alias = "list")]
     Ls(ListArgs),
+    /// Remove hosts that are down and will not return, and free their addresses
+    ///
+    /// It works on any member. A host that returns after all is a member again. Exit codes: 0 removed, 1 some were not, 2 wrong
+    /// usage, 3 agent not reachable.
+    #[command(alias = "remove")]
+    Rm(RemoveArgs),
+    /// Remove all hosts that are down, except those whose containers still answer
+    Prune(PruneArgs),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RemoveArgs {
+    /// Names, ids or addresses of the hosts
+    #[arg(value_name = "HOST", required = true, value_delimiter = ',')]
+    pub(crate) hosts: Vec<NodeName>,
+    /// Remove a host although its containers still answer
+    #[arg(short, long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct PruneArgs {
+    /// Has no effect, because the command asks no question. Docker's prune commands have it
+    #[arg(short, long, hide = true)]
+    force: bool,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]

@@ -32,6 +32,9 @@ pub(crate) struct UpArgs {
     /// UDP port of WireGuard, which carries the encrypted networks. Hosts that join later inherit it [default: 4788 if it is free]
     #[arg(long, value_name = "PORT")]
     pub(crate) wireguard_port: Option<NonZeroU16>,
+    /// Let the other hosts remove this one after ten minutes down, as for autoscaling. It joins again if it was only cut off
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pub(crate) ephemeral: Option<bool>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
@@ -93,6 +96,7 @@ impl UpArgs {
             self.data_path_port
                 .map(|it| format!("--data-path-port={it}")),
             self.encrypted.map(|it| format!("--encrypted={it}")),
+            self.ephemeral.map(|it| format!("--ephemeral={it}")),
             self.wireguard_port
                 .map(|it| format!("--wireguard-port={it}")),
             self.foreground.then(|| "--foreground".to_owned()),

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use diagnostic::{Client, ServerAddr, default_socket};
+use libnetwork::cluster::rotation::{Ring, TokenFit};
 use networkdb::internal::input::SmallFile;
 use serde_json::{Map, Value, json};
 
@@ -14,7 +15,7 @@ use super::service;
 use super::token::JoinToken;
 use crate::address::Stored;
 use crate::datapath::WIREGUARD_PORT;
-use crate::keys::{self, Ring, fresh_key};
+use crate::keys::{self, fresh_key};
 use crate::private_file::{sync_parent, write_private};
 use crate::process::print_error;
 use crate::settings;
@@ -94,29 +95,33 @@ impl Home {
 
     /// Returns true if a token is from this host's cluster, which has rotated its key without this host.
     pub(super) fn is_left_out(&self, token: &JoinToken) -> bool {
-        let is_former = |own: Ring| {
-            own.has_any(&token.former) && !own.lines().iter().any(|it| token.keys.contains(it))
-        };
-        self.read_keys().is_ok_and(is_former)
+        self.fit(token).is_ok_and(|fit| fit == TokenFit::Newer)
+    }
+
+    fn fit(&self, token: &JoinToken) -> Result<TokenFit> {
+        Ok(self
+            .read_keys()?
+            .fit(&Ring::of_token(&token.keys, &token.former)?))
     }
 
     /// Refuses the token of another cluster than that of this host's key.
     pub(super) fn check_token(&self, token: &JoinToken) -> Result<()> {
         let path = self.keys();
-        if !path.exists() || self.is_left_out(token) {
+        if !path.exists() {
             return Ok(());
         }
-        let own = self.read_keys()?;
-        if own.lines().iter().any(|it| token.keys.contains(it)) {
-            return Ok(());
+        match self.fit(token)? {
+            TokenFit::Current | TokenFit::Newer => return Ok(()),
+            TokenFit::Ended => anyhow::bail!(
+                "this token has ended, because the key of the cluster was rotated; `networkdb token` prints the current one"
+            ),
+            TokenFit::Foreign => {}
         }
-        ensure!(
-            !Ring::parse(&token.keys.join("\n"))?.has_any(&own.former),
-            "this token has ended, because the key of the cluster was rotated; `networkdb token` prints the current one"
-        );
         ensure!(
             !self.config().exists(),
-            "this host is a member of another cluster: run `networkdb leave` first"
+            "this host is a member of another cluster: run `networkdb leave` first. If it has only missed more than 16 rotations of \
+             the key, run `networkdb down`, delete {}, and use the token again",
+            path.display()
         );
         anyhow::bail!(
             "this host has the key of another cluster: run `networkdb up` and `networkdb leave` first, or move {} away",
@@ -146,8 +151,7 @@ impl Home {
                 vec![fresh_key()?.to_base64()]
             }
         };
-        let mut ring = Ring::parse(&keys.join("\n"))?;
-        ring.former = token.map(|it| it.former.clone()).unwrap_or_default();
+        let ring = Ring::of_token(&keys, token.map_or(&[], |it| &it.former))?;
         write_private(&path, &ring.to_string())
     }
 

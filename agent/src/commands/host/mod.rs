@@ -12,15 +12,17 @@ mod up;
 
 use std::process::ExitCode;
 
+use agent::api::CodedStatus;
 use anyhow::{Context as _, Result, ensure};
-use diagnostic::ClientError;
 use diagnostic::api::{Member, Members, Node, StateName};
+use diagnostic::{Call, ClientError};
 use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
 use self::home::Home;
 use self::token::JoinToken;
 pub(crate) use self::up::up;
+use crate::findings::codes::{ALL, Name};
 use crate::process::print_line;
 
 /// Members in a token. One that is up suffices.
@@ -46,6 +48,7 @@ pub(crate) async fn token() -> Result<ExitCode> {
         home.config().exists(),
         "this host is in no cluster that `networkdb up` has started"
     );
+    check_key(&home).await?;
     print_token(&home).await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -94,6 +97,19 @@ async fn current_token(home: &Home) -> Result<JoinToken> {
         members: members.take(MEMBERS_MAX).collect(),
         settings: home::shared(&home.read_config()?.unwrap_or_default()),
     })
+}
+
+/// Refuses to go on with a gossip key that the cluster has replaced. A token with it would not work.
+async fn check_key(home: &Home) -> Result<()> {
+    let status: Call<CodedStatus> = Call::get(&["status"]);
+    let status = home.client().call(&status).await;
+    let findings = status.context("the agent does not answer")?.findings;
+    let code = ALL[Name::own_key_outdated as usize].name();
+    ensure!(
+        findings.iter().all(|it| it.code.as_ref() != Some(&code)),
+        "the gossip key of this host is outdated, so it is cut off and has no token; `networkdb status` names a host that has one"
+    );
+    Ok(())
 }
 
 /// Prints the command for the next host. It has no `sudo`, which would log the token.

@@ -76,6 +76,7 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
         });
         return Ok(ExitCode::FAILURE);
     }
+    super::check_key(&home).await?;
     if home::is_observer() {
         return Ok(ExitCode::SUCCESS);
     }
@@ -175,6 +176,9 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     }
     if let Some(port) = args.wireguard_port {
         config.insert("wireguard-port".to_owned(), json!(port));
+    }
+    if let Some(is_ephemeral) = args.ephemeral {
+        config.insert("ephemeral".to_owned(), json!(is_ephemeral));
     }
     if let Some(changes) = args.diagnostic_changes {
         config.insert("diagnostic-changes".to_owned(), json!(changes));

@@ -51,7 +51,9 @@ impl Addresses {
         for ((network, subnet), current) in needs {
             let lease = match self.lease_source(network, subnet, *current).await {
                 Ok(lease) => lease,
-                Err(AssignError::Exhausted | AssignError::Upgrade(_)) => SourceLease::Exhausted,
+                Err(
+                    AssignError::Exhausted | AssignError::Held { .. } | AssignError::Upgrade(_),
+                ) => SourceLease::Exhausted,
                 Err(error) => {
                     debug!(%network, %subnet, %error, "no address for the balancer; trying again");
                     continue;

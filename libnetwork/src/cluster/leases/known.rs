@@ -154,6 +154,30 @@ pub fn unprotected(db: &NetworkDb, network: &NetworkDefinition) -> Vec<IpAddr> {
     offsets.into_iter().filter_map(first).collect()
 }
 
+/// The addresses that hosts which are down hold in a network.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct Held {
+    /// Their offsets in the subnet.
+    pub offsets: BTreeSet<u32>,
+    /// The hosts.
+    pub hosts: BTreeSet<NodeId>,
+}
+
+/// Returns the leases of hosts that are not up.
+#[doc(hidden)]
+#[must_use]
+pub fn held_by_down_hosts(db: &NetworkDb, network: &NetworkId) -> Held {
+    let (failed, mut held) = (failed_owners(db.store()), Held::default());
+    for lease in leases_in(db.store(), network) {
+        if failed.contains(&lease.host) {
+            held.offsets.extend(lease.block.offsets());
+            held.hosts.insert(lease.host);
+        }
+    }
+    held
+}
+
 /// Returns the failed hosts that have leases.
 pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
     let mut owners = BTreeSet::new();

@@ -30,8 +30,8 @@ use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
 use networkdb::{
-    Closed, Key, NetworkError, NetworkId, NodeName, Raw, Table, TableName, TableOptions, Watch,
-    WriteError,
+    Closed, Key, NetworkError, NetworkId, NodeId, NodeName, Raw, Table, TableName, TableOptions,
+    Watch, WriteError,
 };
 use overlay_sync::service::source::is_balancer;
 use tokio::sync::{Mutex, mpsc};
@@ -39,7 +39,7 @@ use tokio::sync::{Mutex, mpsc};
 use self::disk::Disk;
 pub use self::disk::{Assigned, Disconnected};
 use self::known::consent_rule;
-pub use self::known::unprotected;
+pub use self::known::{Held, held_by_down_hosts, unprotected};
 pub(super) use self::known::{
     Known, container_addresses, failed_owners, leases_in, reach, unasked_owner, vip_conflict,
 };
@@ -174,20 +174,28 @@ pub fn disconnected(db: &NetworkDb) -> Vec<Disconnected> {
 ///
 /// Otherwise they end a day after the failure. Does nothing if this node is not attached to [`CLUSTER`](super::CLUSTER).
 pub async fn end_leases(db: &NetworkDb, host: &NodeName) -> Result<usize, WriteError> {
-    delete_hidden(db, &hosts::table(), host).await?;
-    delete_hidden(db, &table(), host).await
+    end_leases_of(db, |owner| owner.name() == host).await
 }
 
-/// Deletes the entries that failed hosts with a name have in a table. Returns their number.
+/// Ends the leases of some failed hosts, and their records. Returns the number of leases.
+pub(super) async fn end_leases_of(
+    db: &NetworkDb,
+    is_selected: impl Fn(&NodeId) -> bool,
+) -> Result<usize, WriteError> {
+    delete_hidden(db, &hosts::table(), &is_selected).await?;
+    delete_hidden(db, &table(), &is_selected).await
+}
+
+/// Deletes the entries that some failed hosts have in a table. Returns their number.
 async fn delete_hidden(
     db: &NetworkDb,
     table: &TableName,
-    host: &NodeName,
+    is_selected: impl Fn(&NodeId) -> bool,
 ) -> Result<usize, WriteError> {
     let mut hidden = Vec::new();
     each_record(db.store(), table, "", |record, _| {
         let owner = &record.owner().node;
-        if record.hidden_value().is_some() && owner.name() == host && owner != db.id() {
+        if record.hidden_value().is_some() && is_selected(owner) && owner != db.id() {
             hidden.push(record.key().to_owned());
         }
     });

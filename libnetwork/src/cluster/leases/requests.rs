@@ -12,10 +12,11 @@ use networkdb::{Closed, Key, NameError, NodeId, WriteError};
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::known::{Known, leases_in, reach};
-use super::{Host, Place, end_leases, hosts};
+use super::known::{Known, held_by_down_hosts, leases_in, reach};
+use super::{Host, Place, end_leases_of, hosts};
 use crate::addresses::Block;
 use crate::allocation::{Allocation, Reach};
+use crate::cluster::life;
 use crate::hosts::{Capability, UpgradeNeeded};
 use crate::leases::{Lease, check_grant};
 use crate::pool::{FixedAddress, FixedAddressError, Grant};
@@ -42,6 +43,17 @@ pub enum AssignError {
     /// No address of the network is free.
     #[error("no address of the network is free")]
     Exhausted,
+    /// No address of the network is free, and hosts that are down hold some.
+    #[error(
+        "no address of the network is free: {hosts} hosts that are down hold {addresses}. If they will not return, run: networkdb node prune"
+    )]
+    #[non_exhaustive]
+    Held {
+        /// Number of these hosts.
+        hosts: usize,
+        /// Number of their addresses.
+        addresses: usize,
+    },
     /// Old hosts would not respect the requested address, or any that is left.
     #[error(transparent)]
     Upgrade(#[from] UpgradeNeeded),
@@ -234,24 +246,21 @@ impl Host {
         }
     }
 
-    /// Ends the leases that this host had before it lost its state, if one of them has an address.
+    /// Ends the leases of a removed or replaced host now, if one of them has an address. It can be this host before it lost its state.
     async fn end_leases_of_predecessors(
         &self,
         place: Place<'_>,
         ip: IpAddr,
     ) -> Result<(), AssignError> {
-        let (members, offset) = (self.db.members().await?, place.subnets.offset_of(ip));
+        let (lives, offset) = (life::lives(&self.db).await?, place.subnets.offset_of(ip));
         let has_address =
             |it: &Lease| offset.is_some_and(|offset| it.block.offsets().contains(&offset));
         for lease in leases_in(self.db.store(), place.network)
             .into_iter()
             .filter(has_address)
         {
-            let member = members.iter().find(|member| member.id == lease.host);
-            if lease.host.name() == self.db.id().name()
-                || member.is_some_and(|member| hosts::is_predecessor(&self.db, member))
-            {
-                end_leases(&self.db, lease.host.name()).await?;
+            if lives.has_ended(&lease.host) {
+                end_leases_of(&self.db, |owner| *owner == lease.host).await?;
             }
         }
         Ok(())
@@ -314,7 +323,11 @@ impl Host {
                 next(&reach).is_some()
             };
             if !is_gated {
-                return Err(AssignError::Exhausted);
+                let held = held_by_down_hosts(&self.db, place.network);
+                return Err(match (held.hosts.len(), held.offsets.len()) {
+                    (0, _) => AssignError::Exhausted,
+                    (hosts, addresses) => AssignError::Held { hosts, addresses },
+                });
             }
             hosts::require(&self.db, Capability::Addresses).await??;
         }

@@ -92,6 +92,7 @@ impl ClusterState {
             awaits_failed: self.awaits_until.is_some()
                 || self.nodes.with(&[Status::Failed]).next().is_some(),
             members: self.members_to_remember(io),
+            settled: Some((self.own.addr, self.settled)),
         }
     }
 

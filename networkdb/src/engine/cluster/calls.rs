@@ -244,9 +244,9 @@ impl ClusterState {
         io.send_gossip_to(NodeTag(0), from, &answer.encode());
     }
 
-    /// Signs the nonce of a call and the start time of this process.
+    /// Signs the nonce of a call and the time since which this node has had its address.
     fn prove(&self, nonce: u64) -> Proof {
-        let started = self.started;
+        let started = self.settled;
         let parts: [&[u8]; 2] = [&nonce.to_le_bytes(), &started.to_le_bytes()];
         let cluster = &self.config.cluster;
         Proof {

@@ -82,8 +82,8 @@ pub(crate) struct ClusterState {
     own: SignedNode,
     /// Time of that statement, `None` for the one made at the start.
     signed_at: Option<Instant>,
-    /// Wall-clock time of the start in microseconds. Of two processes with one key the later one stops.
-    started: u64,
+    /// Wall-clock time since which the node has had its address, in microseconds. Of two processes with one key the later one stops.
+    settled: u64,
     /// Nodes that had failed before this process started may return until then, in milliseconds of the engine.
     awaits_until: Option<u64>,
     /// This process has a new key and has not joined a cluster.
@@ -137,7 +137,7 @@ impl ClusterState {
         let mut state = Self {
             key: identity.key.clone(),
             signed_at: None,
-            started: u64::try_from(unix.as_micros()).unwrap_or(u64::MAX),
+            settled: refute::settled(identity, unix),
             awaits_until: awaits.then(|| retention.expires_at(None, config.reap_interval, now)),
             is_new,
             absent: None,

@@ -5,7 +5,8 @@
 //! * A statement of this node above its own, at the same address: it signs a higher one. It does the same if another node has
 //!   removed it.
 //! * A statement of this node's key at another address: that is an earlier address of this node, or another process with a
-//!   copy of its state directory. The address is called. Of two processes the one that started later stops.
+//!   copy of its state directory. The address is called. Of two processes the one that has come to its address later
+//!   stops. That is the copy, whichever has started first.
 //! * A live node with the same name and another key: a process with a new key stops, because its operator has probably given
 //!   one name to two hosts. It looks for such a node in its first exchange only, so a partition stops no process.
 //!
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 use super::calls::Reason;
 use super::{ClusterState, Node};
 use crate::config::Rule;
+use crate::engine::Identity;
 use crate::engine::context::{Class, ClusterRecord, Event, Io};
 use crate::engine::io::Output;
 use crate::engine::membership::Member;
@@ -28,6 +30,20 @@ use crate::wire::{self, Answer};
 
 /// Shortest interval between two statements of this node. Every member checks each of them.
 const SIGN_PERIOD: Duration = Duration::from_secs(1);
+
+/// Returns since when a node that starts has had its address, in microseconds. A move is later than the last run, whatever the clock says.
+pub(super) fn settled(identity: &Identity, unix: Duration) -> u64 {
+    let now = u64::try_from(unix.as_micros()).unwrap_or(u64::MAX);
+    let last = identity.last_run.as_ref();
+    match last.map(|last| (last.settled, last.epoch)) {
+        Some((Some((addr, since)), _)) if addr == identity.advertise => since,
+        Some((settled, epoch)) => {
+            let since = settled.map_or(0, |(_, since)| since);
+            now.max(since.max(epoch.0.saturating_mul(1_000)).saturating_add(1))
+        }
+        None => now,
+    }
+}
 
 impl ClusterState {
     /// Answers a record of an attachment of this node that another node sent.
@@ -113,11 +129,16 @@ impl ClusterState {
             return;
         }
         let order = |started: u64, addr: SocketAddr| (started, addr);
-        if order(proof.started, signed.addr) < order(self.started, self.own.addr) {
+        if order(proof.started, signed.addr) < order(self.settled, self.own.addr) {
             let addr = signed.addr;
             io.push(Output::DuplicateId { addr });
         } else {
             self.sign_above(signed, now, io);
+            if signed.node.tag() == io.me.tag() {
+                // If the other process is the member, no other node tells it of this one.
+                let own = wire::Message::Node(NodeRecord::new(self.own.clone()));
+                io.send_gossip_to(io.me.tag(), signed.addr, &own.encode());
+            }
         }
     }
 

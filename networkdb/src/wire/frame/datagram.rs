@@ -213,6 +213,12 @@ impl std::fmt::Debug for DatagramSeal {
 }
 
 impl DatagramSeal {
+    /// Returns the key that a sealed datagram names.
+    #[cfg(feature = "node")]
+    pub(crate) fn key_of(datagram: &[u8]) -> Option<KeyId> {
+        Some(Header::parse(datagram).ok()?.0.key)
+    }
+
     /// Creates the seal of a node that starts now. `random` must differ for each start.
     #[must_use]
     pub fn new(cluster: &str, node: NodeTag, keyring: Option<Keyring>, random: [u8; 8]) -> Self {

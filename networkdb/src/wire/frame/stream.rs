@@ -80,7 +80,7 @@ impl Hello {
         check_version(first)
     }
 
-    fn key_id(&self) -> KeyId {
+    pub(crate) fn key_id(&self) -> KeyId {
         KeyId(self.0[4..8].try_into().expect("4 bytes"))
     }
 

@@ -1,30 +1,22 @@
-//! The gossip keys of this agent: its key file, and its part in a rotation.
+//! The gossip keys of this host: its key file, and its part in a rotation.
 //!
-//! Each step is on the disk before it takes effect. `ring` has the rules, and `rotation` runs the steps on all hosts.
+//! Each step is on the disk before it takes effect.
 
-mod ring;
-
-use std::path::{Path, PathBuf};
+use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use libnetwork::cluster::Definitions;
-use networkdb::internal::NetworkDb;
-use networkdb::internal::NodeTag;
+use async_trait::async_trait;
 use networkdb::internal::keyring::KeyId;
+use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{GossipKey, Keyring};
-use rand::SeedableRng as _;
-use rand::rngs::{StdRng, SysRng};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::info;
 
-pub(crate) use self::ring::{Rank, Ring};
-use crate::private_file::{read_secret, write_private};
+use super::ring::{Rank, Ring};
+use crate::cluster::Definitions;
 
 /// Pause between two looks for the proofs of the other hosts, and their number.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -33,106 +25,116 @@ const LOOKS: u32 = 400;
 /// A step of a rotation. The answer has the ranks of the host's keys.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Step {
+pub enum Step {
+    /// Changes nothing.
     Read,
     /// The key is sealed to the node.
     Add {
+        /// Position of the key in the order.
         generation: u64,
+        /// The key.
         sealed: Vec<u8>,
     },
+    /// Removes a key that was not added everywhere.
     Withdraw(Rank),
     /// Waits for the proofs of the nodes with these tags. Without them, the last step would end their tunnels.
     Promote {
+        /// The new primary key.
         key: Rank,
+        /// The tags.
         recipients: Vec<u64>,
     },
+    /// Removes the keys before this one.
     Finish(Rank),
+}
+
+/// The place at which a host keeps its gossip keys.
+#[async_trait]
+pub trait KeyFile: fmt::Debug + Send + Sync {
+    /// Reads the keys.
+    fn read(&self) -> Result<Ring, String>;
+
+    /// Replaces them. They are on the disk when this returns.
+    async fn write(&self, ring: &Ring) -> Result<(), String>;
 }
 
 /// The gossip keys. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Keys {
-    db: NetworkDb,
-    definitions: Definitions,
+pub struct Keys {
+    pub(super) db: NetworkDb,
+    pub(super) definitions: Definitions,
     /// `None` without keys. Locked during a change.
-    file: Arc<Mutex<Option<PathBuf>>>,
-    is_unfinished: Arc<AtomicBool>,
+    file: Arc<Mutex<Option<Arc<dyn KeyFile>>>>,
+    /// The keys that the node uses.
+    pub(super) active: Arc<parking_lot::Mutex<Option<Ring>>>,
 }
 
 impl Keys {
     /// Takes the file from which the node has its keys.
-    pub(crate) fn new(db: &NetworkDb, definitions: &Definitions, file: Option<PathBuf>) -> Self {
-        let ring = file.as_deref().and_then(|path| read(path).ok());
+    #[must_use]
+    pub fn new(definitions: &Definitions, file: Option<Arc<dyn KeyFile>>) -> Self {
+        let ring = file.as_ref().and_then(|file| file.read().ok());
         Self {
-            db: db.clone(),
+            db: definitions.node.clone(),
             definitions: definitions.clone(),
             file: Arc::new(Mutex::new(file)),
-            is_unfinished: Arc::new(ring.is_some_and(|it| it.is_unfinished()).into()),
+            active: Arc::new(ring.into()),
         }
     }
 
     /// Returns true between the first and the last step of a rotation.
-    pub(crate) fn is_unfinished(&self) -> bool {
-        self.is_unfinished.load(Ordering::Relaxed)
+    #[must_use]
+    pub fn is_unfinished(&self) -> bool {
+        self.active.lock().as_ref().is_some_and(Ring::is_unfinished)
     }
 
     /// Reads the keys from a file, which is used from now on. Returns false if that would turn the keys on or off.
-    pub(crate) async fn reload(&self, path: Option<PathBuf>) -> Result<bool> {
+    pub async fn reload(&self, new: Option<Arc<dyn KeyFile>>) -> Result<bool, String> {
         let mut file = self.file.lock().await;
-        let Some(path) = path.as_ref().filter(|_| file.is_some()) else {
-            return Ok(path == *file);
+        let Some(new) = new.as_ref().filter(|_| file.is_some()) else {
+            return Ok(new.is_none() && file.is_none());
         };
-        self.activate(&read(path)?).await?;
-        *file = Some(path.clone());
+        self.activate(new.read()?).await?;
+        *file = Some(Arc::clone(new));
         Ok(true)
     }
 
     /// Makes a step of a rotation. `carrier` is the key under which another host has requested it.
-    pub(crate) async fn apply(
-        &self,
-        step: Step,
-        carrier: Option<KeyId>,
-    ) -> Result<Vec<Rank>, String> {
-        self.try_apply(step, carrier)
-            .await
-            .map_err(|error| format!("{error:#}"))
-    }
-
-    async fn try_apply(&self, step: Step, carrier: Option<KeyId>) -> Result<Vec<Rank>> {
+    pub async fn apply(&self, step: Step, carrier: Option<KeyId>) -> Result<Vec<Rank>, String> {
         let file = self.file.lock().await;
-        let path = file.clone().context("it has no key file")?;
-        let before = read(&path)?;
+        let file = file.as_ref().ok_or("it has no key file")?;
+        let before = file.read()?;
         // The step may have waited for the lock while a rotation removed that key.
-        let has_ended = carrier.is_some_and(|key| !before.has_any(&[u32::from_be_bytes(key.0)]));
-        ensure!(!has_ended, "the request came under a key that has ended");
+        if carrier.is_some_and(|key| !before.has_any(&[u32::from_be_bytes(key.0)])) {
+            return Err("the request came under a key that has ended".to_owned());
+        }
         let mut ring = before.clone();
         match step {
             Step::Read => return Ok(ring.ranks()),
             Step::Add { generation, sealed } => {
-                let line = self
-                    .db
-                    .key()
-                    .unseal(&sealed)
-                    .context("it cannot read the new key")?;
-                let keyring = Keyring::parse(&String::from_utf8_lossy(&line))?;
-                ring.add(keyring.primary().clone(), generation)?;
+                let line = self.db.key().unseal(&sealed);
+                let line = line.ok_or("it cannot read the new key")?;
+                let keyring = Keyring::parse(&String::from_utf8_lossy(&line)).map_err(text)?;
+                ring.add(keyring.primary().clone(), generation)
+                    .map_err(text)?;
             }
             Step::Withdraw(key) => ring.withdraw(key),
             Step::Promote { key, recipients } => {
-                self.await_proofs(ring.key(key)?, recipients).await?;
-                ring.promote(key)?;
+                self.await_proofs(ring.key(key).map_err(text)?, recipients)
+                    .await?;
+                ring.promote(key).map_err(text)?;
             }
-            Step::Finish(key) => ring.finish(key)?,
+            Step::Finish(key) => ring.finish(key).map_err(text)?,
         }
         if ring != before {
-            let text = ring.to_string();
-            spawn_blocking(move || write_private(&path, &text)).await??;
+            file.write(&ring).await?;
         }
-        self.activate(&ring).await?;
-        Ok(ring.ranks())
+        let ranks = ring.ranks();
+        self.activate(ring).await?;
+        Ok(ranks)
     }
 
-    async fn await_proofs(&self, key: &GossipKey, mut tags: Vec<u64>) -> Result<()> {
+    async fn await_proofs(&self, key: &GossipKey, mut tags: Vec<u64>) -> Result<(), String> {
         for _ in 0..LOOKS {
             tags.retain(|tag| {
                 self.definitions
@@ -144,35 +146,25 @@ impl Keys {
             }
             sleep(PAUSE).await;
         }
-        bail!(
-            "it has not heard from {} hosts that they have the new key",
-            tags.len()
-        )
+        let count = tags.len();
+        Err(format!(
+            "it has not heard from {count} hosts that they have the new key"
+        ))
     }
 
-    async fn activate(&self, ring: &Ring) -> Result<()> {
-        self.is_unfinished
-            .store(ring.is_unfinished(), Ordering::Relaxed);
+    async fn activate(&self, ring: Ring) -> Result<(), String> {
         let keyring = ring.keyring();
+        *self.active.lock() = Some(ring);
         if self.db.keyring().borrow().as_ref() != Some(&keyring) {
-            self.db.set_keyring(keyring).await?;
+            self.db.set_keyring(keyring).await.map_err(text)?;
             info!("gossip keys changed");
         }
         Ok(())
     }
 }
 
-/// Reads a key file.
-pub(crate) fn read(path: &Path) -> Result<Ring> {
-    let name = format!("key file {}", path.display());
-    Ring::parse(&read_secret(&name, path)?).context(name)
-}
-
-/// Generates a key with the random number generator of the operating system.
-pub(crate) fn fresh_key() -> Result<GossipKey> {
-    let mut rng =
-        StdRng::try_from_rng(&mut SysRng).context("cannot read random numbers from the system")?;
-    Ok(GossipKey::generate_from(&mut rng))
+fn text(error: impl fmt::Display) -> String {
+    error.to_string()
 }
 
 #[cfg(test)]
@@ -183,13 +175,24 @@ mod tests {
 
     use super::*;
 
+    #[async_trait]
+    impl KeyFile for parking_lot::Mutex<Ring> {
+        fn read(&self) -> Result<Ring, String> {
+            Ok(self.lock().clone())
+        }
+
+        async fn write(&self, ring: &Ring) -> Result<(), String> {
+            tokio::task::yield_now().await;
+            self.lock().clone_from(ring);
+            Ok(())
+        }
+    }
+
     #[tokio::test]
     async fn step_that_has_waited_for_the_end_of_its_key_is_refused() {
         let [old, new, chosen] = [(); 3].map(|()| GossipKey::generate());
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("gossip.key");
         let text = format!("# generation 1\n{}\n{}\n", new.to_base64(), old.to_base64());
-        write_private(&path, &text).unwrap();
+        let file = Arc::new(parking_lot::Mutex::new(Ring::parse(&text).unwrap()));
         let config = NodeConfig {
             keyring: Some(Keyring::parse(&text).unwrap()),
             ..NodeConfig::default()
@@ -197,7 +200,7 @@ mod tests {
         let cluster = Cluster::new(1);
         let db = cluster.start_with("host", config).await.unwrap();
         let definitions = Definitions::open(&db).await.unwrap();
-        let keys = Keys::new(&db, &definitions, Some(path.clone()));
+        let keys = Keys::new(&definitions, Some(Arc::clone(&file) as _));
         let attestation = Attestation::decode(&db.key().attest("", None, b""), "").unwrap();
         let add = Step::Add {
             generation: 2,
@@ -210,7 +213,7 @@ mod tests {
             tokio::join!(biased; finish, keys.apply(add.clone(), Some(old.id())));
         assert_eq!(finished, Ok(vec![Rank::of(&new, 1)]));
         assert!(added.is_err_and(|reason| reason.contains("has ended")));
-        assert_eq!(read(&path).unwrap().lines(), [new.to_base64()]);
+        assert_eq!(file.lock().lines(), [new.to_base64()]);
         assert_eq!(keys.apply(add, Some(new.id())).await.unwrap().len(), 2);
     }
 }

@@ -23,19 +23,32 @@ const FORMER_MAX: usize = 16;
 
 /// Position of a key in the order.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub(crate) struct Rank {
+pub struct Rank {
     /// 0 for a key from a token or from the operator.
-    pub(crate) generation: u64,
+    pub(super) generation: u64,
     pub(super) id: u32,
 }
 
 /// Content of a key file.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Ring {
+pub struct Ring {
     /// The primary key is first.
     keys: Vec<(Rank, GossipKey)>,
     /// Ids of removed keys, the latest first. By them a host that was left out recognises a token of its cluster.
-    pub(crate) former: Vec<u32>,
+    pub former: Vec<u32>,
+}
+
+/// How the keys of a token relate to those of a host.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum TokenFit {
+    /// The host has one of them.
+    Current,
+    /// They are of its cluster, which has rotated its key without the host. They replace its keys.
+    Newer,
+    /// A rotation has ended them.
+    Ended,
+    /// They have nothing in common with the host's last keys.
+    Foreign,
 }
 
 /// Why a step is refused.
@@ -46,14 +59,15 @@ pub(super) enum Refusal {
 }
 
 impl Rank {
-    pub(crate) fn of(key: &GossipKey, generation: u64) -> Self {
+    pub(super) fn of(key: &GossipKey, generation: u64) -> Self {
         let id = u32::from_be_bytes(key.id().0);
         Self { generation, id }
     }
 }
 
 impl Ring {
-    pub(crate) fn parse(text: &str) -> Result<Self, KeyFileError> {
+    /// Reads a key file.
+    pub fn parse(text: &str) -> Result<Self, KeyFileError> {
         let keyring = Keyring::parse(text)?;
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         let keys = keyring.keys().map(|key| {
@@ -70,7 +84,9 @@ impl Ring {
         })
     }
 
-    pub(super) fn keyring(&self) -> Keyring {
+    /// Returns the keys for a node.
+    #[must_use]
+    pub fn keyring(&self) -> Keyring {
         Keyring::parse(&self.to_string()).expect("each step keeps the keys valid")
     }
 
@@ -80,12 +96,37 @@ impl Ring {
     }
 
     /// Returns the keys in base64, the primary first.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    #[must_use]
+    pub fn lines(&self) -> Vec<String> {
         self.keys.iter().map(|(_, key)| key.to_base64()).collect()
     }
 
+    /// Returns the ring that a host gets from a token.
+    pub fn of_token(keys: &[String], former: &[u32]) -> Result<Self, KeyFileError> {
+        let mut ring = Self::parse(&keys.join("\n"))?;
+        ring.former = former.iter().copied().take(FORMER_MAX).collect();
+        Ok(ring)
+    }
+
+    /// Compares the ring of a token with this one. If both sides of a partition have rotated, each takes the token of the other.
+    #[must_use]
+    pub fn fit(&self, token: &Self) -> TokenFit {
+        let is_shared = |(_, key): &(Rank, GossipKey)| token.keys.iter().any(|it| it.1 == *key);
+        if self.keys.iter().any(is_shared) {
+            TokenFit::Current
+        } else if token.has_any(&self.former) {
+            TokenFit::Ended
+        } else if self.has_any(&token.former)
+            || self.former.iter().any(|it| token.former.contains(it))
+        {
+            TokenFit::Newer
+        } else {
+            TokenFit::Foreign
+        }
+    }
+
     /// Returns true if one of the keys has one of these ids.
-    pub(crate) fn has_any(&self, ids: &[u32]) -> bool {
+    pub(super) fn has_any(&self, ids: &[u32]) -> bool {
         self.keys.iter().any(|(rank, _)| ids.contains(&rank.id))
     }
 
@@ -174,15 +215,14 @@ impl std::error::Error for Refusal {}
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
-    use rand::SeedableRng as _;
-    use rand::rngs::StdRng;
 
     use super::*;
 
     const HOSTS: usize = 3;
 
     fn key(number: usize) -> GossipKey {
-        GossipKey::generate_from(&mut StdRng::seed_from_u64(number as u64))
+        let line = format!("{number}{}A==", "A".repeat(20));
+        Keyring::parse(&line).unwrap().primary().clone()
     }
 
     /// A rotation as `rotation` runs it: each step on all hosts, in any order, before the next one.
@@ -220,6 +260,29 @@ mod tests {
                     (Err(_), _) => 6,
                 };
             }
+        }
+    }
+
+    #[test]
+    fn token_replaces_only_keys_that_are_outdated_or_have_diverged() {
+        let rotated = |mut ring: Ring, number: usize| {
+            let rank = Rank::of(&key(number), number as u64);
+            ring.add(key(number), rank.generation).unwrap();
+            ring.promote(rank).and_then(|()| ring.finish(rank)).unwrap();
+            ring
+        };
+        let [first, foreign] = [0, 9].map(|it| Ring::parse(&key(it).to_base64()).unwrap());
+        let (left, right) = (rotated(first.clone(), 1), rotated(first.clone(), 2));
+        let later = rotated(left.clone(), 3);
+        for (own, token, fit) in [
+            (&left, &left, TokenFit::Current),
+            (&first, &later, TokenFit::Newer),
+            (&left, &right, TokenFit::Newer),
+            (&right, &later, TokenFit::Newer),
+            (&later, &left, TokenFit::Ended),
+            (&later, &foreign, TokenFit::Foreign),
+        ] {
+            assert_eq!(own.fit(token), fit);
         }
     }
 

@@ -1,0 +1,307 @@
+//! Reads and writes what the cluster stores about the life of its hosts. The rules are in [`life`](crate::life).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use networkdb::internal::engine::{Digest, MemberState, MemberStatus, RemovalError};
+use networkdb::internal::{Epoch, NetworkDb, NodeTag, tasks};
+use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, TableName, WriteError};
+use overlay_sync::record::PEER_TABLE;
+use tracing::info;
+
+use super::hosts::known_records;
+use super::keys::{KEYS, Revocations};
+use super::leases::{end_leases_of, failed_owners};
+use super::{Definitions, cluster, table};
+use crate::hosts::HostRecord;
+use crate::life::{End, Facts, Life, Lives, Planner, Profile, Step};
+
+/// Tables of the profiles and of the ends. Their keys are the tags of the nodes.
+const PROFILES: &str = "members";
+const ENDS: &str = "former-members";
+
+/// Longest wait until the live hosts know of a removal.
+const SEEN_MAX: Duration = Duration::from_secs(2);
+
+/// Interval between calls to hosts that the database does not reach by itself, and the number of hosts each time.
+const CALL_PERIOD: Duration = Duration::from_secs(5);
+const CALLS_MAX: usize = 4;
+
+/// Why a host was not removed.
+#[derive(Debug, thiserror::Error)]
+pub enum RemoveError {
+    /// It is up, or its containers run.
+    #[error(transparent)]
+    Refused(#[from] RemovalError),
+    /// No node has the id.
+    #[error("no such host is known")]
+    Unknown,
+    /// The removal cannot be written.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The node is closed.
+    #[error(transparent)]
+    Closed(#[from] Closed),
+}
+
+/// Reads the hosts only if the tables or the nodes have changed.
+#[derive(Debug, Default)]
+pub struct Cache(Option<(Inputs, Lives)>);
+
+type Inputs = (Option<Digest>, Vec<(NodeTag, MemberState, Epoch)>, usize);
+
+/// State of the upkeep.
+#[derive(Debug, Default)]
+pub(super) struct Upkeep {
+    cache: Cache,
+    planner: Planner,
+    /// Uptime at the last calls, and the number of all calls.
+    called: (Duration, usize),
+}
+
+impl Cache {
+    /// Returns the hosts. `members` are the nodes that the database knows.
+    pub async fn get(
+        &mut self,
+        db: &NetworkDb,
+        members: &[MemberStatus],
+    ) -> Result<&Lives, Closed> {
+        let states = members.iter().map(|it| (it.id.tag(), it.state, it.epoch));
+        let inputs = (
+            db.digest(&cluster()),
+            states.collect(),
+            db.peers(&cluster()).len(),
+        );
+        let lives = match self.0.take().filter(|(known, _)| *known == inputs) {
+            Some((_, lives)) => lives,
+            None => lives(db).await?,
+        };
+        Ok(&self.0.insert((inputs, lives)).1)
+    }
+}
+
+/// Returns the hosts that a node knows.
+pub async fn lives(db: &NetworkDb) -> Result<Lives, Closed> {
+    read(db, known_records(db)).await
+}
+
+/// Returns the nodes of the cluster, with the states that [`Lives::members`] gives them.
+pub async fn members(db: &NetworkDb) -> Result<Vec<MemberStatus>, Closed> {
+    Ok(lives(db).await?.members(db.members().await?))
+}
+
+pub(super) async fn read(
+    db: &NetworkDb,
+    records: BTreeMap<NodeId, HostRecord>,
+) -> Result<Lives, Closed> {
+    // A node that is not attached has no definitions and no addresses.
+    let attached = db.attached_nodes(&cluster()).await?.into_iter();
+    let mut all: BTreeMap<NodeId, Facts> = attached.map(|id| (id, Facts::default())).collect();
+    for id in failed_owners(db.store()) {
+        all.entry(id).or_default().has_leases = true;
+    }
+    for (id, record) in records {
+        all.entry(id).or_default().record = Some(record);
+    }
+    for entry in table(db, PROFILES).iter() {
+        let profile = serde_json::from_slice::<Profile>(&entry.value).ok();
+        if let Some((tag, profile)) = tag_in(&entry.key).zip(profile) {
+            let facts = all
+                .entry(NodeId::new(profile.node.clone(), tag))
+                .or_default();
+            facts.profile = Some((profile, entry.full_version().time));
+        }
+    }
+    let keys = table(db, KEYS).iter().filter_map(|it| tag_in(&it.key));
+    let mut keys: BTreeSet<NodeTag> = keys.collect();
+    let (ends, revoked) = (table(db, ENDS), Revocations::read(db));
+    for (id, facts) in &mut all {
+        let end = ends.get(&id.tag().to_string()).ok().flatten();
+        facts.end = end.map(|it| serde_json::from_slice(&it.value).unwrap_or(End::Removed));
+        (facts.is_revoked, facts.has_key) = (revoked.contains(id), keys.remove(&id.tag()));
+    }
+    for member in db.members().await? {
+        if member.state != MemberState::Left {
+            keys.remove(&member.id.tag());
+        }
+        if let Some(facts) = all.get_mut(&member.id) {
+            facts.member = Some(member);
+        }
+    }
+    Ok(Lives::new(db.id().clone(), all, keys))
+}
+
+fn tag_in(key: &Key) -> Option<NodeTag> {
+    u64::from_str_radix(key.as_str(), 16).ok().map(NodeTag)
+}
+
+/// Returns the hosts that are down and whose containers answer, each with a network in which they do.
+fn forwarding(db: &NetworkDb, lives: &Lives) -> BTreeMap<NodeId, NetworkId> {
+    let (peers, mut found) = (
+        TableName::new(PEER_TABLE).expect("a short name"),
+        BTreeMap::new(),
+    );
+    if lives.down().next().is_some() {
+        for network in db.networks() {
+            // The entries of any other host that is down are hidden.
+            db.walk(&network, &peers, |_, _, owner| {
+                if lives.of(owner) == Some(Life::Down) && !found.contains_key(owner) {
+                    found.insert(owner.clone(), network.clone());
+                }
+            });
+        }
+    }
+    found
+}
+
+impl Definitions {
+    /// Sets the time down after which the others remove this host; with `None` only an operator does. Default: a day.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_expiry(mut self, expiry: Option<Duration>) -> Self {
+        self.expiry = expiry;
+        self
+    }
+
+    /// Removes the nodes with an id that are not up, and frees their addresses. `is_forced` includes hosts whose containers answer.
+    #[doc(hidden)]
+    pub async fn remove_host(&self, name: &NodeName, is_forced: bool) -> Result<(), RemoveError> {
+        let (db, lives) = (&self.node, lives(&self.node).await?);
+        let named = lives.iter().filter(|(id, _)| id.name() == name);
+        let dead: Vec<&NodeId> = named
+            .filter(|it| it.1 != Life::Member)
+            .map(|it| it.0)
+            .collect();
+        let mut forwarding = forwarding(db, &lives).into_iter();
+        if let Some((_, network)) = forwarding.find(|(id, _)| !is_forced && dead.contains(&id)) {
+            let name = name.clone();
+            return Err(RemovalError::Silent { name, network }.into());
+        }
+        match db.remove_failed(name, is_forced).await {
+            // A host that has lost its state has the id of its predecessor.
+            Err(RemovalError::Up { .. }) if !dead.is_empty() => {}
+            removed => drop(removed?),
+        }
+        if dead.is_empty() && db.members().await?.iter().all(|it| it.id.name() != name) {
+            return Err(RemoveError::Unknown);
+        }
+        for id in dead {
+            self.end_host(id, End::Removed, SEEN_MAX).await?;
+            self.sweep(id).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores that this host leaves for good. Hosts that are down now would otherwise wait for it.
+    #[doc(hidden)]
+    pub async fn end_own_life(&self) -> Result<(), WriteError> {
+        self.is_leaving.store(true, Ordering::Relaxed);
+        self.end_host(self.node.id(), End::Removed, SEEN_MAX).await
+    }
+
+    /// Makes the steps that are due, and calls the hosts that may be waiting for that.
+    pub(super) async fn keep_lives(
+        &self,
+        upkeep: &mut Upkeep,
+        uptime: Duration,
+    ) -> Result<(), WriteError> {
+        let (db, closed) = (&self.node, |Closed| WriteError::Closed);
+        if self.is_leaving.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let members = db.members().await.map_err(closed)?;
+        let lives = upkeep.cache.get(db, &members).await.map_err(closed)?;
+        if uptime >= upkeep.called.0 + CALL_PERIOD {
+            let (all, calls) = (self.hosts_to_call(lives), upkeep.called.1);
+            let turn = all.iter().cycle().skip(calls % all.len().max(1));
+            for addr in turn.take(CALLS_MAX.min(all.len())).copied() {
+                let db = db.clone();
+                tasks::spawn_request(async move { db.call(addr).await });
+            }
+            upkeep.called = (uptime, calls + CALLS_MAX);
+        }
+        let forwarding = forwarding(db, lives).into_keys().collect();
+        for step in upkeep.planner.plan(lives, &forwarding, uptime) {
+            self.make_step(step, lives).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the hosts that the database has forgotten, and those whose key is outdated: only a stream shows that they refuse this one.
+    fn hosts_to_call(&self, lives: &Lives) -> Vec<SocketAddr> {
+        let is_due = |id: &NodeId| lives.is_forgotten(id) || self.had_own_key(id) == Some(false);
+        let down = lives.down().filter(|(id, _)| is_due(id));
+        let mut all: Vec<SocketAddr> = down.filter_map(|(_, addr)| addr).collect();
+        if self.expiry.is_some() && lives.may_be_expired() {
+            let ends = table(&self.node, ENDS).iter();
+            all.extend(
+                ends.filter_map(|it| match serde_json::from_slice(&it.value) {
+                    Ok(End::Expired { address }) => address,
+                    Ok(End::Removed | End::Replaced) | Err(_) => None,
+                }),
+            );
+        }
+        let live = self.node.cluster_peers();
+        all.retain(|addr| live.iter().all(|it| it.addr != *addr));
+        all
+    }
+
+    async fn make_step(&self, step: Step, lives: &Lives) -> Result<(), WriteError> {
+        match step {
+            Step::Describe(id, profile, _) => {
+                let value = serde_json::to_vec(&profile).expect("texts and numbers are JSON");
+                let profiles = table(&self.node, PROFILES).unsynced();
+                profiles.put(&id.tag().to_string(), &value).await.map(drop)
+            }
+            Step::End(id, end, _) => self.end_host(&id, end, Duration::ZERO).await,
+            Step::Restore(id) => {
+                info!(node = %id, "a removed host has returned");
+                self.delete_entry(ENDS, id.tag()).await
+            }
+            Step::Forget(id) => {
+                // The database removes all failed nodes with the id. An error means that the node has just returned.
+                if lives.down().all(|(other, _)| other.name() != id.name()) {
+                    drop(self.node.remove_failed(id.name(), true).await);
+                }
+                Ok(())
+            }
+            Step::Sweep(id) => self.sweep(&id).await,
+            Step::DeleteKey(tag) => self.delete_entry(KEYS, tag).await,
+        }
+    }
+
+    /// Stores the end of a host for as long as deleted entries are remembered, and waits some time for the other hosts.
+    async fn end_host(&self, id: &NodeId, end: End, wait: Duration) -> Result<(), WriteError> {
+        let value = serde_json::to_vec(&end).expect("a text and an address are JSON");
+        let (ends, keep) = (
+            table(&self.node, ENDS),
+            self.node.protocol().stored_reap_interval,
+        );
+        let written = ends.put_for(&id.tag().to_string(), &value, keep).await?;
+        info!(node = %id, ?end, "host is no longer a member");
+        if !wait.is_zero() {
+            // A host that is slow learns it later.
+            drop(written.seen_by_all(wait).await);
+        }
+        Ok(())
+    }
+
+    async fn sweep(&self, id: &NodeId) -> Result<(), WriteError> {
+        end_leases_of(&self.node, |owner| owner == id).await?;
+        self.delete_entry(KEYS, id.tag()).await?;
+        self.delete_entry(PROFILES, id.tag()).await
+    }
+
+    async fn delete_entry(&self, of: &str, tag: NodeTag) -> Result<(), WriteError> {
+        match table(&self.node, of)
+            .unsynced()
+            .delete(&tag.to_string())
+            .await
+        {
+            Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}

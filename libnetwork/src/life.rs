@@ -1,0 +1,279 @@
+//! The life of a host: member, down, removed or replaced. Does no I/O.
+//!
+//! Every host stores a [`Profile`] of every other one, which outlives its failure and all restarts. So a host is down until an
+//! [`End`] is stored for it. A host that is up is a member whatever is stored, unless it was revoked: a removal by mistake, or
+//! on the other side of a partition, ends when the host answers. No rule compares clocks.
+//!
+//! [`Lives::new`] decides, and [`Planner`] returns the writes that make the tables agree with it.
+
+mod plan;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use networkdb::internal::engine::{MemberState, MemberStatus};
+use networkdb::internal::{Epoch, LamportTime, NodeTag};
+use networkdb::{NodeId, NodeName};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::plan::{Planner, Step};
+use crate::hosts::{FIRST_VERSION, Host, HostRecord, Hosts};
+
+/// Version of a host that is down, and of which no record is known.
+const UNKNOWN_VERSION: &str = "unknown";
+
+/// The state of a host.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Life {
+    /// Its agent answers.
+    Member,
+    /// It does not answer, and may return.
+    Down,
+    /// It has left, has expired, or an operator has removed it.
+    Removed,
+    /// A new host has its address or its id.
+    Replaced,
+}
+
+/// What all hosts store about a member.
+#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub(crate) struct Profile {
+    pub(crate) node: NodeName,
+    pub(crate) name: Option<String>,
+    pub(crate) address: Option<SocketAddr>,
+    /// The address at which it has joined. A host that moves to another one replaces no one.
+    pub(crate) origin: Option<SocketAddr>,
+    pub(crate) version: String,
+    pub(crate) capabilities: BTreeSet<String>,
+    /// Seconds down after which it is removed; `None` if it waits for an operator.
+    pub(crate) expires_after: Option<u64>,
+}
+
+/// Why a host is no member.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(tag = "cause", rename_all = "kebab-case")]
+pub(crate) enum End {
+    /// It may only be cut off, so hosts that can expire themselves keep calling it.
+    Expired {
+        address: Option<SocketAddr>,
+    },
+    Replaced,
+    #[serde(other)]
+    Removed,
+}
+
+/// All that a host knows about another one, or about itself.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Facts {
+    /// `None` if it has failed before this host started, or more than a day ago.
+    pub(crate) member: Option<MemberStatus>,
+    pub(crate) record: Option<HostRecord>,
+    /// With the time of its entry.
+    pub(crate) profile: Option<(Profile, LamportTime)>,
+    pub(crate) end: Option<End>,
+    pub(crate) is_revoked: bool,
+    /// It is not up, and has leases.
+    pub(crate) has_leases: bool,
+    pub(crate) has_key: bool,
+}
+
+/// The hosts that have an entry in a table of the cluster, or are attached to it.
+#[derive(Clone, Debug)]
+pub struct Lives {
+    me: NodeId,
+    hosts: BTreeMap<NodeId, (Life, Facts)>,
+    /// Tags of WireGuard keys that belong to no known node.
+    stray_keys: BTreeSet<NodeTag>,
+}
+
+impl Life {
+    /// Returns true if the host holds nothing, and nothing waits for it.
+    #[must_use]
+    pub fn has_ended(self) -> bool {
+        matches!(self, Self::Removed | Self::Replaced)
+    }
+}
+
+impl Facts {
+    fn state(&self) -> Option<MemberState> {
+        self.member.as_ref().map(|it| it.state)
+    }
+
+    fn is_up(&self) -> bool {
+        matches!(
+            self.state(),
+            Some(MemberState::Alive | MemberState::Suspect)
+        )
+    }
+
+    fn profile(&self) -> Option<&Profile> {
+        self.profile.as_ref().map(|(profile, _)| profile)
+    }
+
+    fn address(&self) -> Option<SocketAddr> {
+        let known = self.member.as_ref().and_then(|it| it.addr);
+        known.or_else(|| self.profile()?.address)
+    }
+
+    fn has_moved(&self) -> bool {
+        let origin = self.profile().and_then(|it| it.origin);
+        origin.is_some_and(|origin| Some(origin) != self.address())
+    }
+
+    fn expires_after(&self) -> Option<u64> {
+        self.profile()?.expires_after
+    }
+}
+
+impl Lives {
+    pub(crate) fn new(
+        me: NodeId,
+        all: BTreeMap<NodeId, Facts>,
+        stray_keys: BTreeSet<NodeTag>,
+    ) -> Self {
+        let life = |id: &NodeId, facts: &Facts| {
+            if *id == me || facts.is_up() && !facts.is_revoked {
+                return Life::Member;
+            }
+            let others = || all.iter().filter(|(other, _)| *other != id);
+            let is_there = |it: &Facts| it.address().is_some() && it.address() == facts.address();
+            let replaces = |(other, it): (&NodeId, &Facts)| {
+                it.is_up() && (other.name() == id.name() || is_there(it) && !it.has_moved())
+            };
+            // The database also gives up a node whose address a member has got, for example from DHCP.
+            let is_displaced = || others().any(|(_, it)| is_there(it) && it.has_moved());
+            match facts.end {
+                Some(End::Replaced) => Life::Replaced,
+                Some(End::Removed | End::Expired { .. }) => Life::Removed,
+                None if facts.is_revoked => Life::Removed,
+                None if others().any(replaces) => Life::Replaced,
+                None if facts.state() == Some(MemberState::Left) && !is_displaced() => {
+                    Life::Removed
+                }
+                None => Life::Down,
+            }
+        };
+        let lives: Vec<Life> = all.iter().map(|(id, facts)| life(id, facts)).collect();
+        let hosts = all.into_iter().zip(lives);
+        Self {
+            hosts: hosts.map(|((id, it), life)| (id, (life, it))).collect(),
+            me,
+            stray_keys,
+        }
+    }
+
+    /// Returns all hosts, also those that have ended and still have an entry.
+    pub fn iter(&self) -> impl Iterator<Item = (&NodeId, Life)> {
+        self.hosts.iter().map(|(id, (life, _))| (id, *life))
+    }
+
+    /// Returns the state of a node, `None` if it is no host.
+    #[must_use]
+    pub fn of(&self, node: &NodeId) -> Option<Life> {
+        self.hosts.get(node).map(|(life, _)| *life)
+    }
+
+    /// Returns true if a node is removed or replaced.
+    #[must_use]
+    pub fn has_ended(&self, node: &NodeId) -> bool {
+        self.of(node).is_some_and(Life::has_ended)
+    }
+
+    /// Returns the hosts that are down, with their last addresses.
+    pub fn down(&self) -> impl Iterator<Item = (&NodeId, Option<SocketAddr>)> {
+        let down = self.hosts.iter().filter(|(_, it)| it.0 == Life::Down);
+        down.map(|(id, (_, facts))| (id, facts.address()))
+    }
+
+    /// Returns the members and the hosts that are down.
+    #[must_use]
+    pub fn hosts(&self) -> Hosts {
+        let hosts = self.hosts.iter().filter(|(_, it)| !it.0.has_ended());
+        let described = hosts.map(|(id, (life, facts))| {
+            // A host that is down cannot renew its record.
+            let member = facts.member.as_ref().filter(|_| *life == Life::Member);
+            let mut host = Host::new(id.clone(), member, facts.record.clone());
+            host.address = facts.address().map(|it| it.ip());
+            match (life, facts.profile()) {
+                (Life::Down, Some(profile)) => {
+                    host.name.clone_from(&profile.name);
+                    host.version.clone_from(&profile.version);
+                    host.capabilities.clone_from(&profile.capabilities);
+                }
+                (Life::Down, None) if host.name.is_none() => {
+                    UNKNOWN_VERSION.clone_into(&mut host.version)
+                }
+                (_, _) => {}
+            }
+            host
+        });
+        described.collect()
+    }
+
+    /// Corrects the nodes that the database knows: hosts that have ended have left, and those that it has forgotten are down.
+    #[must_use]
+    pub fn members(&self, mut members: Vec<MemberStatus>) -> Vec<MemberStatus> {
+        for member in &mut members {
+            member.state = match (self.of(&member.id), member.state) {
+                (Some(Life::Down), MemberState::Left) => MemberState::Down,
+                (Some(life), MemberState::Down | MemberState::Heard) if life.has_ended() => {
+                    MemberState::Left
+                }
+                (_, state) => state,
+            };
+        }
+        let known: BTreeSet<NodeId> = members.iter().map(|it| it.id.clone()).collect();
+        let forgotten = self.down().filter(|(id, _)| !known.contains(id));
+        members.extend(forgotten.map(|(id, addr)| MemberStatus {
+            id: id.clone(),
+            addr,
+            state: MemberState::Down,
+            incarnation: None,
+            epoch: Epoch(0),
+            round_trip: None,
+            clock_ahead_ms: None,
+        }));
+        members.sort_by(|one, other| one.id.cmp(&other.id));
+        members
+    }
+
+    /// Returns true if the database no longer calls a host that is down.
+    pub(crate) fn is_forgotten(&self, node: &NodeId) -> bool {
+        let state = self.hosts.get(node).and_then(|(_, facts)| facts.state());
+        state != Some(MemberState::Down)
+    }
+
+    /// Returns true if all hosts that this one reaches can expire. The rest of the cluster may then have removed them, and calls none.
+    pub(crate) fn may_be_expired(&self) -> bool {
+        let mut members = self.hosts.values().filter(|it| it.0 == Life::Member);
+        members.all(|(_, facts)| facts.expires_after().is_some())
+    }
+
+    /// Returns the profile that a host should have, or `None` if nothing new is known.
+    fn wanted_profile(&self, id: &NodeId, facts: &Facts) -> Option<Profile> {
+        let (stored, member) = (facts.profile(), facts.member.as_ref());
+        let is_current =
+            |it: &&HostRecord| !facts.is_up() || member.is_none_or(|m| !it.is_stale(m));
+        let record = facts.record.as_ref().filter(is_current);
+        if !facts.is_up() && (stored.is_some() || record.is_none()) {
+            return None;
+        }
+        // Of a host that has failed before an upgrade, only the address of its tunnels is stored.
+        let tunnel = record.and_then(|it| it.underlay.as_ref()?.address);
+        let port = self.hosts.get(&self.me).and_then(|(_, own)| own.address());
+        let guessed = tunnel.zip(port).map(|(ip, own)| (ip, own.port()).into());
+        let address = facts.address().or(guessed);
+        let wanted = Profile {
+            node: id.name().clone(),
+            name: record.map(|it| it.name.clone()),
+            address,
+            origin: stored.and_then(|it| it.origin).or(address),
+            version: record.map_or(FIRST_VERSION, |it| &it.version).to_owned(),
+            capabilities: record.map(|it| it.capabilities.clone()).unwrap_or_default(),
+            expires_after: record.and_then(|it| it.expires_after),
+        };
+        (stored != Some(&wanted)).then_some(wanted)
+    }
+}

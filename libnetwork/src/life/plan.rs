@@ -1,0 +1,138 @@
+//! Decides which entries about hosts this host writes, and when.
+//!
+//! Any host can make any step. To avoid that all write the same, a step must be due for longer the later a host is in the order of ids.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use networkdb::NodeId;
+use networkdb::internal::engine::MemberState;
+use networkdb::internal::{LamportTime, NodeTag};
+
+use super::{End, Facts, Life, Lives, Profile};
+
+/// Time in which the news about a host reach all others.
+const SPREAD: Duration = Duration::from_secs(2);
+
+/// Time after which a host is known to be up, and not only thought to be. One without a record then has an old version.
+const CERTAIN: Duration = Duration::from_secs(10);
+
+/// Time after which a key without a host is deleted.
+const STRAY: Duration = Duration::from_secs(60);
+
+/// Time for which a host waits for each one before it, and their largest number.
+const TURN: Duration = Duration::from_secs(2);
+const TURNS_MAX: u32 = 8;
+
+/// Longest time that counts between two plans. A host that was paused has seen nothing.
+const GAP_MAX: Duration = Duration::from_secs(2);
+
+/// A change of what the cluster stores about a host.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Step {
+    /// Stores its profile. The time of the present entry is part of the step, so that each write starts the wait again.
+    Describe(NodeId, Profile, Option<LamportTime>),
+    /// Stores its end. The time is that of its profile.
+    End(NodeId, End, Option<LamportTime>),
+    /// Deletes its end, because it is up.
+    Restore(NodeId),
+    /// Has the database of this host give it up.
+    Forget(NodeId),
+    /// Deletes its leases, record, key and profile.
+    Sweep(NodeId),
+    DeleteKey(NodeTag),
+}
+
+/// Remembers for how long each step has been due.
+#[derive(Debug, Default)]
+pub(crate) struct Planner {
+    waited: BTreeMap<Step, Duration>,
+    last: Duration,
+}
+
+impl Planner {
+    /// Returns the steps to make now. The containers of the `forwarding` hosts answer, although their agents do not.
+    pub(crate) fn plan(
+        &mut self,
+        lives: &Lives,
+        forwarding: &BTreeSet<NodeId>,
+        uptime: Duration,
+    ) -> Vec<Step> {
+        let gap = uptime.saturating_sub(self.last).min(GAP_MAX);
+        let before = lives.iter().take_while(|(id, _)| **id != lives.me);
+        let before = before.filter(|(_, life)| *life == Life::Member);
+        let turn = TURN * before.fold(0, |count, _| TURNS_MAX.min(count + 1));
+        let of_hosts = lives.hosts.iter().flat_map(|(id, (life, facts))| {
+            steps(lives, (id, *life, facts), forwarding.contains(id), turn)
+        });
+        let stray = lives.stray_keys.iter();
+        let due = of_hosts.chain(stray.map(|tag| (Step::DeleteKey(*tag), STRAY + turn)));
+        let (mut waited, mut ready) = (BTreeMap::new(), Vec::new());
+        for (step, wait) in due {
+            let time = self
+                .waited
+                .get(&step)
+                .map_or(Duration::ZERO, |it| *it + gap);
+            ready.extend((time >= wait).then(|| step.clone()));
+            waited.insert(step, time);
+        }
+        (self.waited, self.last) = (waited, uptime);
+        ready
+    }
+}
+
+/// Returns the steps for one host, each with the time for which it must be due.
+fn steps(
+    lives: &Lives,
+    (id, life, facts): (&NodeId, Life, &Facts),
+    is_forwarding: bool,
+    turn: Duration,
+) -> Vec<(Step, Duration)> {
+    let time = facts.profile.as_ref().map(|(_, time)| *time);
+    let others_wait = |wait: Duration| match *id == lives.me {
+        true => Duration::ZERO,
+        false => wait + turn,
+    };
+    let mut steps = Vec::new();
+    if life.has_ended() {
+        if facts.state() == Some(MemberState::Down) {
+            steps.push((Step::Forget(id.clone()), Duration::ZERO));
+        }
+        let has_entries = facts.profile.is_some() || facts.record.is_some();
+        let step = match (facts.end, life) {
+            _ if facts.is_up() || !(has_entries || facts.has_leases || facts.has_key) => None,
+            (Some(_), _) => Some(Step::Sweep(id.clone())),
+            (None, Life::Replaced) => Some(Step::End(id.clone(), End::Replaced, time)),
+            (None, _) => Some(Step::End(id.clone(), End::Removed, time)),
+        };
+        steps.extend(step.map(|step| (step, SPREAD + turn)));
+        return steps;
+    }
+    if facts.end.is_some() {
+        steps.push((Step::Restore(id.clone()), others_wait(CERTAIN)));
+    }
+    if let Some(profile) = lives.wanted_profile(id, facts) {
+        let wait = if profile.name.is_some() {
+            SPREAD
+        } else {
+            CERTAIN
+        };
+        steps.push((Step::Describe(id.clone(), profile, time), others_wait(wait)));
+    }
+    let expiry = facts.expires_after().map(Duration::from_secs);
+    if let Some((expiry, profile)) = expiry.zip(facts.profile()).filter(|_| life == Life::Down) {
+        let address = facts.address();
+        steps.push(match is_forwarding {
+            // Only the hosts that share a network with it know that.
+            true => (
+                Step::Describe(id.clone(), profile.clone(), time),
+                expiry / 3 + turn,
+            ),
+            false => (
+                Step::End(id.clone(), End::Expired { address }, time),
+                expiry + turn,
+            ),
+        });
+    }
+    steps
+}

@@ -1,0 +1,37 @@
+//! Makes the copy of a state directory that of another node.
+
+use std::path::Path;
+
+use super::StartError;
+use super::host::Host;
+use super::start::random_name;
+use super::state_dir::{State, StateDir};
+use crate::id::NodeName;
+
+/// Stands between the configured id and the random part in the id of a copy.
+const MARK: &str = "-copy-";
+
+/// Gives the state directory of a stopped node a new id, and removes its key. Returns the id, which begins with a `configured` one.
+///
+/// The next start is a new node, which keeps the members and the stored tables that the cluster owns.
+pub fn renew_identity(dir: &Path, configured: Option<&NodeName>) -> Result<NodeName, StartError> {
+    let random = random_name(&Host::System);
+    let name = match configured {
+        Some(configured) => NodeName::new(format!("{configured}{MARK}{random}"))?,
+        None => random,
+    };
+    let renewed = StateDir::open(dir).and_then(|(dir, state)| {
+        // Other nodes would refuse the key under another name.
+        dir.remove_key()?;
+        let last_run = state.and_then(|it| it.last_run).unwrap_or_default();
+        dir.store(&State::new(name.clone(), last_run))
+    });
+    renewed.map_err(StartError::state_dir)?;
+    Ok(name)
+}
+
+/// Returns true if [`renew_identity`] has made a stored id from a configured one.
+pub(super) fn is_copy_of(stored: &NodeName, configured: &NodeName) -> bool {
+    let rest = stored.as_str().strip_prefix(configured.as_str());
+    rest.is_some_and(|rest| rest.starts_with(MARK))
+}
