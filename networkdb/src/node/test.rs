@@ -230,6 +230,12 @@ impl Cluster {
         self.restore(name, self.disk(name)).await
     }
 
+    /// Gives an address to a node that starts later, so that its links can be cut.
+    #[doc(hidden)]
+    pub fn reserve(&self, name: &str) {
+        self.place(name);
+    }
+
     /// Returns a copy of the disk of a node, which may be running.
     #[doc(hidden)]
     #[must_use]

@@ -62,6 +62,18 @@ fn walk(db: &NetworkDb, table: &TableName, each: impl FnMut(&RecordRef<'_>)) {
     }
 }
 
+/// Returns the keys of a table of the cluster, each with its value unless it is deleted. Those of failed hosts are included.
+pub(crate) fn entries(db: &NetworkDb, name: &str) -> Vec<(String, Option<Vec<u8>>)> {
+    let (stored, mut found) = (TableOptions::default().stored(), Vec::new());
+    for options in [stored, stored.cluster_owned()] {
+        walk(db, &table(name, options), |record| {
+            let value = record.value().or(record.hidden_value());
+            found.push((record.key().to_owned(), value.map(<[u8]>::to_vec)));
+        });
+    }
+    found
+}
+
 impl Agent {
     /// Starts the agent on a node. Returns `None` if the node stops in the meantime.
     pub(crate) async fn start(db: Db) -> Option<Self> {

@@ -27,6 +27,7 @@ mod definitions;
 mod engines;
 mod swarm;
 mod world;
+mod years;
 
 use networkdb::internal::engine::Rule;
 use tokio::runtime::Builder;
@@ -37,6 +38,7 @@ use self::world::World;
 pub use self::engines::run_engines;
 pub use self::swarm::Fault;
 pub use self::world::Failure;
+pub use self::years::{run_autoscaling, run_years};
 
 /// Runs a seed with some of the `allowed` faults, and describes it. The nodes do not follow the `disabled` rules.
 pub fn run(

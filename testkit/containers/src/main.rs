@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
 use simulate::seeds::{Seeds, run_and_print};
-use simulate_containers::{Failure, Fault, run, run_engines};
+use simulate_containers::{Failure, Fault, run, run_engines, run_years};
 
 /// Simulates hosts with networks, services and containers, and checks that no definition is lost, no address is given out
 /// twice, and the containers of an engine work.
@@ -19,7 +19,7 @@ struct Args {
     /// Faults to leave out, such as `partition,olddisk`.
     #[arg(long, value_delimiter = ',')]
     without: Vec<Fault>,
-    /// Runs only one of the two simulations of each seed.
+    /// Runs only one of the simulations of each seed.
     #[arg(long)]
     only: Option<Part>,
 }
@@ -31,6 +31,8 @@ enum Part {
     Cluster,
     /// The reconciler with engines in memory.
     Engines,
+    /// Hosts that come and go for weeks, with their keys. It runs only with `--only`.
+    Years,
 }
 
 /// Runs one seed and describes the result.
@@ -38,9 +40,13 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
     let all = Fault::value_variants().iter().copied();
     let allowed: Vec<Fault> = all.filter(|fault| !args.without.contains(fault)).collect();
     let parts = Part::value_variants().iter();
-    let parts = parts.filter(|part| args.only.is_none_or(|only| only == **part));
+    let parts = parts.filter(|part| {
+        args.only
+            .map_or(**part != Part::Years, |only| only == **part)
+    });
     let summaries = parts.map(|part| match part {
         Part::Cluster => run(seed, args.steps, &allowed, &[]),
+        Part::Years => run_years(seed, args.steps),
         Part::Engines => run_engines(seed, args.steps),
     });
     let done = catch_unwind(AssertUnwindSafe(|| {
@@ -60,9 +66,11 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
         true => String::new(),
         false => format!(" --without {}", without.join(",")),
     };
-    let steps = args.steps;
+    let only = args.only.and_then(|it| it.to_possible_value());
+    let only = only.map(|it| format!(" --only {}", it.get_name()));
+    let (steps, only) = (args.steps, only.unwrap_or_default());
     Err(format!(
-        "seed {seed}: FAILED, {why}\noperations:\n{history}reproduce: simulate-containers --seed {seed} --steps {steps}{without}"
+        "seed {seed}: FAILED, {why}\noperations:\n{history}reproduce: simulate-containers --seed {seed} --steps {steps}{without}{only}"
     ))
 }
 

@@ -33,3 +33,12 @@ fn same_seed_gives_the_same_run() {
     assert!(runs[0].is_some());
     assert_eq!(runs[0], runs[1]);
 }
+
+#[test]
+fn ephemeral_hosts_leave_nothing_behind() {
+    let done = simulate_containers::run_autoscaling(200);
+    assert_eq!(
+        done.map_err(|it| it.why),
+        Ok("200 hosts have left nothing".to_owned())
+    );
+}

@@ -1,0 +1,207 @@
+//! Ends all faults, follows the remedies, and compares what the hosts say with what has happened.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use libnetwork::cluster::life::lives;
+use libnetwork::cluster::rotation::{Mismatch, TokenFit};
+use networkdb::NodeId;
+
+use super::World;
+use super::commands::Change;
+use super::machine::{Agent, EPHEMERAL};
+use crate::agent::entries;
+
+/// Time in which hosts find each other and report what they see.
+const SETTLE: Duration = Duration::from_secs(20);
+
+/// Number of remedies after which all must be well.
+const REMEDIES_MAX: usize = 16;
+
+/// A finding of a host, in the order in which an operator mends them.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Finding {
+    /// The second address has the token that the first one needs.
+    Outdated(IpAddr, IpAddr),
+    /// An unknown host has another key.
+    Refused(IpAddr),
+    /// It has seeds or has lost its tables, and knows no other host.
+    Alone,
+    Down(NodeId),
+    Unfinished,
+}
+
+async fn findings(agent: &Agent) -> Result<Vec<Finding>, String> {
+    let (db, own) = (&agent.db, agent.db.advertised_addr().ip());
+    let status = db.status().await.map_err(|it| it.to_string())?;
+    let lives = lives(db).await.map_err(|it| it.to_string())?;
+    let mismatches = agent.keys.mismatches(&status.refused, &lives).into_iter();
+    let outdated = mismatches.map(|(other, mismatch)| match mismatch {
+        Mismatch::Ours => Finding::Outdated(own, other),
+        Mismatch::Theirs => Finding::Outdated(other, own),
+    });
+    let live = db.cluster_peers();
+    let refused = status
+        .refused
+        .iter()
+        .filter(|it| it.silent_for < Duration::from_secs(15));
+    let refused = refused.filter(|node| live.iter().all(|it| it.addr.ip() != node.addr));
+    let mut found: Vec<Finding> = outdated
+        .chain(refused.map(|it| Finding::Refused(it.addr)))
+        .collect();
+    found.extend(lives.down().map(|(id, _)| Finding::Down(id.clone())));
+    found.extend((lives.hosts().iter().count() == 1).then_some(Finding::Alone));
+    found.extend(agent.keys.is_unfinished().then_some(Finding::Unfinished));
+    Ok(found)
+}
+
+impl World {
+    pub(super) async fn check(&mut self) -> Result<(), String> {
+        self.heal();
+        for place in self.machines.keys().cloned().collect::<Vec<_>>() {
+            if !self.machines[&place].is_on {
+                self.boot(&place, None).await?;
+            }
+            self.make_room(&place);
+        }
+        self.wait(SETTLE + EPHEMERAL).await?;
+        for _ in 0..REMEDIES_MAX {
+            let mut all = BTreeSet::new();
+            for (place, agent) in self.running() {
+                all.extend(
+                    findings(agent)
+                        .await?
+                        .into_iter()
+                        .map(|it| (it, place.clone())),
+                );
+            }
+            if self
+                .running()
+                .all(|(_, it)| it.db.cluster_peers().len() == self.machines.len())
+            {
+                self.check_changes().await?;
+            }
+            let Some((finding, place)) = all.pop_first() else {
+                self.wait(SETTLE / 2).await?;
+                self.check_members().await?;
+                return self.check_changes().await;
+            };
+            self.note(format_args!("{place} reports {finding:?}"));
+            self.mend(&place, finding).await?;
+        }
+        Err("Y1: the remedies do not lead to good".to_owned())
+    }
+
+    async fn mend(&mut self, place: &str, finding: Finding) -> Result<(), String> {
+        let at = |ip| {
+            let found = self
+                .running()
+                .find(|(_, it)| it.db.advertised_addr().ip() == ip);
+            found
+                .map(|(place, _)| place.clone())
+                .ok_or(format!("Y1: no machine has {ip}"))
+        };
+        let largest = self.running().filter(|(it, _)| *it != place);
+        let largest = largest.max_by_key(|(_, it)| it.db.cluster_peers().len());
+        let largest = largest.map(|(it, _)| it.clone()).expect("two machines run");
+        match finding {
+            Finding::Outdated(needs, has) => {
+                let (needs, has) = (at(needs)?, at(has)?);
+                if !self.join_again(&needs, &has).await? {
+                    return Err(format!("Y1: {needs} refuses the token of {has}"));
+                }
+            }
+            // These remedies leave it to the operator which host needs the token.
+            Finding::Refused(other) => self.join_either(place, &at(other)?).await?,
+            Finding::Alone => self.join_either(place, &largest).await?,
+            Finding::Down(id) => {
+                let running = self.running().find(|(_, it)| *it.db.id() == id);
+                if let Some((other, _)) = running {
+                    return Err(format!(
+                        "Y1: {place} only says that {other} is down, which runs"
+                    ));
+                }
+                self.remove(place, &id).await?;
+                return self.wait(Duration::from_secs(1)).await;
+            }
+            Finding::Unfinished => self.rotate_with(place, false).await?,
+        }
+        self.wait(SETTLE).await
+    }
+
+    async fn join_either(&mut self, one: &str, other: &str) -> Result<(), String> {
+        match self.join_again(one, other).await? || self.join_again(other, one).await? {
+            true => Ok(()),
+            false => Err(format!(
+                "Y1: neither {one} nor {other} takes the token of the other"
+            )),
+        }
+    }
+
+    /// Runs `up --join` on a host with the token of another one. Returns false if it refuses the token.
+    async fn join_again(&mut self, place: &str, member: &str) -> Result<bool, String> {
+        let (ring, seeds) = self.token(member);
+        let machine = self.machines.get_mut(place).expect("a known place");
+        let fit = machine.file.ring.lock().fit(&ring);
+        match fit {
+            TokenFit::Newer => *machine.file.ring.lock() = ring,
+            TokenFit::Current => {}
+            TokenFit::Ended | TokenFit::Foreign => return Ok(false),
+        }
+        machine.seeds = seeds;
+        self.note(format_args!("{place} joins {member} again: {fit:?}"));
+        self.boot(place, None).await.map(|()| true)
+    }
+
+    async fn check_changes(&self) -> Result<(), String> {
+        for (place, agent) in self.running() {
+            let faults = agent.definitions.faults.all();
+            for change in &self.changes {
+                let is_named = |service: &String| {
+                    faults
+                        .iter()
+                        .any(|it| format!("{it:?}").contains(&format!("{service:?}")))
+                };
+                let is_excused = match change {
+                    Change::Port(service, ..) => is_named(service),
+                    // A snapshot of it has been booted since.
+                    Change::Died(id, _) | Change::Removed(id) => self.revived.contains(id.name()),
+                    Change::Network(_) => false,
+                };
+                if !is_excused && !change.is_in_effect(agent).await {
+                    return Err(format!("Y3: {change:?} is not in effect on {place}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn check_members(&self) -> Result<(), String> {
+        let ids: BTreeSet<NodeId> = self.running().map(|(_, it)| it.db.id().clone()).collect();
+        let tags: Vec<String> = ids.iter().map(|it| it.tag().to_string()).collect();
+        for (place, agent) in self.running() {
+            let hosts = agent
+                .definitions
+                .hosts()
+                .await
+                .map_err(|it| it.to_string())?;
+            let listed: Vec<(&NodeId, bool)> = hosts.iter().map(|it| (&it.id, it.is_up)).collect();
+            let expected: Vec<(&NodeId, bool)> = ids.iter().map(|it| (it, true)).collect();
+            if listed != expected || ids.len() != self.machines.len() {
+                return Err(format!("Y2: {place} lists {listed:?}, and {ids:?} run"));
+            }
+            for table in ["members", "keys", "hosts", "leases"] {
+                let mut held = entries(&agent.db, table)
+                    .into_iter()
+                    .filter(|it| it.1.is_some());
+                if let Some((key, _)) =
+                    held.find(|(key, _)| tags.iter().all(|it| !key.ends_with(it)))
+                {
+                    return Err(format!("Y2: {place} has {key} in {table}, and {ids:?} run"));
+                }
+            }
+        }
+        Ok(())
+    }
+}

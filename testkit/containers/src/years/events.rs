@@ -1,0 +1,229 @@
+//! What happens to the machines.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
+use tokio::time::sleep;
+
+use super::commands::Change;
+use super::machine::{Image, Machine};
+use super::{DAY, World};
+
+/// Largest number of machines at a time.
+const MACHINES_MAX: usize = 5;
+
+impl World {
+    /// Lets one thing happen, and some time pass.
+    pub(super) async fn event(&mut self) -> Result<(), String> {
+        let place = self.pick(|_| true).expect("the last machines do not die");
+        let (has_room, has_spare) = (self.machines.len() < MACHINES_MAX, self.machines.len() > 2);
+        match self.rng.random_range(0..24) {
+            0 | 1 if has_room => self.join(None).await?,
+            2 if has_spare => self.kill(&place).await,
+            3 if has_room => {
+                let vacant = self.vacant.pop();
+                self.join(vacant).await?;
+            }
+            4 if has_room => self.copy(&place).await?,
+            5 => self.use_snapshot(&place).await?,
+            6 => self.lose_file(&place).await?,
+            7 => self.fill_disk(&place),
+            8 => self.cut_power().await?,
+            9 | 10 => self.partition(),
+            11 => {
+                self.note(format_args!("{place} stops"));
+                self.power_off(&place).await;
+            }
+            12 | 13 => {
+                self.note(format_args!("{place} boots"));
+                self.boot(&place, None).await?;
+            }
+            _ => self.command().await?,
+        }
+        let pauses = [0, 0, 1, 1, 2, 6, 6, 6, 12, DAY.as_secs() + 10];
+        let pause = *pauses.choose(&mut self.rng).expect("ten of them");
+        self.wait(Duration::from_secs(pause)).await
+    }
+
+    /// Adds a machine with the token of a running one, at a new address or at that of a dead one.
+    async fn join(&mut self, vacant: Option<String>) -> Result<(), String> {
+        let Some(member) = self.pick(|it| it.is_on) else {
+            self.vacant.extend(vacant);
+            return Ok(());
+        };
+        let place = match vacant {
+            Some(place) => place,
+            None => self.new_place(),
+        };
+        let is_ephemeral = self.rng.random_bool(0.3);
+        self.note(format_args!(
+            "{place} joins {member}; ephemeral: {is_ephemeral}"
+        ));
+        self.install(&place, self.token(&member), is_ephemeral)
+            .await?;
+        self.note_replacement(&place).await;
+        // Its operator may not wait for it.
+        match self.rng.random_bool(0.5) {
+            true => self.create_network(&place).await,
+            false => Ok(()),
+        }
+    }
+
+    pub(super) async fn kill(&mut self, place: &str) {
+        self.note(format_args!("{place} dies"));
+        self.power_off(place).await;
+        let machine = &self.machines[place];
+        let id = machine.agent.db.id().clone();
+        let has_twin = self
+            .machines
+            .iter()
+            .any(|(other, it)| other != place && *it.agent.db.id() == id);
+        if !has_twin && !machine.is_ephemeral && !machine.is_copy {
+            self.changes.push(Change::Died(id, place.to_owned()));
+        }
+        self.forget_changes_of(place).await;
+        self.machines.remove(place);
+        self.vacant.push(place.to_owned());
+    }
+
+    fn image(&self, place: &str) -> Image {
+        let machine = &self.machines[place];
+        Image {
+            disk: machine
+                .frozen
+                .clone()
+                .unwrap_or_else(|| self.cluster.disk(place)),
+            ring: machine.file.ring.lock().clone(),
+            id: machine.agent.db.id().clone(),
+            is_ephemeral: machine.is_ephemeral,
+        }
+    }
+
+    /// Boots a new machine from the present state of another one, or from its snapshot.
+    async fn copy(&mut self, original: &str) -> Result<(), String> {
+        let machine = &self.machines[original];
+        let (snapshot, seeds) = (machine.snapshot.clone(), machine.seeds.clone());
+        let image = snapshot.unwrap_or_else(|| self.image(original));
+        let place = self.new_place();
+        self.note(format_args!(
+            "{place} boots an image of {original}, which has {}",
+            image.id
+        ));
+        self.revived.push(image.id.name().clone());
+        let disk = image
+            .disk
+            .with_settings(image.ring.keyring(), seeds.clone());
+        let db = self.cluster.restore(&place, disk).await.into_node();
+        self.add_machine(&place, db, (image.ring, seeds), image.is_ephemeral)
+            .await?;
+        let machine = self.machines.get_mut(&place).expect("it has just started");
+        machine.is_copy = *machine.agent.db.id() == image.id;
+        Ok(())
+    }
+
+    /// Takes a snapshot of a machine, or resets it to the one that it has.
+    async fn use_snapshot(&mut self, place: &str) -> Result<(), String> {
+        let image = self.image(place);
+        let machine = self.machines.get_mut(place).expect("a known place");
+        let Some(old) = machine.snapshot.take().filter(|it| it.id == image.id) else {
+            machine.snapshot = Some(image);
+            self.note(format_args!("{place} takes a snapshot"));
+            return Ok(());
+        };
+        *machine.file.ring.lock() = old.ring;
+        self.note(format_args!("{place} returns to its snapshot"));
+        self.make_room(place);
+        self.forget_changes_of(place).await;
+        self.boot(place, Some(old.disk)).await
+    }
+
+    /// Starts a machine without its key or its database. The agent refuses to start without its settings or its gossip key, and
+    /// loses nothing with the other files.
+    async fn lose_file(&mut self, place: &str) -> Result<(), String> {
+        let id = self.machines[place].agent.db.id().clone();
+        let is_twin = |it: &&Machine| *it.agent.db.id() == id;
+        if self.machines.values().filter(is_twin).count() > 1 {
+            return Ok(());
+        }
+        self.power_off(place).await;
+        let (disk, is_key) = (self.image(place).disk, self.rng.random_bool(0.5));
+        self.note(format_args!(
+            "{place} loses {}",
+            if is_key { "its key" } else { "its database" }
+        ));
+        self.make_room(place);
+        self.forget_changes_of(place).await;
+        if is_key {
+            let disk = disk.with_new_key(self.rng.random(), None);
+            return self.boot(place, Some(disk)).await;
+        }
+        self.boot(place, Some(disk.without_database())).await?;
+        let machine = self.machines.get_mut(place).expect("it has just started");
+        machine.agent.definitions.note_lost_state();
+        // It no longer knows since when it has had its address.
+        machine.is_copy = true;
+        Ok(())
+    }
+
+    fn fill_disk(&mut self, place: &str) {
+        self.note(format_args!("the disk of {place} is full"));
+        let disk = self.image(place).disk;
+        let machine = self.machines.get_mut(place).expect("a known place");
+        if machine.is_on {
+            machine.frozen = Some(disk);
+            machine.file.is_full.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn make_room(&mut self, place: &str) {
+        let machine = self.machines.get_mut(place).expect("a known place");
+        machine.frozen = None;
+        machine.file.is_full.store(false, Ordering::Relaxed);
+    }
+
+    /// Stops all machines for up to a week, and boots some of them.
+    async fn cut_power(&mut self) -> Result<(), String> {
+        let time = Duration::from_secs(self.rng.random_range(1..7 * 86_400));
+        self.note(format_args!("the power fails for {time:?}"));
+        let places: Vec<String> = self.machines.keys().cloned().collect();
+        for place in &places {
+            self.power_off(place).await;
+        }
+        // Streams of the stopped nodes would keep trying.
+        self.heal();
+        sleep(time).await;
+        self.dark += time;
+        for place in &places {
+            if self.rng.random_bool(0.7) {
+                self.boot(place, None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Splits the network in two, or ends that.
+    fn partition(&mut self) {
+        if !self.side.is_empty() {
+            return self.heal();
+        }
+        let places = self.places.iter().filter(|_| self.rng.random_bool(0.4));
+        self.side = places.cloned().collect();
+        for one in &self.side {
+            for other in self.places.iter().filter(|it| !self.side.contains(it)) {
+                self.cluster.cut(one, other);
+            }
+        }
+        self.note(format!("{:?} are cut off", self.side));
+    }
+
+    pub(super) fn heal(&mut self) {
+        self.note("all links heal");
+        for one in std::mem::take(&mut self.side) {
+            for other in &self.places {
+                self.cluster.heal(&one, other);
+            }
+        }
+    }
+}
