@@ -56,6 +56,7 @@ impl Controller {
 
 impl Counter {
     /// Returns the census.
+    #[expect(clippy::disallowed_methods, reason = "measures the age of a reading")]
     pub(super) async fn count(
         &mut self,
         (db, definitions): (&NetworkDb, &Definitions),
