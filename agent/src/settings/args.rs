@@ -62,7 +62,7 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
     /// Allow unencrypted gossip on addresses other than loopback
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) insecure_gossip: Option<bool>,
     /// Protocol timing: a crashed node is detected within 4 s (default) or 2 s (fast), or later for slow links (wan)
     /// [default: default]
@@ -106,10 +106,10 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "WHO")]
     pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
     /// Reject diagnostic requests that change data
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) diagnostic_read_only: Option<bool>,
     /// Allow a diagnostic server without tokens and client certificates on addresses other than loopback
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) diagnostic_insecure: Option<bool>,
     /// Program the VXLAN data path of the attached networks into the kernel: devices, forwarding rows, neighbours. Needs root
     /// [default: off]
@@ -125,7 +125,7 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "PORT")]
     pub(crate) wireguard_port: Option<NonZeroU16>,
     /// Make every new network of the cluster encrypted, as soon as all members can encrypt; false ends that [default: no change]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) encrypted: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]

@@ -27,7 +27,7 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "PORT")]
     pub(crate) data_path_port: Option<NonZeroU16>,
     /// Encrypt the traffic between hosts of every new network of the cluster; false ends that. Existing networks stay as they are
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) encrypted: Option<bool>,
     /// UDP port of WireGuard, which carries the encrypted networks. Hosts that join later inherit it [default: 4788 if it is free]
     #[arg(long, value_name = "PORT")]
@@ -46,7 +46,7 @@ pub(crate) struct AddArgs {
     #[arg(long, value_name = "IP|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
     /// As for `networkdb up` on this host
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) encrypted: bool,
 }
 

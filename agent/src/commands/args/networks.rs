@@ -62,17 +62,17 @@ pub(crate) struct CreateNetworkArgs {
     #[arg(long, value_name = "BYTES")]
     pub(crate) mtu: Option<u32>,
     /// Containers reach nothing outside of the network
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) internal: bool,
     /// Encrypt its traffic between hosts [default: as `networkdb up --encrypted` has set]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) encrypted: bool,
     /// Services of Docker swarm can use it. In Docker it is then also NAME-local, which needs no manager; an existing network keeps
     /// its name, and swarm gets it as NAME-swarm
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) swarm: bool,
     /// Containers reach each other; false only with --driver bridge
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) icc: bool,
     /// Label
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label)]

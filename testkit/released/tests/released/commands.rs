@@ -91,6 +91,8 @@ fn read_help(program: &Path, words: &[&str], facts: &mut Facts) -> Result<()> {
             for name in names {
                 flag = format!("{command} {name}");
                 facts.insert(format!("{flag}{value}"));
+                // A flag with an optional value also works without one.
+                facts.extend(flag.split_once("[=").map(|(bare, _)| bare.to_owned()));
             }
         }
         let values = text.split_once("[possible values: ");
