@@ -65,7 +65,7 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) insecure_gossip: Option<bool>,
     /// Let the other hosts remove this one after ten minutes down, as for autoscaling. It joins again if it was only cut off
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) ephemeral: Option<bool>,
     /// Protocol timing: a crashed node is detected within 4 s (default) or 2 s (fast), or later for slow links (wan)
     /// [default: default]

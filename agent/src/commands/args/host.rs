@@ -33,7 +33,7 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "PORT")]
     pub(crate) wireguard_port: Option<NonZeroU16>,
     /// Let the other hosts remove this one after ten minutes down, as for autoscaling. It joins again if it was only cut off
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) ephemeral: Option<bool>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
