@@ -229,8 +229,7 @@ async fn probe(shim: &Shim, health: &mut Health) -> Result<(), Trouble> {
     let Some(path) = docker else {
         return Ok(());
     };
-    let asked = timeout(ANSWER_MAX, activate(&path)).await;
-    match asked.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+    match probe_driver(&path).await {
         Ok(()) => Ok(()),
         // Another shim would get the same socket.
         Err(error)
@@ -255,6 +254,12 @@ fn docker_socket(shim: &Shim) -> Option<PathBuf> {
     })??;
     let address = UnixListener::from(socket).local_addr().ok()?;
     address.as_pathname().map(Path::to_owned)
+}
+
+/// Probes a network driver of Docker.
+pub(crate) async fn probe_driver(socket: &Path) -> io::Result<()> {
+    let asked = timeout(ANSWER_MAX, activate(socket)).await;
+    asked.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }
 
 /// Makes the first call of Docker, which changes nothing.

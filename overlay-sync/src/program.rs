@@ -2,8 +2,28 @@
 //!
 //! An agent that was started with a wrong `PATH` must not run another program as root.
 
+use std::fs;
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::thread;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use tracing::warn;
+
+use crate::kernel::netns::NamespaceId;
+
+/// Interval between two looks at a program that has not ended.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Looks in a row without CPU time after which a program hangs. `iptables` waits 5 s for its lock.
+const IDLE_LOOKS: u32 = 8;
+
+/// Looks after which a busy one does.
+const LOOKS_MAX: u32 = 120;
 
 /// Directories of the system's programs.
 const DIRS: [&str; 6] = [
@@ -30,6 +50,83 @@ pub fn command(program: &Path) -> Command {
     command
 }
 
+/// Runs a command with some input, and returns its output. Kills a program that hangs, and returns [`ErrorKind::TimedOut`] then.
+#[doc(hidden)]
+pub fn output(command: &mut Command, input: &str) -> io::Result<Output> {
+    output_within(command, input, PERIOD)
+}
+
+fn output_within(command: &mut Command, input: &str, period: Duration) -> io::Result<Output> {
+    command.stdin(Stdio::piped()).process_group(0);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn()?;
+    let (pid, (running, ended)) = (Pid::from_child(&child), channel::<()>());
+    let to = child.stdin.take().filter(|_| !input.is_empty());
+    thread::scope(|scope| {
+        // The program may write output before it has read all input. If it does not read all, it reports an error itself.
+        if let Some(mut to) = to {
+            scope.spawn(move || to.write_all(input.as_bytes()));
+        }
+        let watchdog = scope.spawn(move || {
+            hangs(pid, &ended, period) && kill_process_group(pid, Signal::KILL).is_ok()
+        });
+        let output = child.wait_with_output();
+        drop(running);
+        if !watchdog.join().expect("it does not panic") {
+            return output;
+        }
+        let program = command.get_program().display();
+        warn!(%program, "program hangs; killed");
+        let text = format!("{program} hangs, and was killed");
+        Err(io::Error::new(ErrorKind::TimedOut, text))
+    })
+}
+
+/// Waits until a process has ended or hangs. A slow host only delays it, so it hangs if it uses no CPU time.
+fn hangs(pid: Pid, ended: &Receiver<()>, period: Duration) -> bool {
+    let (mut used, mut idle) = (None, 0);
+    for _ in 0..LOOKS_MAX {
+        if ended.recv_timeout(period) != Err(RecvTimeoutError::Timeout) {
+            return false;
+        }
+        let before = std::mem::replace(&mut used, cpu_time(pid));
+        idle = if used == before { idle + 1 } else { 1 };
+        if idle == IDLE_LOOKS {
+            break;
+        }
+    }
+    true
+}
+
+/// Returns the fields `utime` to `cstime` of proc_pid_stat(5).
+fn cpu_time(pid: Pid) -> Option<Vec<String>> {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
+    let fields = stat.rsplit_once(')')?.1.split_whitespace();
+    Some(fields.skip(11).take(4).map(str::to_owned).collect())
+}
+
+/// Kills the processes of this host's network namespace that `is_wanted` selects by their directory in `/proc` and their
+/// arguments. Returns false if there is none.
+#[doc(hidden)]
+pub fn kill(is_wanted: impl Fn(&Path, &[&str]) -> bool) -> io::Result<bool> {
+    let (own, mut found) = (NamespaceId::of("/proc/self/ns/net".as_ref())?, false);
+    for entry in fs::read_dir("/proc")? {
+        let entry = entry?;
+        let pid = entry.file_name().to_str().and_then(|it| it.parse().ok());
+        // A process can end at any time.
+        let dir = entry.path();
+        let is_here = NamespaceId::of(&dir.join("ns/net")).is_ok_and(|it| it == own);
+        if let Some(pid) = pid.and_then(Pid::from_raw).filter(|_| is_here)
+            && let Ok(line) = fs::read_to_string(dir.join("cmdline"))
+            && is_wanted(&dir, &line.split_terminator('\0').collect::<Vec<_>>())
+        {
+            kill_process(pid, Signal::KILL)?;
+            found = true;
+        }
+    }
+    Ok(found)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -39,5 +136,21 @@ mod tests {
         let output = command(&find("env").unwrap()).output().unwrap();
         assert_eq!(String::from_utf8(output.stdout).unwrap(), "LC_ALL=C\n");
         assert_eq!(find("nosuch-program"), None);
+    }
+
+    #[test]
+    fn program_that_hangs_is_killed_with_its_children() {
+        let run = |script, millis| {
+            let mut shell = command(&find("sh").unwrap());
+            output_within(
+                shell.args(["-c", script]),
+                "in",
+                Duration::from_millis(millis),
+            )
+        };
+        assert_eq!(run("cat", 1_000).unwrap().stdout, b"in");
+        for script in ["kill -STOP $$", "sleep 600; true", "while :; do :; done"] {
+            assert_eq!(run(script, 5).unwrap_err().kind(), ErrorKind::TimedOut);
+        }
     }
 }

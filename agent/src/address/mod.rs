@@ -7,7 +7,7 @@ mod choice;
 mod stored;
 mod view;
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -87,7 +87,12 @@ impl OwnAddress {
         if own.settings.wanted.is_none() && !node.bind.ip().is_unspecified() {
             return Ok(own);
         }
-        let (host, wanted) = (own.view([])?, own.settings.wanted.as_ref());
+        // A member that has lost the file must not move its traffic to the default route.
+        let has_run = |dir: &PathBuf| dir.join("node.json").exists();
+        let is_lost = own.stored.address.is_none() && own.state_dir.as_ref().is_some_and(has_run);
+        let seeds = node.join.iter().filter(|_| is_lost);
+        let seeds = seeds.filter_map(|it| Some(it.parse::<SocketAddr>().ok()?.ip()));
+        let (host, wanted) = (own.view(seeds)?, own.settings.wanted.as_ref());
         let choice = host.choose(wanted, own.stored.address.as_ref(), false);
         let (Choice::Usable(address) | Choice::Lost(address)) =
             choice.ok_or_else(|| no_address(&host, wanted))?;

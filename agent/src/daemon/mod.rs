@@ -34,7 +34,7 @@ use crate::address::OwnAddress;
 use crate::datapath::RunningDataPath;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
-use crate::findings::Monitor;
+use crate::findings::{Losses, Monitor};
 use crate::keys::Keys;
 use crate::parts::{Parts, Started};
 use crate::process::log::Log;
@@ -118,7 +118,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     };
     let mut signals = Signals::listen()?;
     let join = settings.node.join.clone();
-    let has_state_dir = settings.node.state_dir.is_some();
+    let losses = settings.node.state_dir.as_deref().map(Losses::find);
     let mut address = OwnAddress::select(settings.address, &mut settings.node)?;
     let db = NetworkDb::start(settings.node).await.map_err(name_flags)?;
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
@@ -135,7 +135,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
         db: db.clone(),
         keys: Keys::new(&db, &known, settings.key_file),
         definitions: known,
-        has_state_dir,
+        has_state_dir: losses.is_some(),
         data_path: data_path.as_ref().map(|it| it.parts.clone()),
         socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
@@ -151,7 +151,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     running.spawn(named("encryption", encryption));
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
-    let monitor = Monitor::start(&parts, join, address.state());
+    let monitor = Monitor::start(&parts, join, address.state(), losses.unwrap_or_default());
     let rpc = Rpc::new(&parts, &monitor);
     running.spawn(named("host-requests", rpc.clone().serve()));
     let extras = routes::all(&info, &monitor, &parts, &Survey::new(&rpc));

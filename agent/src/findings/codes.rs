@@ -86,6 +86,12 @@ libnetwork::codes! {
         "this node runs late (score {score} of 8): its timers are delayed, as when it gets too little CPU time",
         "check the load and the limits of its cgroup, run: top -b -n 1 | head -n 15";
     state_not_stored(error: Text) in "disk": "the state of this node is not stored: {error}", "make room, run: df -h";
+    tables_lost(dir: Text) in "disk" after 5:
+        "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no member has sent them",
+        "start another member or restore a backup; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
+    node_key_lost(file: Text) in "disk":
+        "{file} was missing, so this host is a new node: it has kept the networks and services, but lost its own entries and the containers of run, attach and CNI",
+        "connect those containers again; to end this finding, run: networkdb down && networkdb up";
     memory_nearly_full(used: Number, limit: Number) in "memory":
         "the tables use {used} MiB of {limit} MiB (--memory-max); at the limit writes are refused",
         "delete entries, or on all hosts raise \"memory-max\" in /var/lib/networkdb/agent.json and run: networkdb down && networkdb up";
@@ -141,6 +147,9 @@ libnetwork::codes! {
 
     // The data path.
     data_path_stopped() in "kernel": "the data path of this host has stopped", RESTART;
+    data_path_hangs(pid: Number) in "kernel" after 4:
+        "the data path of this host does not answer, so it follows no changes of containers and services",
+        "the agent ends a program that hangs; to see which one it waits for, run: ps -o pid,stat,wchan,args --ppid {pid}";
     layout_refused(network: Id, reason: Text, pid: Number) in "layout":
         "network {network}: its layout is refused on this host: {reason}", CORRECT_LAYOUT;
     layout_overridden(network: Id, pid: Number) in "layout":

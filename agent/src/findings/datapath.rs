@@ -31,6 +31,10 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         causes.push(Cause::new("", codes::data_path_stopped()));
         return;
     }
+    causes.extend(
+        path.is_busy
+            .then(|| Cause::new("", codes::data_path_hangs(std::process::id()))),
+    );
     causes.extend(encryption::device(path));
     for report in &path.networks {
         network(report, path, causes);

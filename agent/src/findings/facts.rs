@@ -95,6 +95,8 @@ pub(super) struct Facts {
 #[derive(Clone, Debug, Default)]
 pub(super) struct DataPathFacts {
     pub(super) has_ended: bool,
+    /// It has not answered, so the other facts are those of an earlier reading.
+    pub(super) is_busy: bool,
     /// UDP port of VXLAN.
     pub(super) port: u16,
     pub(super) wireguard: wireguard::State,
@@ -374,10 +376,11 @@ impl Reader {
             Balancing::Unavailable(reason) => Some(reason.clone()),
             Balancing::On | Balancing::Off => None,
         };
-        match timeout(DATA_PATH_TIMEOUT, path.reports()).await {
+        let reports = timeout(DATA_PATH_TIMEOUT, path.reports()).await;
+        facts.is_busy = reports.is_err();
+        match reports {
             Ok(Ok(networks)) => facts.networks = networks,
             Ok(Err(Ended)) => facts.has_ended = true,
-            // It is busy.
             Err(_) => return Some(facts.clone()),
         }
         let ids = facts

@@ -19,6 +19,7 @@ mod flapping;
 mod history;
 mod limits;
 mod located;
+mod losses;
 #[cfg(test)]
 mod manual;
 mod overlap;
@@ -49,6 +50,7 @@ use self::facts::{Facts, Reader, is_silent};
 pub(crate) use self::located::Located;
 #[cfg(test)]
 pub(crate) use self::located::Place;
+pub(crate) use self::losses::Losses;
 use self::tracker::{Cause, Change, Tracker};
 use crate::address::AddressState;
 use crate::directory;
@@ -113,6 +115,7 @@ struct Watcher {
     pause: Duration,
     heap: Heap,
     limits: limits::Inspector,
+    losses: Losses,
 }
 
 impl Watcher {
@@ -125,6 +128,7 @@ impl Watcher {
             pause: PERIOD,
             heap: Heap::default(),
             limits: limits::Inspector::default(),
+            losses: Losses::default(),
         }
     }
 
@@ -137,6 +141,7 @@ impl Watcher {
         let mut causes = causes(&facts);
         if let Some(host) = &self.host {
             causes.extend(Cause::of_faults(host.faults()));
+            causes.extend(self.losses.causes(&host.definitions));
             let rotation = || Cause::new("rotation", codes::rotation_unfinished());
             causes.extend(host.keys.is_unfinished().then(rotation));
             if let Some(source) = self.reader.source() {
@@ -219,12 +224,14 @@ impl Monitor {
         host: &Parts,
         join: Vec<String>,
         address: watch::Receiver<AddressState>,
+        losses: Losses,
     ) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (sender, latest) = watch::channel(Vec::new());
         let reader = Reader::new(host.db.clone(), join, host.data_path.clone());
         let watcher = Watcher {
             host: Some(host.clone()),
+            losses,
             ..Watcher::new(reader.with_address(address))
         };
         let task = tasks::spawn("findings", watcher.run(received, sender)).abort_handle();

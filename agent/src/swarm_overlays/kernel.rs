@@ -219,8 +219,9 @@ impl Rules {
         }
         let (mut best, mut failure) = (None::<Self>, "iptables-save is not installed".to_owned());
         for (name, program) in programs {
-            let output =
-                namespace.inside(|| -> io::Result<_> { program::command(&program).output() })?;
+            let output = namespace.inside(|| -> io::Result<_> {
+                program::output(&mut program::command(&program), "")
+            })?;
             let rules = Self::parse(name, &String::from_utf8_lossy(&output.stdout));
             if !output.status.success() {
                 failure = format!(

@@ -74,6 +74,14 @@ impl Definitions {
         self.knowledge.lock().bootstrap = Bootstrap::Lost;
     }
 
+    /// Returns true if this host has lost its state, no member has sent the tables, and its operator has not chosen to go on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn misses_lost_tables(&self) -> bool {
+        let known = self.knowledge.lock();
+        known.bootstrap == Bootstrap::Lost && !known.wants_encryption
+    }
+
     /// Returns true if this host knows that every new network of the cluster is encrypted. See also
     /// [`Definitions::await_encryption_default`].
     #[must_use]

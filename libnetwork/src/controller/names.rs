@@ -502,8 +502,9 @@ async fn follow(
             () = changed(services.as_mut()) => of_services = lines_of_services(services.as_ref()),
             _ = endpoints.changed() => {}
             () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() || published.is_none() => {
-                if driver.knows_all(&network.id).await {
-                    earlier.clear();
+                if let Some(kept) = driver.unrecorded(&network.id).await {
+                    let address = |line: &str| line.split(' ').next()?.parse().ok();
+                    earlier.retain(|line| address(line).is_some_and(|it| kept.contains(&it)));
                 }
             }
             _ = host.db.stopped() => return,

@@ -212,6 +212,12 @@ pub trait Driver: fmt::Debug + Send + Sync {
         true
     }
 
+    /// Returns the addresses of running containers whose records this host has lacked since its restart; `None` if that can be any.
+    #[doc(hidden)]
+    async fn unrecorded(&self, network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
+        self.knows_all(network).await.then(BTreeSet::new)
+    }
+
     /// Waits until an interface was changed by another program, or an endpoint has lost its address. Returns false if that can no
     /// longer happen. By default the controller checks the endpoints every 30 s only.
     async fn changed(&self) -> bool {

@@ -15,7 +15,6 @@ use overlay_sync::kernel::bridge_name;
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::reconcile::QueryError;
-use overlay_sync::reconcile::report::State;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
 use overlay_sync::service::source::is_balancer;
 use overlay_sync::{DataPath, PeerRecord};
@@ -363,10 +362,12 @@ impl Driver for Overlay {
     }
 
     async fn knows_all(&self, network: &NetworkId) -> bool {
-        let reports = self.path.reports().await.unwrap_or_default();
-        let mut reports = reports.iter();
-        let report = reports.find(|report| report.network == network.as_str());
-        report.is_none_or(|report| report.state != State::Settling)
+        self.unrecorded(network).await.is_some()
+    }
+
+    async fn unrecorded(&self, network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
+        // A data path that has ended knows nothing.
+        self.path.adopted(network).await.ok().flatten()
     }
 
     async fn changed(&self) -> bool {

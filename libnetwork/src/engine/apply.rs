@@ -210,6 +210,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
         Action::Report(fault) => return fault.clone(),
         Action::CreateNetwork(it) => codes::engine_network_missing(name, engine, error, &it.name),
         Action::Swarm(SwarmChange::EnablePlugin) => codes::swarm_plugin_missing(engine, error),
+        Action::Swarm(SwarmChange::RestartPlugin) => codes::swarm_plugin_silent(engine, error),
         Action::Swarm(SwarmChange::RemovePlugin) => codes::swarm_plugin_not_removed(engine, error),
         Action::Swarm(SwarmChange::CreateGlobal(_)) => codes::swarm_network_missing(name, error),
         Action::Swarm(SwarmChange::CreateConfig(_) | SwarmChange::CreateStandIn(_)) => {

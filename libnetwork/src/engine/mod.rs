@@ -82,6 +82,8 @@ pub enum SwarmChange {
     CreateGlobal(NetworkDefinition),
     /// Create a second copy with the name that the network has in swarm, on a host outside of it.
     CreateStandIn(NetworkDefinition),
+    /// Replace the process of the plugin, unless it answers again.
+    RestartPlugin,
 }
 
 /// Why a call of an engine failed.

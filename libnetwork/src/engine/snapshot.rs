@@ -40,6 +40,8 @@ pub struct Swarm {
     pub role: Role,
     /// State of the plugin through which swarm uses our driver: `None` if it is missing, true if it is enabled.
     pub plugin: Option<bool>,
+    /// The plugin is enabled, but does not answer.
+    pub is_plugin_silent: bool,
     /// The running nodes that have not reported the plugin, each with its role. Only a manager knows them.
     pub without_plugin: Vec<(String, Role)>,
     /// Why the role is unknown.

@@ -149,6 +149,9 @@ crate::codes! {
         "add that host to the cluster, or run `networkdb status` there";
     swarm_plugin_missing(engine: Word, error: Text) in "endpoint" after 1:
         "tasks of swarm cannot use the networks of the cluster, because {engine} lacks our plugin: {error}", RETRIED;
+    swarm_plugin_silent(engine: Word, error: Text) in "endpoint" after 1:
+        "tasks of swarm cannot start on the networks of the cluster, because our plugin does not answer: {error}",
+        "the agent tries to replace it; if this lasts, run: {engine} plugin disable --force networkdb-swarm";
     swarm_plugin_not_removed(engine: Word, error: Text) in "endpoint" after 1:
         "our plugin for swarm cannot be removed from {engine}: {error}", RETRIED;
     swarm_network_missing(network: Text, error: Text) in "definition" after 1:

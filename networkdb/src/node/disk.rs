@@ -4,13 +4,13 @@
 //! one database, see `state_file.rs`. Without the feature `disk` there is no database: `node.json` has the rest of the state
 //! as well, and no records are kept.
 //!
-//! A key belongs to one name. If `node.json` is lost, the database provides the name. If it cannot, the key is dropped.
+//! A key belongs to one name. If `node.json` is lost, the database provides the name. If it cannot, the key is dropped. If only the
+//! key is lost, the new one inherits the stored tables that the cluster owns, because this copy can be the only one.
 //!
 //! Changes are collected for about 100 ms and written together. A write to a stored table does not wait for that: its caller
 //! wakes the thread up, and returns when everything up to the write is on disk. Callers that arrive during a transaction
 //! share the next one. After an error all waiting callers get it, and the thread tries again every second.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -28,6 +28,8 @@ use super::{host::unix_time, state_file::StateFile};
 #[cfg(feature = "disk")]
 use crate::engine::Engine;
 use crate::engine::{Identity, Persistent, Store, Unsaved, WriteError};
+#[cfg(feature = "disk")]
+use crate::id::TableOptions;
 use crate::id::{NodeId, NodeName};
 use crate::sync::Mutex;
 use crate::tasks::run_thread;
@@ -80,8 +82,8 @@ pub(crate) struct Files {
     node: Option<State>,
     /// The directory has the key and the name with which the node starts.
     resumes: bool,
-    /// Addresses of the members at the last run, whichever key that had.
-    pub(super) members: Vec<SocketAddr>,
+    /// The part of the last run that a new key continues with.
+    pub(super) inherited: Persistent,
     #[cfg(feature = "disk")]
     file: StateFile,
 }
@@ -100,7 +102,15 @@ impl Files {
         let saved: Option<Persistent> = None;
         let last = saved.as_ref();
         let last = last.or_else(|| state.as_ref()?.last_run.as_ref());
-        let members = last.map(|last| last.members.clone()).unwrap_or_default();
+        let inherited = Persistent {
+            members: last.map(|last| last.members.clone()).unwrap_or_default(),
+            ..Persistent::default()
+        };
+        #[cfg(feature = "disk")]
+        let inherited = match (&key, &state, &saved) {
+            (None, Some(state), Some(saved)) if !state.is_keyless() => bequest(&file, saved)?,
+            (_, _, _) => inherited,
+        };
         #[cfg(feature = "disk")]
         let (state, found) = match (state, &key, saved) {
             (None, Some(key), Some(saved)) => {
@@ -121,7 +131,7 @@ impl Files {
             dir,
             node: None,
             resumes: key.is_some() && state.as_ref().is_some_and(|state| !state.is_keyless()),
-            members,
+            inherited,
             #[cfg(feature = "disk")]
             file,
         };
@@ -156,8 +166,9 @@ impl Files {
 
     #[cfg(feature = "disk")]
     fn restore_records(&self, engine: &mut Engine) -> Result<(), StateDirError> {
-        let mut has_surplus = false;
+        let (mut has_surplus, is_heir) = (false, !self.inherited.attachments.is_empty());
         self.file.each_record(unix_time(), |record| {
+            let record = record.filter(|it| !is_heir || it.table.options().is_cluster_owned);
             has_surplus |= !record.is_some_and(|record| engine.restore(&record, now()));
         })?;
         engine.list_unsaved(has_surplus, now());
@@ -183,6 +194,21 @@ impl Files {
         }
         Ok(())
     }
+}
+
+/// Returns the state of a node that has lost its key. It stays attached to the networks with stored tables that the cluster owns.
+#[cfg(feature = "disk")]
+fn bequest(file: &StateFile, saved: &Persistent) -> Result<Persistent, StateDirError> {
+    let mut networks = std::collections::BTreeSet::new();
+    file.each_record(unix_time(), |record| {
+        let is_shared = |it: TableOptions| it.is_stored && it.is_cluster_owned;
+        let record = record.filter(|it| is_shared(it.table.options()));
+        networks.extend(record.map(|it| it.network));
+    })?;
+    let mut state = saved.clone();
+    state.epoch = Persistent::default().epoch;
+    state.attachments.retain(|(it, _)| networks.contains(it));
+    Ok(state)
 }
 
 /// The thread that writes the files of a node. Without a state directory there is none.

@@ -20,7 +20,7 @@ use super::state_dir::{LastRun, StateDirError};
 use super::table_limits::TableLimits;
 use super::{BindError, Closed, NetworkDb, NodeConfig, Refusals, StopReason, seeds, tcp, udp};
 use crate::config::CheckedConfig;
-use crate::engine::{Engine, Identity, Persistent};
+use crate::engine::{Engine, Identity};
 use crate::id::{NameError, NodeName};
 use crate::identity::NodeKey;
 use crate::keyring::Keyring;
@@ -107,10 +107,7 @@ fn choose_identity(
     // State of another key belongs to another node.
     let state = state.filter(|state| key.is_some() || state.is_keyless());
     // A new node finds the cluster of its predecessor.
-    let inherited = files.map(|files| Persistent {
-        members: files.members.clone(),
-        ..Persistent::default()
-    });
+    let inherited = files.map(|files| files.inherited.clone());
     Ok(Identity {
         name,
         last_run: state.and_then(|state| state.last_run).or(inherited),

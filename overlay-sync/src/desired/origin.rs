@@ -68,6 +68,17 @@ impl Overlay {
         self.set(key, claim);
     }
 
+    /// Returns the addresses that [`Overlay::adopt`] has claimed for hosts that still have no visible records.
+    pub(crate) fn adopted(&self) -> BTreeSet<IpAddr> {
+        let claims = self
+            .claims
+            .values()
+            .filter(|it| it.origin == Origin::Kernel);
+        let records = claims.filter_map(|it| it.record.as_ref().ok());
+        let unknown = records.filter(|it| !self.vteps.contains_key(&it.vtep));
+        unknown.map(|it| it.endpoint.addr()).collect()
+    }
+
     /// Withdraws what [`Overlay::adopt`] has claimed for a host. Returns the rows whose desired value has changed.
     pub fn forget(&mut self, vtep: IpAddr) -> BTreeSet<RowKey> {
         let leads_there = |claim: &Claim| {

@@ -3,6 +3,9 @@
 //! The database decides which hosts are probed, and what the answers mean. It does not know the hosts of rows that an
 //! earlier run has left in the kernel and that no record explains. Such rows stay while their host answers and no node
 //! runs there.
+//!
+//! A kernel answers only through a row, and a host without an agent gets no new rows. So this host cannot hear one whose agent
+//! had stopped before its first endpoint appeared. It asks *witnesses* instead: other hosts of the network probe for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,11 +18,12 @@ use networkdb::{NetworkId, NodeId};
 use tracing::debug;
 
 use super::Request;
-use super::probes::Prober;
+use super::probes::{Prober, Tunnel};
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
 use crate::mac::Mac;
 use crate::pace::until_beat;
+use crate::probe::packet::{PAYLOAD_MIN, PacketKind, subject};
 use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
 use crate::vni::Vni;
 
@@ -44,6 +48,12 @@ const SOCKET_TIMEOUT: Duration = Duration::from_millis(800);
 /// Age at which an answer no longer shows that the host runs.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(5);
 
+/// Longest wait of a probe for its tunnel. The next one is due then.
+const UNSENT_MAX: Duration = Duration::from_secs(2);
+
+/// Hosts that are asked about another one at a time.
+const WITNESSES: usize = 2;
+
 /// Packets that are received in one burst.
 const ANSWERS_MAX: usize = 256;
 
@@ -62,6 +72,14 @@ pub(super) struct HostProber {
     answers: BTreeMap<IpAddr, Instant>,
     /// Hosts of rows of an earlier run.
     earlier: BTreeMap<IpAddr, EarlierHost>,
+    /// Hosts that have ever answered any probe, and so have a row to this one.
+    pub(super) answering: BTreeSet<IpAddr>,
+    /// Hosts that only witnesses have heard.
+    confirmed: BTreeSet<IpAddr>,
+    /// Hosts that this one probes as a witness, with those that have asked.
+    askers: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
+    /// Number of questions, by which the witnesses take turns.
+    questions: usize,
 }
 
 #[derive(Debug)]
@@ -89,6 +107,29 @@ impl HostProber {
     /// Returns true if a host has ever answered.
     pub(super) fn has_probed(&self) -> bool {
         !self.answers.is_empty()
+    }
+
+    /// Forgets the hosts that no row leads to.
+    pub(super) fn retain(&mut self, hosts: &Owners) {
+        self.answering.retain(|it| hosts.contains_key(it));
+        self.confirmed.retain(|it| hosts.contains_key(it));
+        self.askers.retain(|it, _| hosts.contains_key(it));
+    }
+
+    /// Returns those of some live hosts that are asked about a host. Silence of one that could answer needs no witness.
+    fn witnesses(&mut self, host: IpAddr, live: &[IpAddr]) -> Vec<IpAddr> {
+        if self.answering.contains(&host) || live.is_empty() {
+            return Vec::new();
+        }
+        self.questions = self.questions.wrapping_add(1);
+        let turns = live.iter().cycle().skip(self.questions % live.len());
+        let others = turns.take(live.len()).filter(|it| **it != host);
+        others.take(WITNESSES).copied().collect()
+    }
+
+    /// Returns the hosts that run, but have no row to this one. Their containers cannot reply to it.
+    fn one_way(&self) -> impl Iterator<Item = IpAddr> {
+        self.confirmed.difference(&self.answering).copied()
     }
 
     /// Decides about the rows of an earlier run that lead to a host. `is_up` is true if a node runs there.
@@ -140,9 +181,9 @@ impl HostProber {
         }
     }
 
-    /// Receives answers. Returns the nodes whose hosts have answered.
-    fn receive(&mut self, vni: Vni, now: Instant) -> BTreeSet<NodeId> {
-        let mut answered = BTreeSet::new();
+    /// Receives answers. Returns the hosts that have answered, with the nodes that they were probed for.
+    fn receive(&mut self, vni: Vni, now: Instant) -> Owners {
+        let mut answered = Owners::new();
         let mut buffer = [0; ADVERTISEMENT_BYTES];
         for _ in 0..ANSWERS_MAX {
             let received = self.packets.as_ref().map(|it| it.receive(&mut buffer));
@@ -164,13 +205,14 @@ impl HostProber {
             };
             self.unanswered_since = None;
             self.answers.insert(host, now);
+            self.answering.insert(host);
             let nodes = self.waiting.remove(&host).unwrap_or_default();
             if let Some(earlier) = self.earlier.get_mut(&host)
                 && nodes.contains(&earlier_run())
             {
                 earlier.probe.answered(now);
             }
-            answered.extend(nodes);
+            answered.insert(host, nodes);
         }
         answered
     }
@@ -186,10 +228,7 @@ impl Prober {
             return Ok(now + until_beat(self.db.unix_time(), CALM_PERIOD));
         }
         let (members, earlier_run) = (self.db.cluster_peers(), earlier_run());
-        let mut by_network: BTreeMap<&NetworkId, BTreeSet<&NodeId>> = BTreeMap::new();
-        for (network, node) in &due {
-            by_network.entry(network).or_default().insert(node);
-        }
+        let mut by_network = self.sendable(due, now);
         for (network, tunnel) in &mut self.tunnels {
             let due = by_network.remove(network).unwrap_or_default();
             if due.is_empty() && !tunnel.has_earlier_rows {
@@ -199,9 +238,9 @@ impl Prober {
             for (host, owners) in &tunnel.owners {
                 // Its records are the ones to believe.
                 let runs_other = |node: &NodeId| runs_other(&members, (host, owners), node);
-                let nodes = due.iter().filter(|node| owners.contains(**node));
+                let nodes = due.iter().filter(|node| owners.contains(*node));
                 let nodes = nodes.filter(|node| !runs_other(node));
-                let mut nodes: BTreeSet<NodeId> = nodes.map(|node| (*node).clone()).collect();
+                let mut nodes: BTreeSet<NodeId> = nodes.cloned().collect();
                 if owners.contains(&earlier_run) {
                     match tunnel.hosts.next_step(*host, runs_other(&earlier_run), now) {
                         Step::Wait => {}
@@ -222,6 +261,7 @@ impl Prober {
             if !hosts.is_empty() {
                 let place = (self.dir.as_path(), network);
                 let (vni, local) = (tunnel.vni, self.local);
+                tunnel.ask_witnesses(&hosts, local, &members);
                 tunnel.hosts.send(place, vni, local, hosts, now);
                 tunnel.register(&self.epoll);
             }
@@ -229,23 +269,95 @@ impl Prober {
         Ok(now + PERIOD)
     }
 
+    /// Returns the probes that can be sent, by network. The others wait a moment, because the records of a host reach the database
+    /// before they reach this thread.
+    fn sendable(
+        &mut self,
+        due: Vec<(NetworkId, NodeId)>,
+        now: Instant,
+    ) -> BTreeMap<NetworkId, BTreeSet<NodeId>> {
+        let mut sendable = BTreeMap::<_, BTreeSet<_>>::new();
+        self.unsent.extend(due.into_iter().map(|it| (it, now)));
+        self.unsent.retain(|(network, node), since| {
+            let tunnel = self.tunnels.get(network);
+            if tunnel.is_some_and(|it| it.owners.values().any(|it| it.contains(node))) {
+                return !sendable
+                    .entry(network.clone())
+                    .or_default()
+                    .insert(node.clone());
+            }
+            now < *since + UNSENT_MAX
+        });
+        sendable
+    }
+
+    /// Handles a question of another host, or its confirmation.
+    pub(super) fn receive_hearsay(
+        &mut self,
+        network: &NetworkId,
+        (kind, number): (PacketKind, u64),
+        from: IpAddr,
+        now: Instant,
+    ) -> Result<(), Closed> {
+        let Some(tunnel) = self.tunnels.get_mut(network) else {
+            return Ok(());
+        };
+        let (vni, hosts) = (tunnel.vni, &mut tunnel.hosts);
+        let Some(host) = tunnel
+            .owners
+            .keys()
+            .copied()
+            .find(|it| subject(vni, *it) == number)
+        else {
+            return Ok(());
+        };
+        let nodes = hosts.waiting.remove(&host).unwrap_or_default();
+        if kind == PacketKind::Question {
+            hosts.askers.entry(host).or_default().insert(from);
+            hosts.send(
+                (&self.dir, network),
+                vni,
+                self.local,
+                [(host, nodes)].into(),
+                now,
+            );
+            tunnel.register(&self.epoll);
+            return Ok(());
+        }
+        // Its own answer can still arrive.
+        hosts.waiting.insert(host, nodes.clone());
+        if hosts.confirmed.insert(host) {
+            // Its backends must not get a connection when they become visible.
+            self.report_unreachable()?;
+        }
+        for node in nodes {
+            self.runtime
+                .block_on(self.db.host_answered(network, &node))?;
+        }
+        Ok(())
+    }
+
     /// Reports to the data path which nodes answer neither gossip nor probes. A host that is cut off declares no other one down, so
     /// their containers would keep their places in services.
     pub(super) fn report_unreachable(&mut self) -> Result<(), Closed> {
-        let (lost, mut found) = (
+        let (mut lost, mut found) = (
             self.reports.unreachable(),
             BTreeMap::<_, BTreeSet<_>>::new(),
         );
+        for (network, tunnel) in &self.tunnels {
+            lost.extend(tunnel.hosts.one_way().map(|it| (network.clone(), it)));
+        }
         if !lost.is_empty() {
             let members = self.runtime.block_on(self.db.members())?.into_iter();
-            let silent = members.filter(|member| member.state != MemberState::Alive);
-            let silent: BTreeSet<NodeId> = silent.map(|member| member.id).collect();
+            // A node that had stopped before this one started is no member at all.
+            let alive = members.filter(|member| member.state == MemberState::Alive);
+            let alive: BTreeSet<NodeId> = alive.map(|member| member.id).collect();
             for (network, host) in lost {
                 let owners = self
                     .tunnels
                     .get(&network)
                     .and_then(|it| it.owners.get(&host));
-                let nodes = owners.into_iter().flat_map(|it| it.intersection(&silent));
+                let nodes = owners.into_iter().flat_map(|it| it.difference(&alive));
                 found.entry(network).or_default().extend(nodes.cloned());
             }
         }
@@ -269,11 +381,35 @@ impl Prober {
         let Some(tunnel) = self.tunnels.get_mut(network) else {
             return Ok(());
         };
-        for node in tunnel.hosts.receive(tunnel.vni, now) {
-            self.runtime
-                .block_on(self.db.host_answered(network, &node))?;
+        for (host, nodes) in tunnel.hosts.receive(tunnel.vni, now) {
+            let confirmation = (PacketKind::Confirmation, subject(tunnel.vni, host));
+            for asker in tunnel.hosts.askers.remove(&host).unwrap_or_default() {
+                tunnel.send(confirmation, [self.local, asker], PAYLOAD_MIN);
+            }
+            for node in nodes {
+                self.runtime
+                    .block_on(self.db.host_answered(network, &node))?;
+            }
         }
         Ok(())
+    }
+}
+
+impl Tunnel {
+    /// Asks other hosts about those that may have no row to this one.
+    fn ask_witnesses(&mut self, hosts: &Owners, local: IpAddr, members: &[Peer]) {
+        let members: BTreeSet<&NodeId> = members.iter().map(|it| &it.id).collect();
+        let live = self
+            .owners
+            .iter()
+            .filter(|(_, owners)| owners.iter().any(|it| members.contains(it)));
+        let live: Vec<IpAddr> = live.map(|(host, _)| *host).collect();
+        for host in hosts.keys() {
+            let question = (PacketKind::Question, subject(self.vni, *host));
+            for witness in self.hosts.witnesses(*host, &live) {
+                self.send(question, [local, witness], PAYLOAD_MIN);
+            }
+        }
     }
 }
 
@@ -320,5 +456,19 @@ mod tests {
         let took = removed_after(20 * second, never);
         assert!((20 * second..26 * second).contains(&took), "{took:?}");
         assert_eq!(removed_after(never, 5 * second), 15 * second);
+    }
+
+    #[test]
+    fn witnesses_take_turns_until_the_host_itself_has_answered() {
+        let live = [1, 2, 3, 4].map(|last| IpAddr::from([192, 0, 2, last]));
+        let mut prober = HostProber::default();
+        assert_eq!(prober.witnesses(HOST, &live), [live[1], live[2]]);
+        assert_eq!(prober.witnesses(HOST, &live), [live[2], live[3]]);
+        assert_eq!(prober.witnesses(HOST, &live), [live[3], live[1]]);
+        prober.confirmed.insert(HOST);
+        assert!(prober.one_way().eq([HOST]));
+        prober.answering.insert(HOST);
+        assert!(prober.witnesses(HOST, &live).is_empty());
+        assert_eq!(prober.one_way().count(), 0);
     }
 }

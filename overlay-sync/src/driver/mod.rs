@@ -125,6 +125,7 @@ pub(crate) enum Request {
     Namespace(NetworkId, oneshot::Sender<Result<PathBuf, QueryError>>),
     /// Removes the rows of an earlier run that lead to a host.
     ForgetHost(NetworkId, IpAddr),
+    Adopted(NetworkId, oneshot::Sender<Option<BTreeSet<IpAddr>>>),
     SetConfigs(
         BTreeMap<NetworkId, NetworkConfig>,
         oneshot::Sender<Vec<(NetworkId, String)>>,
@@ -279,6 +280,14 @@ impl DataPath {
     pub async fn leftovers(&self) -> Result<BTreeSet<NetworkId>, DataPathError> {
         let found = self.request(Request::Leftovers).await?;
         Ok(found.map_err(QueryError::Kernel)?)
+    }
+
+    /// Returns the addresses of containers whose hosts answer, but have sent no records since this agent started. Returns `None` while
+    /// the network is settling.
+    #[doc(hidden)]
+    pub async fn adopted(&self, network: &NetworkId) -> Result<Option<BTreeSet<IpAddr>>, Ended> {
+        let network = network.clone();
+        self.request(|to| Request::Adopted(network, to)).await
     }
 
     /// Returns the file of a network's namespace. Its bridges exist when this returns.

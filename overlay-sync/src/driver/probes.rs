@@ -121,6 +121,8 @@ pub(super) struct Prober {
     pub(super) tunnels: BTreeMap<NetworkId, Tunnel>,
     /// No host is probed from then on.
     pub(super) calm_from: Instant,
+    /// Probes that wait for their tunnel, each with the time at which it became due.
+    pub(super) unsent: BTreeMap<(NetworkId, NodeId), Instant>,
     probes: Probes,
     /// Reports the sockets with packets, by the VNIs of their tunnels.
     pub(super) epoll: OwnedFd,
@@ -147,6 +149,7 @@ pub(super) fn start(
         targets,
         tunnels: BTreeMap::new(),
         calm_from: clock().now(),
+        unsent: BTreeMap::new(),
         probes: Probes::default(),
         epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
         reports: reports.clone(),
@@ -168,7 +171,7 @@ impl Prober {
         let (mut hosts_at, mut send_at) = (targets_at, targets_at);
         while !self.requests.is_closed() {
             let (now, mut changed) = (self.clock.now(), BTreeSet::new());
-            if now >= targets_at {
+            if now >= targets_at || self.targets.lock().is_some() {
                 self.take_targets(now);
                 changed = self.update_tunnels(now);
                 self.report_unreachable()?;
@@ -187,7 +190,9 @@ impl Prober {
                 .into_iter()
                 .fold(targets_at.min(hosts_at), Instant::min);
             for network in self.wait(next.saturating_duration_since(self.clock.now())) {
-                self.receive(&network);
+                for (packet, from) in self.receive(&network) {
+                    self.receive_hearsay(&network, packet, from, self.clock.now())?;
+                }
                 self.receive_answers(&network, self.clock.now())?;
             }
         }
@@ -220,6 +225,7 @@ impl Prober {
                 (tunnel.packets, tunnel.hosts.packets) = (None, None);
             }
             (tunnel.vni, tunnel.mtu, tunnel.owners) = (vni, mtu, targets.owners);
+            tunnel.hosts.retain(&tunnel.owners);
             tunnel.has_earlier_rows = tunnel.owners.values().any(|it| it.contains(&earlier_run));
             targets.hosts.retain(|host| *host != self.local);
             probed.push((network.clone(), mtu, targets.hosts));
@@ -300,10 +306,12 @@ impl Prober {
         networks.map(|(network, _)| network.clone()).collect()
     }
 
-    /// Handles the answers that a network has received, and answers the probes of other hosts.
-    fn receive(&mut self, network: &NetworkId) {
+    /// Handles the answers that a network has received, and answers the probes of other hosts. Returns the packets about third
+    /// hosts, with their senders.
+    fn receive(&mut self, network: &NetworkId) -> Vec<((PacketKind, u64), IpAddr)> {
+        let mut hearsay = Vec::new();
         let Some(tunnel) = self.tunnels.get_mut(network) else {
-            return;
+            return hearsay;
         };
         let mut buffer = [0; HEADER_BYTES + PAYLOAD_MIN];
         for _ in 0..ANSWERS_MAX {
@@ -333,14 +341,19 @@ impl Prober {
             match kind {
                 PacketKind::Reply => {
                     let now = self.clock.now();
+                    tunnel.hosts.answering.extend(has_row.then_some(host));
                     self.probes.record_reply((network, host), number, mtu, now);
                 }
                 PacketKind::Request if has_row => {
                     tunnel.send((PacketKind::Reply, number), [self.local, host], PAYLOAD_MIN);
                 }
-                PacketKind::Request => {}
+                PacketKind::Question | PacketKind::Confirmation if has_row => {
+                    hearsay.push(((kind, number), host));
+                }
+                PacketKind::Request | PacketKind::Question | PacketKind::Confirmation => {}
             }
         }
+        hearsay
     }
 
     /// Publishes the results of networks.
@@ -369,7 +382,12 @@ impl Tunnel {
     }
 
     /// Sends a probe or a reply. One that is not sent counts as lost.
-    fn send(&mut self, (kind, number): (PacketKind, u64), [from, to]: [IpAddr; 2], bytes: usize) {
+    pub(super) fn send(
+        &mut self,
+        (kind, number): (PacketKind, u64),
+        [from, to]: [IpAddr; 2],
+        bytes: usize,
+    ) {
         let packet = ProbePacket {
             kind,
             number,

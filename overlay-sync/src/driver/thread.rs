@@ -158,6 +158,7 @@ impl<K: Kernel> Driver<K> {
                 drop(to.send(self.reconciler.namespace(&network)));
             }
             Request::ForgetHost(network, host) => self.reconciler.forget_host(&network, host),
+            Request::Adopted(network, to) => drop(to.send(self.reconciler.adopted(&network))),
             Request::SetConfigs(configs, to) => {
                 let (watcher, reconciler) = (&mut self.watcher, &mut self.reconciler);
                 watcher.set_configs(configs, reconciler).await;

@@ -253,6 +253,10 @@ impl TableWatcher {
                 self.refresh_hidden(network, reconciler);
             }
         }
+        // Their hosts must have been probed when the names and backends of an earlier run end.
+        for network in self.incomplete.keys().filter(|it| self.has_peers(it)) {
+            self.refresh_hidden(network, reconciler);
+        }
         self.release_complete_networks(reconciler).await;
     }
 

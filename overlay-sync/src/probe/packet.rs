@@ -9,6 +9,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::mac::Mac;
+use crate::vni::Vni;
 
 /// EtherType for local experiments (IEEE Std 802, `ETH_P_802_EX1` in linux/if_ether.h).
 pub(crate) const ETHER_TYPE: u16 = 0x88b5;
@@ -26,6 +27,10 @@ const MAGIC: [u8; 4] = *b"NDBP";
 pub(crate) enum PacketKind {
     Request,
     Reply,
+    /// Asks the receiver to probe another host, whose [`subject`] is the number.
+    Question,
+    /// That host has answered.
+    Confirmation,
 }
 
 /// Probe request or reply.
@@ -51,6 +56,8 @@ impl ProbePacket {
         frame.push(match self.kind {
             PacketKind::Request => 1,
             PacketKind::Reply => 2,
+            PacketKind::Question => 3,
+            PacketKind::Confirmation => 4,
         });
         let (version, host) = match self.host {
             IpAddr::V4(ip) => (4, ip.to_ipv6_mapped()),
@@ -80,6 +87,8 @@ impl ProbePacket {
             kind: match kind {
                 1 => PacketKind::Request,
                 2 => PacketKind::Reply,
+                3 => PacketKind::Question,
+                4 => PacketKind::Confirmation,
                 _ => return None,
             },
             number: u64::from_be_bytes(*number),
@@ -91,6 +100,12 @@ impl ProbePacket {
             },
         })
     }
+}
+
+/// Returns the number by which a question names a host: the MAC address of its bridge.
+pub(crate) fn subject(vni: Vni, host: IpAddr) -> u64 {
+    let bytes = Mac::of_bridge(vni, host).bytes().into_iter();
+    bytes.fold(0, |number, byte| number << 8 | u64::from(byte))
 }
 
 #[cfg(test)]
@@ -129,7 +144,7 @@ mod tests {
         for cut in 0..HEADER_BYTES + 34 {
             assert_eq!(ProbePacket::decode(&frame[..cut]), None, "{cut} bytes");
         }
-        for (at, byte) in [(12, 0), (14, 0), (18, 3), (19, 5), (19, 0), (42, 0)] {
+        for (at, byte) in [(12, 0), (14, 0), (18, 5), (19, 5), (19, 0), (42, 0)] {
             let mut frame = frame.clone();
             frame[at] = byte;
             assert_eq!(ProbePacket::decode(&frame), None, "byte {at}");

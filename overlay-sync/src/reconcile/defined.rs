@@ -27,6 +27,14 @@ impl<K: Kernel> Reconciler<K> {
         self.defined = defined;
     }
 
+    /// Returns the addresses of endpoints that only rows of an earlier run show; `None` while the network is settling.
+    pub(crate) fn adopted(&mut self, network: &NetworkId) -> Option<BTreeSet<std::net::IpAddr>> {
+        match self.running_network(network) {
+            Some(network) => (!network.is_settling()).then(|| network.overlay.adopted()),
+            None => Some(BTreeSet::new()),
+        }
+    }
+
     /// Sets the nodes whose containers this host does not reach, although they are not known to have failed.
     pub(crate) fn set_unreachable(&mut self, network: &NetworkId, nodes: BTreeSet<NodeId>) {
         let now = self.clock.now();

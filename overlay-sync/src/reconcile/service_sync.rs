@@ -49,6 +49,8 @@ pub(super) struct ServiceSync {
     pub(super) last_known: BalancerState,
     /// `None` until the kernel was read.
     inherited: Option<Inherited>,
+    /// Addresses of endpoints that only rows of an earlier run show.
+    pub(super) adopted: BTreeSet<IpAddr>,
     /// Frontends whose last operation has failed, with the reason.
     pub(super) failed: BTreeMap<Frontend, String>,
     paths: Option<ReturnPaths>,
@@ -87,6 +89,7 @@ impl ServiceSync {
             timing,
             last_known: BalancerState::default(),
             inherited: None,
+            adopted: BTreeSet::new(),
             failed: BTreeMap::new(),
             paths: None,
             has_paths: false,
@@ -349,7 +352,7 @@ impl ServiceSync {
             Some(inherited) if is_settling => {
                 inherited.keep(&mut desired, |it| some.is_none_or(|some| some.contains(it)));
             }
-            Some(inherited) => *inherited = Inherited::default(),
+            Some(inherited) => inherited.keep_adopted(&mut desired, &self.adopted),
             None => {}
         }
         let held = BalancerState {

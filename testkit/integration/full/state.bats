@@ -73,6 +73,10 @@ identity() {
             on 1 rm "${BASH_REMATCH[1]}"
         done
         on 1 networkdb up 3>&-
+        if [ "$lost" = key ]; then
+            eventually fails_with 'this host is a new node' on 1 networkdb status
+            on 1 sh -c 'networkdb down && networkdb up' 3>&-
+        fi
         eventually are_good 1 2
         # Without its state the host starts alone, and gets the definitions a moment after it has met the other.
         eventually on 1 networkdb network inspect app

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use diagnostic::{Client, ServerAddr, default_socket};
-use networkdb::internal::input::SmallFile;
+use networkdb::internal::input::{SmallFile, shell_word};
 use serde_json::{Map, Value, json};
 
 use super::service;
@@ -89,7 +89,11 @@ impl Home {
 
     /// Returns the gossip keys.
     pub(super) fn read_keys(&self) -> Result<Ring> {
-        keys::read(&self.keys())
+        let path = self.keys();
+        keys::read(&path).map_err(|error| match path.exists() {
+            true => anyhow!("{error:#}; if it is damaged, move the file away"),
+            false => error,
+        })
     }
 
     /// Returns true if a token is from this host's cluster, which has rotated its key without this host.
@@ -132,13 +136,16 @@ impl Home {
         created.with_context(|| format!("cannot create {}", self.0.display()))?;
         let path = self.keys();
         if path.exists() && !token.is_some_and(|it| self.is_left_out(it)) {
-            return Ok(());
+            return self.read_keys().map(drop);
         }
         let keys = match token {
             Some(token) => token.keys.clone(),
             None => {
                 let missing = format!("the gossip key {} is missing", path.display());
-                let remedy = "run the command that `networkdb token` prints on another host";
+                let remedy = format!(
+                    "run the command that `networkdb token` prints on another host. If there is none, run `(umask 077; networkdb keygen >{})`",
+                    shell_word(&path.to_string_lossy())
+                );
                 ensure!(!self.config().exists(), "{missing}: {remedy}");
                 if self.0.join("node.json").exists() {
                     print_error(&format!("{missing}, so this host starts a new cluster"));
@@ -158,7 +165,8 @@ impl Home {
             return Ok(None);
         }
         // For its errors, which name the key.
-        settings::read_config(&path)?;
+        let remedy = "correct it, or move the file away to get the default settings";
+        settings::read_config(&path).map_err(|error| anyhow!("{error:#}; {remedy}"))?;
         Ok(Some(serde_json::from_str(
             &SmallFile::open(&path)?.text()?,
         )?))
@@ -166,6 +174,13 @@ impl Home {
 
     /// Returns the settings of a new member. It takes the gossip port of the cluster if that is free.
     pub(super) fn new_config(&self, token: Option<&JoinToken>) -> Result<Config> {
+        if self.0.join("node.json").exists() {
+            let path = self.config();
+            print_error(&format!(
+                "{} is missing, so this host gets the default settings",
+                path.display()
+            ));
+        }
         let of_cluster = token.and_then(|token| token.addrs().next());
         let port = of_cluster.map_or(GOSSIP_PORT, |member| member.port());
         let settings = [

@@ -20,7 +20,7 @@ use tracing::warn;
 use super::changes::{Files, follow_events};
 use super::describe::{self, Inspected, Listed};
 use super::network::{DRIVER, Network};
-use super::service::{self, Info, SETTINGS, get, send};
+use super::service::{self, Info, SETTINGS, get, require, send};
 
 /// Our part in the registry of faults.
 const PART: &str = "podman-client";
@@ -113,7 +113,7 @@ impl Client {
         let installed = program.metadata().and_then(|it| it.modified()).ok();
         let mut known = self.info.lock().await;
         if known.as_ref().is_none_or(|(time, _)| *time != installed) {
-            *known = Some((installed, get("/info").await?.unwrap_or_default()));
+            *known = Some((installed, require("/info").await?));
         }
         Ok(known
             .clone()
@@ -196,7 +196,7 @@ impl Client {
         // After an error or a cancellation, the next reading is a full one.
         let refreshed = reading.refreshed.take().filter(|_| !is_full);
         // Podman creates the directory of its networks now.
-        let networks = get("/networks/json").await?.unwrap_or_default();
+        let networks = require("/networks/json").await?;
         self.files.iter().for_each(|it| it.watch(&info.store));
         let has_other_networks = reading.set_networks(networks, now());
         let (has_other_containers, faults) = reading.read_containers().await?;
@@ -268,7 +268,7 @@ impl Reading {
     /// Lists the containers, and inspects those that are in our networks or next to one that is. Returns true if one has changed,
     /// and a fault for each that cannot be inspected.
     async fn read_containers(&mut self) -> Result<(bool, Vec<Fault>), EngineError> {
-        let listed: Vec<Listed> = get("/containers/json?all=true").await?.unwrap_or_default();
+        let listed: Vec<Listed> = require("/containers/json?all=true").await?;
         let earlier = std::mem::replace(&mut self.listed, listed);
         let key = |it: &Listed| {
             (

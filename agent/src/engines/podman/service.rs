@@ -17,7 +17,8 @@ use rustix::process::geteuid;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
 
 use super::network::DRIVER;
 
@@ -41,6 +42,14 @@ pub(super) const SETTINGS: &str = "/etc/containers";
 /// Attempts to reach a service that this process has started, and the pause between two.
 const ATTEMPTS_MAX: u32 = 500;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(20);
+
+/// Interval between two probes of a service whose answer is outstanding, and the time that it has for one. A request can wait
+/// for a container, but a probe waits only for the start of the service.
+const PROBE_PERIOD: Duration = Duration::from_secs(3);
+const PROBE_MAX: Duration = Duration::from_secs(15);
+
+/// Control group of a service that systemd has started for us.
+const UNIT: &str = "/networkdb-podman.service";
 
 /// Facts about Podman.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -120,12 +129,61 @@ pub(super) async fn get<T: DeserializeOwned>(path: &str) -> Result<Option<T>, En
     serde_json::from_slice(&body).map_err(|error| EngineError::NoAnswer(format!("{path}: {error}")))
 }
 
-/// Sends a request, and returns the body of the answer, `None` if there is no such resource.
+/// Reads a resource that every Podman has. Taken for an empty list, its absence would remove networks and endpoints.
+pub(super) async fn require<T: DeserializeOwned>(path: &str) -> Result<T, EngineError> {
+    let missing = || EngineError::NoAnswer(format!("{path}: not found"));
+    let body = send(Method::GET, path, Bytes::new())
+        .await?
+        .ok_or_else(missing)?;
+    // Go writes an empty list as `null`.
+    let body = if body.trim_ascii() == b"null" {
+        &b"[]"[..]
+    } else {
+        &body
+    };
+    serde_json::from_slice(body).map_err(|error| EngineError::NoAnswer(format!("{path}: {error}")))
+}
+
+/// Sends a request, and returns the body of the answer, `None` if there is no such resource. Ends a service that hangs.
 pub(super) async fn send(
     method: Method,
     path: &str,
     body: Bytes,
 ) -> Result<Option<Bytes>, EngineError> {
+    tokio::select! {
+        answer = exchange(method, path, body) => answer,
+        reason = end_if_hanging() => Err(EngineError::NoAnswer(reason)),
+    }
+}
+
+/// Probes the service until it does not answer, and kills it then. The next request starts another one. Returns what has happened.
+async fn end_if_hanging() -> String {
+    let client = Client::new(ServerAddr::Unix(SOCKET.into()));
+    loop {
+        sleep(PROBE_PERIOD).await;
+        let probe = client.send(Method::GET, "/_ping", "", Bytes::new());
+        if timeout(PROBE_MAX, probe).await.is_err() {
+            break;
+        }
+    }
+    let is_ours = |process: &Path, args: &[&str]| {
+        let groups = || fs::read_to_string(process.join("cgroup"));
+        match args {
+            [_, "system", "service", address] => address.strip_prefix("unix://") == Some(SOCKET),
+            [_, "system", "service"] => groups().is_ok_and(|it| it.contains(UNIT)),
+            _ => false,
+        }
+    };
+    let reason = match tasks::blocking(move || overlay_sync::program::kill(is_ours)).await {
+        Ok(true) => "its API hangs, and was killed".to_owned(),
+        Ok(false) => "its API hangs".to_owned(),
+        Err(error) => format!("its API hangs, and cannot be ended: {error}"),
+    };
+    warn!("Podman: {reason}");
+    reason
+}
+
+async fn exchange(method: Method, path: &str, body: Bytes) -> Result<Option<Bytes>, EngineError> {
     let (client, target) = (
         Client::new(ServerAddr::Unix(SOCKET.into())),
         format!("{API}{path}"),

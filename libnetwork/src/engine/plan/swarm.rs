@@ -94,6 +94,9 @@ fn plan_plugin(facts: Facts<'_>, has_networks: bool, plan: &mut Plan) {
         (Role::Outside, _, Some(_)) | (_, false, Some(_)) if !is_used => {
             change(SwarmChange::RemovePlugin, LATE);
         }
+        (_, _, Some(true)) if swarm.is_plugin_silent => {
+            change(SwarmChange::RestartPlugin, Duration::ZERO);
+        }
         _ => {}
     }
     if !has_networks {

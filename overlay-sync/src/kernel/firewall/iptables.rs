@@ -97,7 +97,7 @@ impl Iptables {
 
     fn run(&self, args: &[&str]) -> Result<String, RequestError> {
         let mut command = program::command(&self.path);
-        let output = command.args(["-w", "5"]).args(args).output()?;
+        let output = program::output(command.args(["-w", "5"]).args(args), "")?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
@@ -105,6 +105,11 @@ impl Iptables {
         let (name, args, error) = (self.name, args.join(" "), error.trim());
         Err(RequestError::custom(&format!("{name} {args}: {error}")))
     }
+}
+
+/// Returns true for the error of a program that hangs or does not get its lock. Its rules are unknown then, and may drop our packets.
+fn is_blocked(error: &str) -> bool {
+    error.contains("xtables lock") || error.contains("hangs, and was killed")
 }
 
 fn has_legacy_table(is_v6: bool) -> bool {
@@ -125,11 +130,17 @@ pub(super) fn reconcile(own: &[OwnLink]) -> Result<(), RequestError> {
         if !program.is_legacy && !netlink::chains(family, "filter")?.iter().any(is_concerned) {
             continue;
         }
-        // A variant that does not work here must not keep containers from starting.
-        let listed = program
-            .list()
-            .inspect_err(|error| warn!(%error, "cannot read the rules of iptables"));
-        for command in plan(&listed.unwrap_or_default(), &links) {
+        let listed = match program.list() {
+            Ok(listed) => listed,
+            // Without our links, only a chain of ours could be left over.
+            Err(error) if is_blocked(&error.to_string()) && !own.is_empty() => return Err(error),
+            // A variant that does not work here must not keep containers from starting.
+            Err(error) => {
+                warn!(%error, "cannot read the rules of iptables");
+                continue;
+            }
+        };
+        for command in plan(&listed, &links) {
             program.run(&command.split(' ').collect::<Vec<_>>())?;
         }
     }

@@ -10,9 +10,6 @@ pub(super) mod netlink;
 pub(super) mod table;
 
 use std::fs::File;
-use std::io::{self, Write as _};
-use std::process::Stdio;
-use std::thread;
 
 use serde_json::Value;
 
@@ -37,7 +34,11 @@ pub(super) fn apply(namespace: Option<&File>, script: &str) -> Result<(), Reques
         return Ok(());
     }
     let applied = run(namespace, &["-f", "-"], script).map(drop);
-    applied.map_err(|error| too_old().map_or(error, |reason| RequestError::custom(&reason)))
+    applied.map_err(|error| {
+        let is_refused = error.to_string().starts_with("nft: ");
+        let reason = is_refused.then(too_old).flatten();
+        reason.map_or(error, |reason| RequestError::custom(&reason))
+    })
 }
 
 /// Reads a table of the family `inet`; returns `None` if it does not exist.
@@ -128,9 +129,8 @@ fn keyword(family: u8) -> &'static str {
 
 /// Returns the reason if the program is too old.
 fn too_old() -> Option<String> {
-    let output = program::command(&program::find("nft")?)
-        .arg("--version")
-        .output();
+    let mut command = program::command(&program::find("nft")?);
+    let output = program::output(command.arg("--version"), "");
     judge_version(&String::from_utf8_lossy(&output.ok()?.stdout))
 }
 
@@ -147,22 +147,8 @@ fn judge_version(line: &str) -> Option<String> {
 
 fn run(namespace: Option<&File>, args: &[&str], script: &str) -> Result<Vec<u8>, RequestError> {
     let path = program::find("nft").ok_or_else(|| RequestError::custom(MISSING))?;
-    let work = || -> io::Result<_> {
-        let mut command = program::command(&path);
-        command.args(args).stdin(Stdio::piped());
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        // A child process runs in the namespace of the thread that starts it.
-        let mut child = command.spawn()?;
-        let mut input = child.stdin.take();
-        thread::scope(|scope| {
-            // The program may write output before it has read all input.
-            scope.spawn(move || {
-                // If the program does not read all input, it reports an error itself.
-                input.as_mut().map(|to| to.write_all(script.as_bytes()))
-            });
-            child.wait_with_output()
-        })
-    };
+    // A child process runs in the namespace of the thread that starts it.
+    let work = || program::output(program::command(&path).args(args), script);
     let output = inside(namespace, || match script {
         "" => Ok(work()?),
         _ => generation::transact(|| Ok(work()?)),

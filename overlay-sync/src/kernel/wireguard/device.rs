@@ -31,6 +31,9 @@ const PACKET_MAX: u32 = 65_535;
 const START_PAUSE: Duration = Duration::from_millis(25);
 const START_LOOKS: u32 = 200;
 
+/// Failed probes in a row after which `wireguard-go` is replaced.
+const FAILURES_MAX: u32 = 2;
+
 /// The peers by their tunnel addresses.
 type Peers = BTreeMap<IpAddr, PeerState>;
 
@@ -44,6 +47,8 @@ pub(super) struct Device {
     host: Socket,
     inside: Socket,
     generic: Socket,
+    /// Probes in a row that `wireguard-go` has failed.
+    failures: u32,
 }
 
 impl Device {
@@ -58,6 +63,7 @@ impl Device {
             host: Socket::open()?,
             inside,
             generic,
+            failures: 0,
         })
     }
 
@@ -97,6 +103,9 @@ impl Device {
             true => Implementation::Kernel,
             false => Implementation::WireguardGo,
         };
+        if implementation == Implementation::WireguardGo {
+            self.probe(&link.name)?;
+        }
         let peers =
             (with_peers || !link.is_up).then(|| self.configure(implementation, &link.name, config));
         let peers = peers.transpose()?;
@@ -114,6 +123,19 @@ impl Device {
         Ok((implementation, peers))
     }
 
+    /// Probes `wireguard-go`, and ends one that keeps failing. The next check starts another one.
+    fn probe(&mut self, name: &str) -> Result<(), WireGuardError> {
+        let probed = userspace::probe(name);
+        self.failures = if probed.is_ok() { 0 } else { self.failures + 1 };
+        if self.failures >= FAILURES_MAX {
+            self.failures = 0;
+            let killed = userspace::kill(name);
+            self.remove()?;
+            killed?;
+        }
+        Ok(probed?)
+    }
+
     /// Returns the link; creates it if it is missing.
     fn link(&mut self, mtu: u32, port: u16) -> Result<Link, WireGuardError> {
         match self.find()? {
@@ -126,6 +148,10 @@ impl Device {
             None => {}
         }
         let implementation = available()?;
+        // One that hangs does not end with its link.
+        if is_bound(port)? && (userspace::kill(NAME)? || userspace::kill(&self.own_name)?) {
+            wait("end", || Ok((!is_bound(port)?).then_some(())))?;
+        }
         let bound = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).map(drop);
         bound.map_err(|error| WireGuardError::of_port(error.into(), port))?;
         let moved = LinkAttribute::NetNsFd(self.namespace.as_raw_fd());
@@ -150,18 +176,23 @@ impl Device {
     /// Starts `wireguard-go`, unless an interrupted run has. Returns its link, which is in the namespace of the host.
     fn start_userspace(&mut self) -> Result<Link, WireGuardError> {
         let name = if userspace::activate(NAME) {
-            NAME
+            NAME.to_owned()
         } else {
-            &self.own_name
+            self.own_name.clone()
         };
-        wait("create its device", || {
+        let name = name.as_str();
+        let link = wait("create its device", || {
             if !userspace::activate(name) && name != NAME {
                 userspace::start(name)?;
             }
-            // The process answers when it has begun to watch the link.
-            let link = links::get_named(&mut self.host, name)?;
-            Ok(link.filter(|_| userspace::read(name).is_ok()))
+            Ok(links::get_named(&mut self.host, name)?)
         })
+        .or_else(|error| userspace::kill(name).and(Err(error)))?;
+        // The process answers when it has begun to watch the link.
+        match userspace::read(name) {
+            Ok(_) => Ok(link),
+            Err(error) => userspace::kill(name).and(Err(error.into())),
+        }
     }
 
     /// Gives key, port and peers to the device, where they differ.

@@ -5,12 +5,11 @@
 use std::fmt::Write as _;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::WireGuardError;
 use super::plan::{Actual, Changes, PeerChange};
@@ -22,6 +21,9 @@ const SOCKETS: &str = "/var/run/wireguard";
 
 /// Longest wait for an answer.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
+
+/// Longest wait for the answer to a probe.
+const PROBE_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the program.
 pub(super) fn program() -> Result<PathBuf, WireGuardError> {
@@ -37,11 +39,7 @@ pub(super) fn activate(name: &str) -> bool {
 pub(super) fn start(name: &str) -> Result<(), WireGuardError> {
     let mut command = program::command(&program()?);
     // It moves to the background when it has the device and the socket.
-    let output = command
-        .arg(name)
-        .current_dir("/")
-        .process_group(0)
-        .output()?;
+    let output = program::output(command.arg(name).current_dir("/"), "")?;
     if output.status.success() {
         info!(device = name, "wireguard-go started");
         return Ok(());
@@ -52,6 +50,30 @@ pub(super) fn start(name: &str) -> Result<(), WireGuardError> {
     Err(WireGuardError::Failed(format!(
         "wireguard-go does not start: {last}"
     )))
+}
+
+/// Makes a change of nothing. That takes the lock of the device, and costs the same for any number of peers.
+pub(super) fn probe(name: &str) -> Result<(), RequestError> {
+    request_within(name, "set=1\n", PROBE_MAX).map(drop)
+}
+
+/// Kills the program of a device. Returns false if none runs.
+pub(super) fn kill(name: &str) -> Result<bool, WireGuardError> {
+    // Debian's program is a link to `wireguard`.
+    let is_program = |path: &str| {
+        path.rsplit('/')
+            .next()
+            .is_some_and(|it| it.starts_with("wireguard"))
+    };
+    let killed = program::kill(
+        |_, args| matches!(args, [first, .., last] if is_program(first) && *last == name),
+    );
+    if let Ok(true) = killed {
+        warn!(device = name, "wireguard-go hangs; killed");
+    }
+    killed.map_err(|error| {
+        WireGuardError::Failed(format!("wireguard-go hangs, and cannot be ended: {error}"))
+    })
 }
 
 /// Reads a device.
@@ -96,16 +118,19 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn connect(name: &str) -> io::Result<UnixStream> {
-    let socket = UnixStream::connect(format!("{SOCKETS}/{name}.sock"))?;
-    socket.set_read_timeout(Some(ANSWER_MAX))?;
-    socket.set_write_timeout(Some(ANSWER_MAX))?;
-    Ok(socket)
+    UnixStream::connect(format!("{SOCKETS}/{name}.sock"))
 }
 
 /// Sends lines, and returns those of the answer.
 fn request(name: &str, lines: &str) -> Result<Vec<String>, RequestError> {
+    request_within(name, lines, ANSWER_MAX)
+}
+
+fn request_within(name: &str, lines: &str, time: Duration) -> Result<Vec<String>, RequestError> {
     let exchange = || -> io::Result<Vec<String>> {
         let mut socket = connect(name)?;
+        socket.set_read_timeout(Some(time))?;
+        socket.set_write_timeout(Some(time))?;
         socket.write_all(format!("{lines}\n").as_bytes())?;
         let answer = BufReader::new(socket).lines();
         answer
@@ -114,7 +139,11 @@ fn request(name: &str, lines: &str) -> Result<Vec<String>, RequestError> {
     };
     let silent =
         |reason: &str| RequestError::custom(&format!("wireguard-go does not answer: {reason}"));
-    let mut answer = exchange().map_err(|error| silent(&error.to_string()))?;
+    let mut answer =
+        exchange().map_err(|error| match error.kind() == io::ErrorKind::WouldBlock {
+            true => silent("it hangs"),
+            false => silent(&error.to_string()),
+        })?;
     let errno = answer
         .pop()
         .and_then(|line| line.strip_prefix("errno=")?.parse::<i32>().ok());

@@ -101,11 +101,18 @@ impl Network {
                 self.overlay.adopt(endpoint);
             }
         }
+        if let Some(service_sync) = &mut self.service_sync {
+            service_sync.adopted = self.overlay.adopted();
+        }
     }
 
     /// Removes the rows of an earlier run that lead to a host.
     pub(in crate::reconcile) fn forget_host(&mut self, host: IpAddr, now: Instant) {
         let row_keys = self.overlay.forget(host);
+        if let Some(service_sync) = &mut self.service_sync {
+            service_sync.adopted = self.overlay.adopted();
+            service_sync.allow_removals(now);
+        }
         if !row_keys.is_empty() {
             info!(network = %self.id, %host, rows = row_keys.len(), "removing rows of an earlier run that no record explains");
             self.mark_pending(row_keys, now);

@@ -1,6 +1,8 @@
-//! Services that an earlier run has left in the kernel. They stay until all records are known.
+//! Services that an earlier run has left in the kernel. They stay until all records are known, and the backends of a host
+//! without an agent for as long as its rows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use crate::service::{BalancerConfig, Frontend, VirtualService};
 
@@ -9,6 +11,25 @@ use crate::service::{BalancerConfig, Frontend, VirtualService};
 pub(super) struct Inherited(pub(super) BalancerConfig);
 
 impl Inherited {
+    /// Adds the inherited backends with `adopted` addresses to the desired services, and forgets everything else.
+    pub(super) fn keep_adopted(
+        &mut self,
+        desired: &mut BalancerConfig,
+        adopted: &BTreeSet<IpAddr>,
+    ) {
+        self.0.addresses.clear();
+        self.0.sources.clear();
+        self.0.services.retain(|frontend, held| {
+            held.targets.retain(|it, _| adopted.contains(&it.ip));
+            if let Some(wanted) = desired.services.get_mut(frontend) {
+                held.targets
+                    .retain(|it, _| !wanted.targets.contains_key(it));
+                wanted.targets.extend(&held.targets);
+            }
+            !held.targets.is_empty()
+        });
+    }
+
     /// Adds the inherited state of some frontends to the desired one.
     pub(super) fn keep(
         &mut self,

@@ -1,25 +1,30 @@
 //! Puts the plugin into Docker, and takes it out. It is a copy of this program, so no registry is needed.
 
 use std::fs::File;
-use std::path::Path;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bollard::body_full;
 use bollard::errors::Error;
+use bollard::models::Plugin;
 use bollard::query_parameters::{CreatePluginOptions, EnablePluginOptions, RemovePluginOptions};
 use libnetwork::engine::EngineError;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tar::{Builder, Header};
+use tokio::net::UnixStream;
 use tokio::task::spawn_blocking;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::super::client::failure;
 use super::PLUGIN;
 use super::forwarder::{HOST_DIR, SOCKET_DIR, SOCKET_NAME};
+use crate::shim::probe_driver;
 
 /// This program, also after an upgrade has replaced its file.
 const PROGRAM: &str = "/proc/self/exe";
@@ -28,9 +33,38 @@ const PROGRAM: &str = "/proc/self/exe";
 const CREATION_MAX: Duration = Duration::from_secs(300);
 
 /// Returns `None` if the plugin is missing, and true if it is enabled.
-pub(super) async fn state(api: &bollard::Docker) -> Result<Option<bool>, Error> {
+async fn state(api: &bollard::Docker) -> Result<Option<bool>, Error> {
+    Ok(inspect(api).await?.map(|it| it.enabled))
+}
+
+/// Returns the socket of the plugin, if that is enabled and does not answer.
+pub(super) async fn silent_socket(plugin: Option<Plugin>) -> Option<PathBuf> {
+    let dir = Path::new(SOCKET_DIR).join(plugin.filter(|it| it.enabled)?.id?);
+    // A Docker with mounts of its own has the directory elsewhere.
+    let socket = dir.exists().then(|| dir.join(SOCKET_NAME))?;
+    probe_driver(&socket).await.is_err().then_some(socket)
+}
+
+/// Kills the process of a plugin that does not answer. Docker starts another one.
+pub(super) async fn restart(api: &bollard::Docker) -> Result<(), EngineError> {
+    let Some(socket) = silent_socket(inspect(api).await.map_err(failure)?).await else {
+        return Ok(());
+    };
+    let kill = async {
+        let pid = UnixStream::connect(&socket).await?.peer_cred()?.pid();
+        let pid = pid.and_then(Pid::from_raw).ok_or(ErrorKind::NotFound)?;
+        io::Result::Ok(kill_process(pid, Signal::KILL)?)
+    };
+    let refused = |error| EngineError::Refused(format!("{}: {error}", socket.display()));
+    kill.await.map_err(refused)?;
+    warn!(plugin = PLUGIN, "plugin for swarm hangs; killed");
+    Ok(())
+}
+
+/// Returns the plugin, `None` if it is missing.
+pub(super) async fn inspect(api: &bollard::Docker) -> Result<Option<Plugin>, Error> {
     match api.inspect_plugin(PLUGIN).await {
-        Ok(plugin) => Ok(Some(plugin.enabled)),
+        Ok(plugin) => Ok(Some(plugin)),
         Err(Error::DockerResponseServerError {
             status_code: 404, ..
         }) => Ok(None),

@@ -94,8 +94,10 @@ impl Follower {
 
     /// Reads the state of the plugin, and returns it.
     pub(super) async fn read_plugin(&self) -> Result<Option<bool>, Error> {
-        let plugin = install::state(&self.api).await?;
-        self.update(|known| known.plugin = plugin);
+        let found = install::inspect(&self.api).await?;
+        let plugin = found.as_ref().map(|it| it.enabled);
+        let is_silent = install::silent_socket(found).await.is_some();
+        self.update(|known| (known.plugin, known.is_plugin_silent) = (plugin, is_silent));
         Ok(plugin)
     }
 
@@ -139,9 +141,12 @@ impl Client {
     pub(super) async fn apply_to_swarm(&self, change: &SwarmChange) -> Result<(), EngineError> {
         let daemon = self.daemon()?;
         let request = match change {
-            SwarmChange::EnablePlugin | SwarmChange::RemovePlugin => {
+            SwarmChange::EnablePlugin | SwarmChange::RemovePlugin | SwarmChange::RestartPlugin => {
                 let done = match change == &SwarmChange::EnablePlugin {
                     true => install::enable(&daemon.api).await,
+                    false if change == &SwarmChange::RestartPlugin => {
+                        install::restart(&daemon.api).await
+                    }
                     false => install::remove(&daemon.api).await,
                 };
                 daemon.swarm.read_plugin().await.map_err(failure)?;

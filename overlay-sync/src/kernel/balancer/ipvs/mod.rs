@@ -63,7 +63,10 @@ pub(super) fn check_support(namespace: Option<&File>) -> Result<(), RequestError
         && let Some(modprobe) = program::find("modprobe")
     {
         // The lookup does not load the module of Linux 5.10. The next one reports a failure.
-        drop(program::command(&modprobe).args(["-q", "ip_vs"]).output());
+        drop(program::output(
+            program::command(&modprobe).args(["-q", "ip_vs"]),
+            "",
+        ));
     }
     find_family(&mut socket)?;
     // The settings exist once the module is loaded.
