@@ -62,6 +62,7 @@ impl World {
                     .lock()
                     .retain(|_, it| it.namespace != *path);
                 engine.kernel.changed.notify_one();
+                self.has_lost_interfaces = true;
                 format!(
                     "another program deletes the interfaces of {}",
                     container.name

@@ -51,6 +51,8 @@ struct World {
     is_harsh: bool,
     /// An agent has returned while another one was down. It lacks what that one did in its absence, as in a partition.
     have_taken_turns: bool,
+    /// Another program has deleted the interfaces of a container, so a request for its address can succeed.
+    has_lost_interfaces: bool,
     history: Vec<String>,
 }
 
@@ -74,6 +76,7 @@ pub fn run_engines(seed: u64, steps: usize) -> Result<String, Failure> {
             rng,
             is_harsh,
             have_taken_turns: false,
+            has_lost_interfaces: false,
             history,
         };
         let (mut running, mut backends) = (0, 0);
@@ -81,7 +84,10 @@ pub fn run_engines(seed: u64, steps: usize) -> Result<String, Failure> {
             world.step().await;
             if step % ROUND == 0 || step == steps {
                 world.end_faults().await;
-                let checked = check::check(&world.hosts, world.is_harsh || world.have_taken_turns);
+                let checked = check::check(
+                    &world.hosts,
+                    world.is_harsh || world.have_taken_turns || world.has_lost_interfaces,
+                );
                 let history = world.history.clone();
                 let counts = checked.map_err(|why| Failure { why, history })?;
                 (running, backends) = (running + counts[0], backends + counts[1]);

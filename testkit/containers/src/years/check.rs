@@ -156,7 +156,7 @@ impl World {
 
     async fn check_changes(&self) -> Result<(), String> {
         for (place, agent) in self.running() {
-            let faults = agent.definitions.faults.all();
+            let faults = agent.definitions.faults.list(|_| true);
             for change in &self.changes {
                 let is_named = |service: &String| {
                     faults

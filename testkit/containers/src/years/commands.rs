@@ -8,7 +8,7 @@ use libnetwork::life::Life;
 use libnetwork::services::ServiceOptions;
 use libnetwork::{Name, Subnets};
 use networkdb::{Key, NodeId};
-use overlay_sync::record::{PortConfig, Protocol, PublishMode};
+use overlay_sync::record::{PortConfig, Protocol};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
@@ -79,7 +79,6 @@ fn port(number: u16) -> PortConfig {
         protocol: Protocol::Tcp,
         target_port: 80,
         published_port: number,
-        publish_mode: PublishMode::Ingress,
     }
 }
 
