@@ -18,8 +18,8 @@ pub(crate) struct Losses {
 impl Losses {
     /// Call it before the node starts, which creates the files again.
     pub(crate) fn find(dir: &Path) -> Self {
-        // An operator who wants a new node removes both files. Release 0.1.0 wrote neither a key nor an address.
-        let has_run = dir.join("node.json").exists() && Stored::path(dir).exists();
+        // An operator who wants a new node removes both files. Release 0.1.0 and a copy that was renewed have no tunnel address.
+        let has_run = dir.join("node.json").exists() && Stored::read(dir).tunnel.is_some();
         Self {
             has_lost_key: has_run && !dir.join("key").exists(),
             dir: dir.to_owned(),

@@ -6,6 +6,7 @@ use networkdb::StopReason;
 use networkdb::internal::node::{NetworkDb, renew_identity};
 use tracing::warn;
 
+use crate::address::Stored;
 use crate::settings::args::AgentArgs;
 use crate::settings::read_config;
 
@@ -50,6 +51,13 @@ impl Identity {
         let node = renew_identity(dir, configured);
         let node = node
             .with_context(|| format!("{error}, and this copy cannot become a node of its own"))?;
+        // The new node has no records of containers.
+        let address = Stored::read(dir).address;
+        Stored {
+            address,
+            tunnel: None,
+        }
+        .write(dir)?;
         warn!(original = %addr, %node, "this host is a copy of another one; starting again as a node of its own");
         Ok(())
     }

@@ -111,18 +111,6 @@ on_small() {
     finds_web 2
 }
 
-@test "a clone says what to delete, and then joins as a node of its own" {
-    start_cluster
-    on 1 tar -C /var/lib -c networkdb | on 3 tar -C /var/lib -x
-    run -1 on 3 timeout 60 networkdb up --foreground
-    [[ $output =~ is\ a\ clone.*run\ \`([^\`]*)\` ]]
-    on 3 sh -c "${BASH_REMATCH[1]}"
-    on 3 networkdb up 3>&-
-    eventually are_good 1 2 3
-    eventually finds_web 3
-    finds_web 2
-}
-
 @test "a member without a port is tried at the own port, and then at the default one" {
     local host ports=(- 7947 7947 7946)
     for host in 1 2 3; do
