@@ -70,7 +70,7 @@ impl Change {
 }
 
 fn name(text: &str) -> Name {
-    text.parse().expect("a valid name")
+    Name::try_from(text.to_owned()).expect("a valid name")
 }
 
 fn port(number: u16) -> PortConfig {
