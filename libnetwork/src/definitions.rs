@@ -44,6 +44,9 @@ const OPTIONS: &str = "options";
 /// Field of a record with the [default MTU](NetworkDefinition::default_mtu). Release 86a5d80 ignores it.
 const DEFAULT_MTU: &str = "default_mtu";
 
+/// Field of a record that is true if a user has created the network in an engine.
+const FROM_ENGINE: &str = "from_engine";
+
 /// Limit on the length of a name.
 const NAME_MAX: usize = 128;
 
@@ -230,6 +233,17 @@ impl NetworkDefinition {
         self
     }
 
+    /// Returns true if an engine's prune may remove it. The records of earlier releases do not say who has created them.
+    pub(crate) fn is_from_engine(&self) -> bool {
+        self.unknown.get(FROM_ENGINE) == Some(&Value::Bool(true))
+    }
+
+    pub(crate) fn of_engine_if(mut self, is_from_engine: bool) -> Self {
+        let field = is_from_engine.then(|| (FROM_ENGINE.to_owned(), Value::Bool(true)));
+        self.unknown.extend(field);
+        self
+    }
+
     /// Returns the MTU on a host that allows `available` bytes.
     pub(crate) fn mtu_within(&self, available: u32) -> u32 {
         let wanted = self.mtu.or(self.default_mtu());
@@ -259,6 +273,9 @@ impl NetworkDefinition {
         if self.name == other.name {
             let (name, id) = (other.name.clone(), other.id());
             return Some(Conflict::Name { name, id });
+        }
+        if self.name.as_str().eq_ignore_ascii_case(other.name.as_str()) {
+            return Some(Conflict::Case(other.name.clone()));
         }
         let (taken, name) = (self.common_engine_name(other)?, other.name.clone());
         Some(Conflict::EngineName { name, taken })
@@ -320,6 +337,9 @@ pub enum Conflict {
         /// Name of the other network.
         name: Name,
     },
+    /// It has the name in another case.
+    #[error("network {0} exists, and names are equal regardless of case")]
+    Case(Name),
 }
 
 /// A network cannot be removed, because hosts or services use it. Nothing changed.

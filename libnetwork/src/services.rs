@@ -1,5 +1,6 @@
 //! Definitions of services: names with a virtual IP (VIP) in a network.
 
+pub(crate) mod changes;
 mod check;
 mod member;
 mod ports;

@@ -97,10 +97,14 @@ impl Found {
 
     /// Returns the only service with a name.
     fn named(&self, name: &str) -> Result<&ServiceDetails, Refused> {
-        let found = self
+        let has_spelling = self
             .services
             .iter()
-            .filter(|it| it.definition.name.as_str() == name);
+            .any(|it| it.definition.name.as_str() == name);
+        let found = self.services.iter().filter(|it| {
+            let own = it.definition.name.as_str();
+            own == name || !has_spelling && own.eq_ignore_ascii_case(name)
+        });
         match found.collect::<Vec<_>>().as_slice() {
             [only] => Ok(only),
             [] => Err(Refused(format!("service {} is not defined", shown(name)))),
@@ -293,6 +297,17 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
 
 async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> {
     let found = Found::read(client, scope).await?;
+    if let ([name], Some(network)) = (names, &scope.network)
+        && found.named(name).is_err()
+    {
+        // This confirms a removal that another host has not seen. The agent refuses any other name.
+        agent::call(client, &ServiceDefinition::remove(network, name)).await?;
+        match scope.output {
+            OutputFormat::Text => print_line(name),
+            OutputFormat::Json => print_json(&names)?,
+        }
+        return Ok(());
+    }
     let services = BTreeSet::from_iter(names)
         .into_iter()
         .map(|name| found.named(name));

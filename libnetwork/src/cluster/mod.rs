@@ -4,6 +4,7 @@
 //! create a definition with the consent of all live hosts. `networks` and `services` have the calls, and `upkeep` what a
 //! host does by itself. The rules are in [`definitions`](crate::definitions) and [`services`](crate::services).
 
+mod changes;
 mod decoded;
 mod encryption;
 mod encryption_default;
@@ -82,6 +83,8 @@ pub struct Definitions {
     cluster: NetworkId,
     networks: Table<Raw>,
     services: Table<Raw>,
+    /// Held from the reading of a service until its change is stored.
+    changing: Arc<tokio::sync::Mutex<()>>,
     decoded: Decoded,
     /// Version in the record of this host.
     version: Arc<str>,
@@ -243,6 +246,7 @@ impl Definitions {
             node: node.clone(),
             networks,
             services,
+            changing: Arc::default(),
             decoded,
             cluster: cluster(),
             version: hosts::LIBRARY_VERSION.into(),

@@ -51,7 +51,7 @@ impl NewNetwork {
     /// Chooses what was not given. `occupied` has the addresses that default subnets avoid.
     fn propose(
         &self,
-        (options, swarm): (&NetworkOptions, Option<&SwarmNetwork>),
+        (options, swarm, is_from_engine): (&NetworkOptions, Option<&SwarmNetwork>, bool),
         known: &Networks,
         (hosts, occupied): (&Hosts, &[IpNet]),
     ) -> Result<Proposal<NetworkDefinition>, CreateError> {
@@ -82,7 +82,7 @@ impl NewNetwork {
             unknown: BTreeMap::new(),
         };
         let definition = definition.with_options(options)?.with_swarm(swarm);
-        let definition = with_default_mtu(definition, hosts);
+        let definition = with_default_mtu(definition, hosts).of_engine_if(is_from_engine);
         definition.config()?;
         if let Some(conflict) = known.conflict(&definition) {
             return Err(conflict.into());
@@ -138,7 +138,7 @@ impl Definitions {
         new: &NewNetwork,
         options: &NetworkOptions,
     ) -> Result<Created<NetworkDefinition>, CreateError> {
-        self.define_network(new, (options, None)).await
+        self.define_network(new, (options, None), false).await
     }
 
     /// Creates a network that the services of Docker swarm can use, like [`Definitions::create_network_with`].
@@ -152,7 +152,9 @@ impl Definitions {
         let swarm = SwarmNetwork::new(new.name.to_string())?;
         self.attach().await?;
         self.settled_hosts().await?.require(Capability::Swarm)?;
-        let mut created = self.define_network(new, (options, Some(&swarm))).await?;
+        let mut created = self
+            .define_network(new, (options, Some(&swarm)), false)
+            .await?;
         let found = &created.definition;
         let has_options = options.is_only_encryption()
             || found.options().has_addresses_of(options, found.subnets);
@@ -187,10 +189,11 @@ impl Definitions {
         }
     }
 
-    async fn define_network(
+    pub(crate) async fn define_network(
         &self,
         new: &NewNetwork,
         (options, swarm): (&NetworkOptions, Option<&SwarmNetwork>),
+        is_from_engine: bool,
     ) -> Result<Created<NetworkDefinition>, CreateError> {
         self.attach().await?;
         let known = self.known_networks();
@@ -207,7 +210,11 @@ impl Definitions {
                 encrypted: encrypted || self.encrypts_new_networks(),
                 ..options.clone()
             };
-            new.propose((&options, swarm), &known, (&hosts, &occupied))
+            new.propose(
+                (&options, swarm, is_from_engine),
+                &known,
+                (&hosts, &occupied),
+            )
         };
         self.create(&self.networks, propose, |_, _| None).await
     }

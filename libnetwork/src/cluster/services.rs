@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use networkdb::internal::engine::ConsentError;
 use networkdb::{NetworkError, NetworkId, WriteError};
 use overlay_sync::record::PortConfig;
 
@@ -15,6 +16,7 @@ use crate::allocation::{Allocation, Reach};
 use crate::definitions::{Name, NetworkDefinition};
 use crate::hosts::Capability;
 use crate::pool::FixedAddressError;
+use crate::services::changes::Set;
 use crate::services::{ServiceConflict, ServiceDefinition, ServiceOptions};
 
 /// A service to create.
@@ -159,6 +161,14 @@ impl Definitions {
             VipRequest::Fixed(_) | VipRequest::Any | VipRequest::None => Ok(()),
         };
         let reach = reach(&self.node).await?;
+        let key = format!("{}/{}", network.id(), new.name);
+        let held = self.held(&key);
+        let mut change = self.new_change(&held, Set::new(), None);
+        // Labels yield to the commands that the tombstone does not include.
+        let included = match options.is_from_labels {
+            true => held.included.clone(),
+            false => &held.known() | &Set::from([change.id.clone()]),
+        };
         let propose = |attempt| {
             let (_, network) = self.network_record(&new.network)?;
             let others = self.services_of(&network.id());
@@ -170,15 +180,40 @@ impl Definitions {
                 upgraded.clone()?;
                 Ok(vip)
             })?;
-            if let Proposal::New(service, ..) = &proposal {
-                self.check_ports(service)?;
-            }
-            Ok(proposal)
+            let Proposal::New(service, key, _) = proposal else {
+                return Ok(proposal);
+            };
+            self.check_ports(&service)?;
+            let service = service.including(&included);
+            let value = service.encode();
+            Ok(Proposal::New(service, key, value))
         };
         let object = |service: &_, accepted: &_| {
             unasked_owner(&self.node, service, accepted).map(CreateError::VipInUse)
         };
-        self.create(&self.services, propose, object).await
+        let created = self.create(&self.services, propose, object).await;
+        let stored = match &created {
+            Ok(Created {
+                definition,
+                is_new: true,
+            }) if !options.is_from_labels => {
+                change.named = definition.settings().into_keys().collect();
+                change
+                    .named
+                    .retain(|it| it != "VIP" || new.vip != VipRequest::Any);
+                change.named.insert("endpoint mode".to_owned());
+                (change.is_creation, change.after) = (true, Some(definition.clone()));
+                self.store_change(&key, &change).await
+            }
+            // The tombstone of a withdrawn proposal does not end what another host has created.
+            Err(CreateError::Consent(_) | CreateError::VipInUse(_)) => {
+                self.explain_tombstone(&key, &held.included).await
+            }
+            Ok(_) | Err(_) => Ok(()),
+        };
+        let created = created?;
+        stored.map_err(ConsentError::Write)?;
+        Ok(created)
     }
 
     /// Returns a service of a network, which is given by id or name.
@@ -214,10 +249,11 @@ impl Definitions {
     ) -> Result<ServiceDefinition, ChangeError> {
         self.attach().await?;
         let key = self.service_key(network, name);
+        let _changing = self.changing.lock().await;
         loop {
-            let record = self.services.get(&key).ok().flatten();
-            let record = record.ok_or_else(|| undefined(name))?;
-            let service = service_in(&record).ok_or_else(|| undefined(name))?;
+            let held = self.held(&key);
+            let service = held.merged().ok_or_else(|| undefined(name))?;
+            let before = service.settings();
             let ServiceSettings { aliases, ports } = settings.clone();
             let mut options = service.options();
             options.is_from_labels = false;
@@ -234,10 +270,21 @@ impl Definitions {
                 ports,
                 ..service.with_options(&options)
             };
-            match self.services.update_if(&record, &changed.encode()).await {
-                Ok(_) => return Ok(changed),
-                Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
-                Err(error) => return Err(error.into()),
+            let after = changed.settings();
+            let differing = before
+                .keys()
+                .chain(after.keys())
+                .filter(|it| before.get(*it) != after.get(*it));
+            let mut named: Set = differing.cloned().collect();
+            if named.is_empty() {
+                // The operator confirms the present values.
+                named.extend(held.disputes().iter().filter_map(|it| it.setting.cloned()));
+            }
+            if self
+                .commit(&held, &self.new_change(&held, named, Some(changed)))
+                .await?
+            {
+                return Ok(self.known_service(&key).ok_or_else(|| undefined(name))?);
             }
         }
     }
@@ -246,10 +293,19 @@ impl Definitions {
     pub async fn remove_service(&self, network: &str, name: &str) -> Result<(), ChangeError> {
         self.attach().await?;
         let key = self.service_key(network, name);
-        match self.services.delete(&key).await {
-            Ok(_) => Ok(()),
-            Err(WriteError::Missing { .. } | WriteError::Name(_)) => Err(undefined(name).into()),
-            Err(error) => Err(error.into()),
+        let _changing = self.changing.lock().await;
+        loop {
+            let held = self.held(&key);
+            let has_record = self.services.get(&key).is_ok_and(|it| it.is_some());
+            if !has_record && held.disputes().is_empty() {
+                return Err(undefined(name).into());
+            }
+            if self
+                .commit(&held, &self.new_change(&held, Set::new(), None))
+                .await?
+            {
+                return Ok(());
+            }
         }
     }
 
@@ -259,22 +315,13 @@ impl Definitions {
         old: &ServiceDefinition,
         new: Option<&ServiceDefinition>,
     ) -> Result<(), WriteError> {
-        let record = self.services.get(&old.key()).ok().flatten();
-        let Some(record) = record.filter(|it| service_in(it).as_ref() == Some(old)) else {
-            return Ok(());
-        };
-        let written = match new {
-            Some(new) => self
-                .services
-                .update_if(&record, &new.encode())
-                .await
-                .map(drop),
-            None => self.services.delete_if(&record).await.map(drop),
-        };
-        match written {
-            Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => Ok(()),
-            written => written,
+        let _changing = self.changing.lock().await;
+        let held = self.held(&old.key());
+        if held.merged().as_ref() == Some(old) {
+            self.write_service(&self.services, &held, new.cloned(), &held.included)
+                .await?;
         }
+        Ok(())
     }
 
     /// Refuses a port that another service publishes.

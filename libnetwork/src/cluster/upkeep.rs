@@ -6,6 +6,7 @@
 //!   because it did not know of this one. Each network therefore has a copy of its definition in a table of its own.
 //! * It encrypts the plain networks that hosts have created without knowing that the cluster encrypts.
 //! * It moves services whose VIP was given out twice (`vips`).
+//! * It merges concurrent changes of services (`changes`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use overlay_sync::pace::{calm_factor, until_beat};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
 
+use super::changes::CheckedChanges;
 use super::vips::CheckedVips;
 use super::{COPY_TABLE, ChangeError, Definitions, life, table_name};
 use crate::definitions::{NetworkDefinition, Networks};
@@ -38,7 +40,8 @@ impl Definitions {
         let (mut checked, mut stale) = (CheckedVips::default(), Vec::new());
         let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
         let (mut local, mut kept) = (self.local.subscribe(), None);
-        let (mut plain, mut lives) = (BTreeSet::new(), life::Upkeep::default());
+        let (mut plain, mut merged) = (BTreeSet::new(), CheckedChanges::default());
+        let mut lives = life::Upkeep::default();
         for check in 1_u64.. {
             tokio::select! {
                 biased;
@@ -95,6 +98,9 @@ impl Definitions {
                     |error| debug!(%error, "could not keep a definition; trying again"),
                 );
                 kept = done.ok().map(|()| state);
+            }
+            if let Err(error) = self.merge_services(&mut merged).await {
+                debug!(%error, "could not merge the changes of a service; trying again");
             }
             if let Err(error) = self.separate_vips(&mut checked, uptime).await {
                 debug!(%error, "could not move a VIP; trying again");

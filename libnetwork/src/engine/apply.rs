@@ -133,7 +133,7 @@ impl Reconciler {
         let created = self
             .0
             .definitions
-            .create_network_with(&new, &settings.options)
+            .define_network(&new, (&settings.options, None), true)
             .await?;
         // Otherwise another host was first, and the next plan compares the settings.
         if created.is_new {

@@ -23,6 +23,8 @@ pub struct Snapshot {
     pub networks: Vec<Network>,
     /// Ids of the networks that were removed lately by a command. A network can also be lost with the engine's data.
     pub removed: BTreeSet<String>,
+    /// Those of them that a prune has removed, or may have.
+    pub pruned: BTreeSet<String>,
     /// The containers, stopped ones included.
     pub containers: Vec<Container>,
     /// Its place in a swarm.

@@ -73,6 +73,12 @@ crate::codes! {
     service_port_taken(service: Word, network: Word, port: Command, owner: Text, owner_network: Text) in "service" after 1:
         "service {service} of network {network} lacks a port: port {port} belongs to service {owner} of network {owner_network}",
         "run: networkdb service update --network {network} --publish-rm {port} {service}";
+    service_changes_conflict(service: Word, network: Word, setting: Text, kept: Text, lost: Text) in "service" after 5:
+        "two commands have set the {setting} of service {service} of network {network} at the same time: {kept}, which counts, and {lost}",
+        "set it again, or to keep it, run: networkdb service update --network {network} {service}";
+    service_removed_and_changed(service: Word, network: Word, remover: Text, changer: Text) in "service" after 5:
+        "service {service} of network {network} was removed on host {remover} while host {changer} changed it",
+        "create it again, or to confirm the removal, run: networkdb service rm --network {network} {service}";
     ports_not_followed(network: Text, error: Text) in "service" after 1:
         "this host does not follow the published ports of network {network}: {error}", RETRIED;
     ports_on_old_hosts(services: Text, hosts: Text) in "service" after 1:

@@ -11,6 +11,7 @@
 //! | `observer` | follows Docker's networks and containers |
 //! | `describe`, `options` | convert Docker's descriptions and options |
 //! | `process` | finds the daemon |
+//! | `removals` | tells `docker network rm` from a prune |
 //! | `swarm` | the plugin through which services of swarm use the networks |
 //!
 //! Docker requests an address before it names the container. So the endpoint begins in the namespace of the host. Docker moves its
@@ -25,6 +26,7 @@ mod observer;
 mod options;
 mod plugin;
 mod process;
+mod removals;
 mod signals;
 pub(crate) mod swarm;
 

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
+use super::removals::Removals;
 use super::swarm::Follower;
 use super::{describe, signals};
 
@@ -66,6 +67,7 @@ pub(super) struct Observer {
     /// Directory of the daemon in `/proc`.
     pub(super) process: PathBuf,
     pub(super) swarm: Arc<Follower>,
+    pub(super) removals: Removals,
     changed: Arc<Notify>,
     inspections: Semaphore,
     state: Mutex<State>,
@@ -81,7 +83,8 @@ struct State {
     /// Time of the last change of the networks, and of the request that has listed them.
     networks_changed: u64,
     networks_listed: u64,
-    removed: VecDeque<String>,
+    /// Ids of removed networks, each with true if `docker network rm` has certainly removed it.
+    removed: VecDeque<(String, bool)>,
     containers: BTreeMap<String, Known>,
     /// The signals that containers have got since they started.
     signals: BTreeMap<String, BTreeSet<u32>>,
@@ -111,6 +114,7 @@ impl Observer {
         let observer = Arc::new(Self {
             inspections: Semaphore::new(INSPECTIONS_MAX as usize),
             state: Mutex::default(),
+            removals: Removals::default(),
             swarm: Follower::new(api.clone(), Arc::clone(&changed)),
             api,
             process,
@@ -188,9 +192,10 @@ impl Observer {
             return self.inspect(&mut self.state.lock(), container);
         }
         if event.action.as_deref() == Some("destroy") {
+            let is_explicit = self.removals.take(&id);
             let removed = &mut self.state.lock().removed;
             removed.truncate(REMOVED_MAX - 1);
-            removed.push_front(id);
+            removed.push_front((id, is_explicit));
         }
         self.networks_changed();
         // A host that joins or leaves a swarm has no other event than that of the ingress network.
@@ -326,7 +331,9 @@ impl Observer {
         snapshot.instance = self.process.display().to_string();
         snapshot.networks = state.networks.clone();
         snapshot.swarm = self.swarm.known();
-        snapshot.removed = state.removed.iter().cloned().collect();
+        snapshot.removed = state.removed.iter().map(|(id, _)| id.clone()).collect();
+        let pruned = state.removed.iter().filter(|(_, is_explicit)| !is_explicit);
+        snapshot.pruned = pruned.map(|(id, _)| id.clone()).collect();
         let containers = state.containers.iter().filter_map(|(id, known)| {
             let mut container = known.container.clone()?;
             let mut got = state.signals.get(id).into_iter().flatten();
@@ -346,6 +353,7 @@ impl Observer {
         if asked > state.networks_listed {
             state.networks = found.into_iter().map(describe::network).collect();
             state.networks_listed = asked;
+            self.removals.note(&state.networks);
         }
         Ok(())
     }

@@ -71,7 +71,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
 }
 
 /// Removes the networks from the cluster that users have removed from the engine, and returns them. Those for swarm stay: a
-/// service without tasks needs its network, and nodes are often pruned.
+/// service without tasks needs its network, and nodes are often pruned. A prune removes only those that an engine has created.
 fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
     let (memory, snapshot) = (facts.memory, facts.snapshot);
     let is_present = |id: &String| snapshot.networks.iter().any(|it| it.id == *id);
@@ -86,6 +86,7 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
             && !others.any(|(other, (of, _))| of == network && is_present(other))
             && let Some(definition) = facts.definitions.find(network.as_str())
             && definition.swarm().is_none()
+            && (definition.is_from_engine() || !snapshot.pruned.contains(id))
         {
             let (name, action) = (
                 definition.name.as_str(),
@@ -131,7 +132,9 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
     let after = if creations.any(|it| it.is_accepted || is_returning) {
         // A user may be creating this very network.
         CREATION
-    } else if earlier.any(|(of_engine, _)| !memory.dropped.contains_key(of_engine)) {
+    } else if earlier.any(|(of_engine, _)| {
+        !memory.dropped.contains_key(of_engine) && !facts.snapshot.pruned.contains(of_engine)
+    }) {
         // The engine reports that a network was removed a moment after it has disappeared.
         SHORTLY
     } else {

@@ -1,0 +1,302 @@
+//! Merges the commands that have changed one service.
+//!
+//! The higher version of a record replaces the whole record. So each command also leaves a [`Change`] under a key of its own, and
+//! the record lists the changes that it includes. A host applies those that the record lacks. It never applies a listed one again,
+//! so an agent that does not know changes can overwrite them.
+//!
+//! A change supersedes what it has seen. Among the others, a removal wins over a value, and else the later one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_sync::record::PortConfig;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{ServiceDefinition, host_port, host_port_text};
+use crate::definitions::Name;
+
+/// Field of a record with the ids of the changes that it includes.
+const INCLUDED: &str = "changes";
+
+/// Limit on the changes of a service. The oldest ones are dropped, and the record keeps their effect.
+const CHANGES_MAX: usize = 64;
+
+/// Ids of changes, or names of settings.
+pub(crate) type Set = BTreeSet<String>;
+
+/// The effect of one command.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+pub(crate) struct Change {
+    pub(crate) id: String,
+    /// Table time of its entry.
+    #[serde(skip)]
+    pub(crate) time: u64,
+    pub(crate) host: String,
+    /// It has created the service, or taken it over from labels.
+    pub(crate) is_creation: bool,
+    /// The changes that its host knew.
+    pub(crate) seen: Set,
+    /// The settings that it has set or removed.
+    pub(crate) named: Set,
+    /// The service afterwards, `None` if it was removed.
+    pub(crate) after: Option<ServiceDefinition>,
+}
+
+/// The changes of one service, oldest first.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Changes(Vec<Change>);
+
+/// Two commands that exclude each other.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Dispute<'a> {
+    /// `None` if the winner has removed the service.
+    pub(crate) setting: Option<&'a String>,
+    pub(crate) winner: &'a Change,
+    pub(crate) loser: &'a Change,
+}
+
+impl Change {
+    pub(crate) fn value(&self, setting: &str) -> Option<String> {
+        self.after.as_ref()?.settings().remove(setting)
+    }
+}
+
+impl FromIterator<Change> for Changes {
+    fn from_iter<T: IntoIterator<Item = Change>>(changes: T) -> Self {
+        let mut all = Vec::from_iter(changes);
+        all.sort_by(|one, two| (one.time, &one.id).cmp(&(two.time, &two.id)));
+        all.dedup();
+        Self(all)
+    }
+}
+
+impl Changes {
+    pub(crate) fn ids(&self) -> Set {
+        self.before(u64::MAX)
+    }
+
+    /// Returns the ids of the changes before a table time.
+    pub(crate) fn before(&self, time: u64) -> Set {
+        let earlier = self.0.iter().filter(|it| it.time < time);
+        earlier.map(|it| it.id.clone()).collect()
+    }
+
+    fn successors<'a>(&'a self, change: &'a Change) -> impl Iterator<Item = &'a Change> {
+        self.0.iter().filter(|it| it.seen.contains(&change.id))
+    }
+
+    /// Returns the changes that no later creation or removal has ended.
+    fn current(&self) -> impl DoubleEndedIterator<Item = &Change> + Clone {
+        self.0.iter().filter(|change| {
+            let ends = |it: &Change| it.is_creation || it.after.is_none() || change.after.is_none();
+            !self.successors(change).any(ends)
+        })
+    }
+
+    /// Returns the changes that count for each setting. The last one wins.
+    fn writers(&self) -> BTreeMap<&String, Vec<&Change>> {
+        let mut all: BTreeMap<_, Vec<&Change>> = BTreeMap::new();
+        for change in self.current() {
+            for name in &change.named {
+                if !self.successors(change).any(|it| it.named.contains(name)) {
+                    all.entry(name).or_default().push(change);
+                }
+            }
+        }
+        for (name, writers) in all.iter_mut().filter(|(_, it)| it.len() > 1) {
+            writers.sort_by_key(|it| it.value(name).is_none());
+        }
+        all
+    }
+
+    /// Returns a service with the changes that are not `included` in its record.
+    pub(crate) fn merge(
+        &self,
+        held: Option<ServiceDefinition>,
+        included: &Set,
+    ) -> Option<ServiceDefinition> {
+        let missing = self.current().filter(|it| !included.contains(&it.id));
+        let of_command = held.as_ref().filter(|it| !it.options().is_from_labels);
+        if missing.clone().any(|it| it.after.is_none()) {
+            // Labels define a removed service again.
+            return held.filter(|it| it.options().is_from_labels);
+        }
+        let is_removed = self.current().any(|it| it.after.is_none());
+        let Some(newest) = missing.clone().next_back().filter(|_| !is_removed) else {
+            return held;
+        };
+        let creation = missing.clone().rfind(|it| it.is_creation);
+        let base = creation.or(of_command.is_none().then_some(newest));
+        let mut merged = base.map_or(of_command, |it| it.after.as_ref())?.clone();
+        for (name, writers) in self.writers() {
+            if base.is_some() || missing.clone().any(|it| it.named.contains(name)) {
+                merged.copy_setting(name, writers.last()?.after.as_ref()?);
+            }
+        }
+        Some(merged)
+    }
+
+    /// Returns the commands that have lost against a concurrent one.
+    pub(crate) fn disputes(&self) -> Vec<Dispute<'_>> {
+        if let Some(winner) = self.current().find(|it| it.after.is_none()) {
+            let losers = self.current().filter(|it| it.after.is_some());
+            return losers
+                .map(|loser| Dispute {
+                    setting: None,
+                    winner,
+                    loser,
+                })
+                .collect();
+        }
+        let mut disputes = Vec::new();
+        for (name, mut writers) in self.writers() {
+            let winner = writers.pop().expect("each setting has a writer");
+            writers.retain(|it| it.value(name) != winner.value(name));
+            let setting = Some(name);
+            disputes.extend(writers.into_iter().map(|loser| Dispute {
+                setting,
+                winner,
+                loser,
+            }));
+        }
+        disputes
+    }
+
+    /// Returns the ids of the changes that are no longer needed, oldest first.
+    pub(crate) fn obsolete(&self) -> Vec<&String> {
+        let writers = self.writers().into_values().flatten().map(|it| &it.id);
+        let marks = self.current().filter(|it| {
+            it.is_creation || it.after.is_none() || self.successors(it).next().is_none()
+        });
+        let needed: BTreeSet<&String> = writers.chain(marks.map(|it| &it.id)).collect();
+        let mut excess = needed.len().saturating_sub(CHANGES_MAX);
+        let mut is_excess = || excess.checked_sub(1).map(|rest| excess = rest).is_some();
+        let ids = self.0.iter().map(|it| &it.id);
+        ids.filter(|id| !needed.contains(id) || is_excess())
+            .collect()
+    }
+}
+
+fn port_setting(port: &PortConfig) -> String {
+    format!("port {}", host_port_text(host_port(port)))
+}
+
+fn alias_setting(alias: &Name) -> String {
+    format!("alias {}", alias.as_str().to_ascii_lowercase())
+}
+
+impl ServiceDefinition {
+    /// Returns the values of its settings by their names.
+    pub(crate) fn settings(&self) -> BTreeMap<String, String> {
+        let aliases = self
+            .aliases
+            .iter()
+            .map(|it| (alias_setting(it), "present".to_owned()));
+        let mut all: BTreeMap<String, String> = aliases.collect();
+        for port in &self.ports {
+            let targets = all.entry(port_setting(port)).or_insert("target".to_owned());
+            targets.push_str(format!(" {} {}", port.target_port, port.name).trim_end());
+        }
+        all.extend(
+            self.options()
+                .check
+                .map(|it| ("check".to_owned(), it.to_string())),
+        );
+        all.extend(self.vip.map(|it| ("VIP".to_owned(), it.to_string())));
+        all.extend(
+            self.vip
+                .map(|_| ("endpoint mode".to_owned(), "vip".to_owned())),
+        );
+        all
+    }
+
+    fn copy_setting(&mut self, name: &str, from: &Self) {
+        self.ports.retain(|it| port_setting(it) != name);
+        self.ports.extend(
+            from.ports
+                .iter()
+                .filter(|it| port_setting(it) == name)
+                .cloned(),
+        );
+        self.aliases.retain(|it| alias_setting(it) != name);
+        self.aliases.extend(
+            from.aliases
+                .iter()
+                .filter(|it| alias_setting(it) == name)
+                .cloned(),
+        );
+        match name {
+            "check" => {
+                self.unknown.remove(name);
+                self.unknown.extend(
+                    from.unknown
+                        .get(name)
+                        .map(|it| (name.to_owned(), it.clone())),
+                );
+            }
+            "VIP" => self.vip = from.vip,
+            "endpoint mode" => self.vip = from.vip.and(self.vip.or(from.vip)),
+            _ => {}
+        }
+    }
+
+    /// Returns the changes that its record includes, `None` if an agent before 0.1.3 has created it.
+    pub(crate) fn included(&self) -> Option<Set> {
+        Set::deserialize(self.unknown.get(INCLUDED)?).ok()
+    }
+
+    pub(crate) fn including(mut self, ids: &Set) -> Self {
+        self.unknown.insert(INCLUDED.to_owned(), json!(ids));
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn web(ports: &[(u16, u16)]) -> ServiceDefinition {
+        let ports = ports.iter().map(|(port, target)| json!({"protocol": "tcp", "published_port": port, "target_port": target}));
+        serde_json::from_value(
+            json!({"network": "0123", "name": "web", "ports": Vec::from_iter(ports)}),
+        )
+        .unwrap()
+    }
+
+    proptest! {
+        /// Each command sets a port to a target or closes it, and has seen the earlier ones of its side.
+        #[test]
+        fn order_grouping_and_repetition_do_not_matter(
+            commands in prop::collection::vec((0..3_u8, 1..4_u16, 0..3_u16), 1..9),
+            batches in prop::collection::vec(prop::collection::vec(0..9_usize, 0..4), 0..6),
+        ) {
+            let all = commands.iter().enumerate().map(|(at, (side, port, target))| Change {
+                id: at.to_string(),
+                time: at as u64,
+                host: side.to_string(),
+                is_creation: false,
+                seen: (0..at).filter(|it| commands[*it].0 == *side).map(|it| it.to_string()).collect(),
+                named: [format!("port {port}/tcp")].into(),
+                after: Some(web(&[(*port, *target)][..usize::from(*target > 0)])),
+            });
+            let all: Vec<Change> = all.collect();
+            let base = Some(web(&[(1, 9), (2, 9)]));
+            let (mut held, mut known) = (base.clone(), Changes::default());
+            for batch in batches.into_iter().chain([(0..9).collect()]) {
+                let included = known.ids();
+                known = known.0.into_iter().chain(batch.iter().filter_map(|at| all.get(*at).cloned())).collect();
+                held = known.merge(held, &included);
+            }
+            let settings = held.unwrap().settings();
+            prop_assert_eq!(&settings, &known.merge(base, &Set::new()).unwrap().settings());
+            for port in 1..4 {
+                let last = |side| commands.iter().rfind(|it| (it.0, it.1) == (side, port)).map(|it| it.2);
+                let (targets, name): (BTreeSet<u16>, _) = ((0..3).filter_map(last).collect(), format!("port {port}/tcp"));
+                prop_assert!(targets.is_empty() || settings.contains_key(&name) != targets.contains(&0));
+                prop_assert_eq!(known.disputes().iter().any(|it| it.setting == Some(&name)), targets.len() > 1);
+            }
+        }
+    }
+}

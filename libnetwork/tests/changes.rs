@@ -1,0 +1,86 @@
+//! Concurrent changes of a service in clusters in memory.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use libnetwork::cluster::{
+    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
+};
+use libnetwork::services::{ServiceOptions, parse_ports, ports_text};
+use networkdb::test::Cluster;
+use networkdb::{Db, Raw, TableName, TableOptions};
+use tokio::time::sleep;
+
+const SETTLED: Duration = Duration::from_secs(60);
+
+async fn open(db: &Db) -> Result<Definitions> {
+    let definitions = Definitions::open(&db.clone().into_node()).await?;
+    tokio::spawn(definitions.clone().maintain());
+    definitions.networks().await?;
+    Ok(definitions)
+}
+
+async fn create(host: &Definitions, ports: &str, is_from_labels: bool) -> Result<()> {
+    let new = NewService {
+        network: "app".to_owned(),
+        name: "pay".to_owned().try_into()?,
+        vip: VipRequest::Any,
+        settings: ServiceSettings {
+            aliases: Vec::new(),
+            ports: parse_ports(ports)?,
+        },
+    };
+    let mut options = ServiceOptions::default();
+    options.is_from_labels = is_from_labels;
+    host.create_service_with(&new, &options).await?;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn command_wins_over_a_label_and_yields_to_a_later_one_of_an_old_agent() -> Result<()> {
+    for (seed, commander) in [(1, 0), (2, 1), (3, 0), (4, 1)] {
+        let cluster = Cluster::new(seed);
+        let dbs = [cluster.start("a").await, cluster.start("b").await];
+        let hosts = [open(&dbs[0]).await?, open(&dbs[1]).await?];
+        let (name, settings) = ("app".to_owned().try_into()?, NetworkSettings::default());
+        hosts[0]
+            .create_network(&NewNetwork {
+                name,
+                vni: None,
+                subnets: None,
+                settings,
+            })
+            .await?;
+        cluster.cut("a", "b");
+        sleep(SETTLED).await;
+        create(&hosts[commander], "8200:80", false).await?;
+        create(&hosts[1 - commander], "9000:80", true).await?;
+        cluster.heal("a", "b");
+        sleep(SETTLED).await;
+        for host in &hosts {
+            let pay = host.service("app", "pay").await?;
+            assert_eq!(
+                (
+                    ports_text(&pay.ports).as_str(),
+                    pay.options().is_from_labels
+                ),
+                ("8200:80/tcp", false)
+            );
+        }
+        let table =
+            TableName::with_options("services", TableOptions::default().stored().cluster_owned())?;
+        let records = dbs[0]
+            .clone()
+            .into_node()
+            .typed_table::<Raw>(&CLUSTER.parse()?, &table);
+        let mut pay = hosts[0].service("app", "pay").await?;
+        pay.ports.clear();
+        records.put(&pay.key(), &pay.encode()).await?;
+        sleep(SETTLED).await;
+        assert_eq!(hosts[1].service("app", "pay").await?.ports, []);
+        records.delete(&pay.key()).await?;
+        sleep(SETTLED).await;
+        assert_eq!(hosts[1].services().await?, []);
+    }
+    Ok(())
+}
