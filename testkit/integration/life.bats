@@ -11,7 +11,7 @@ load life
     restart_all 1 2
     eventually has_code host-down 1
     on 1 networkdb network inspect app | grep -E 'held: +[0-9]+ addresses'
-    fails_with 'is up' on 2 networkdb node rm host1
+    fails_with 'is up' on 2 networkdb node rm "${ADDRESS[1]}"
     [ "$(on 2 networkdb node rm "${ADDRESS[3]}")" = "${ADDRESS[3]} is removed" ]
     on 1 networkdb up --encrypted 3>&-
     on 1 networkdb network create after
@@ -38,7 +38,7 @@ load life
     cluster
     on 2 networkdb down
     eventually sees 1 down 1
-    on 1 networkdb key rotate --force | grep 'host2 .* left out'
+    on 1 networkdb key rotate --force | grep "${ADDRESS[2]} .* left out"
     fails_with 'is outdated' on 2 networkdb up 3>&-
     fails_with 'is outdated' on 2 networkdb token
     eventually has_only own-key-outdated 2

@@ -204,6 +204,8 @@ impl Agent {
                     self.stop_data_path().await;
                     self.diagnostics.stop().await;
                     if let Some(reason) = reason {
+                        // The caller needs the lock of the state directory.
+                        self.db.close().await;
                         return Err(reason.into());
                     }
                     // The node has left. If the file stays, the next one has the same address.

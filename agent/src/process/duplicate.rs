@@ -1,5 +1,7 @@
 //! Handles an agent that has stopped on its own, because another process has its identity.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Error, Result, bail};
 use futures_util::FutureExt as _;
 use networkdb::StopReason;
@@ -9,6 +11,10 @@ use tracing::warn;
 use crate::address::Stored;
 use crate::settings::args::AgentArgs;
 use crate::settings::read_config;
+
+/// Number of further attempts to change the state directory, and the pause before each.
+const ATTEMPTS: u32 = 50;
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// Replaces an error by the reason for which the node has stopped, if it has.
 pub(crate) fn or_stopped<T>(db: &NetworkDb, result: Result<T, impl Into<Error>>) -> Result<T> {
@@ -48,7 +54,14 @@ impl Identity {
         let Some(dir) = dir.filter(|_| self.resumes || configured.is_none()) else {
             bail!("{error}; give this node another --node-id");
         };
-        let node = renew_identity(dir, configured);
+        let mut node = renew_identity(dir, configured);
+        // The thread that writes the state may hold its lock for a moment longer.
+        for _ in 0..ATTEMPTS {
+            if node.is_err() {
+                std::thread::sleep(PAUSE);
+                node = renew_identity(dir, configured);
+            }
+        }
         let node = node
             .with_context(|| format!("{error}, and this copy cannot become a node of its own"))?;
         // The new node has no records of containers.

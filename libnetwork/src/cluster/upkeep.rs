@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use networkdb::internal::engine::{Lookup, Store};
+use networkdb::internal::node::NodeStatus;
 use networkdb::{Closed, Key, NetworkError, NetworkId, Raw, Table, WriteError};
 use overlay_sync::pace::{calm_factor, until_beat};
 use tokio::time::{MissedTickBehavior, interval};
@@ -63,18 +64,7 @@ impl Definitions {
                     continue;
                 }
             }
-            if let Err(error) = self.keep_encryption_default().await {
-                debug!(%error, "could not turn encryption on; trying again");
-            }
-            if !status.silent.is_empty() {
-                self.call_silent_hosts().await;
-            }
-            if let Err(error) = self.publish_host(status).await {
-                debug!(%error, "could not publish the record of this host; trying again");
-            }
-            if let Err(error) = self.keep_lives(&mut lives, uptime).await {
-                debug!(%error, "could not store the state of a host; trying again");
-            }
+            self.keep_hosts(status, &mut lives).await;
             if check.is_multiple_of(STALE_CHECKS) {
                 match self.delete_stale_hosts(&stale).await {
                     Ok(found) => stale = found,
@@ -105,6 +95,23 @@ impl Definitions {
             if let Err(error) = self.separate_vips(&mut checked, uptime).await {
                 debug!(%error, "could not move a VIP; trying again");
             }
+        }
+    }
+
+    /// Keeps the setting for encryption, the record of this host, and the states of the others.
+    async fn keep_hosts(&self, status: NodeStatus, lives: &mut life::Upkeep) {
+        if let Err(error) = self.keep_encryption_default().await {
+            debug!(%error, "could not turn encryption on; trying again");
+        }
+        if !status.silent.is_empty() {
+            self.call_silent_hosts().await;
+        }
+        let uptime = status.uptime;
+        if let Err(error) = self.publish_host(status).await {
+            debug!(%error, "could not publish the record of this host; trying again");
+        }
+        if let Err(error) = self.keep_lives(lives, uptime).await {
+            debug!(%error, "could not store the state of a host; trying again");
         }
     }
 

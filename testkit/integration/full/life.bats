@@ -128,7 +128,7 @@ free_addresses() {
         on $host networkdb network create net$host
         eventually reaches c1 10.50.0.12
     done
-    on 1 networkdb node rm host3
+    on 1 networkdb node rm "${ADDRESS[3]}"
     eventually are_members 1 2
     on 2 networkdb key rotate
 }

@@ -84,6 +84,10 @@ impl World {
             }
             let Some((finding, place)) = all.pop_first() else {
                 self.wait(SETTLE / 2).await?;
+                if self.check_members().await.is_err() {
+                    // A key that belongs to no host is deleted after a minute.
+                    self.wait(SETTLE * 4).await?;
+                }
                 self.check_members().await?;
                 return self.check_changes().await;
             };
