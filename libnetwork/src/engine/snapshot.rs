@@ -23,8 +23,10 @@ pub struct Snapshot {
     pub networks: Vec<Network>,
     /// Ids of the networks that were removed lately by a command. A network can also be lost with the engine's data.
     pub removed: BTreeSet<String>,
-    /// Those of them that a prune has removed, or may have.
+    /// Those of them that a prune has removed.
     pub pruned: BTreeSet<String>,
+    /// Those of which that is not known yet.
+    pub perhaps_pruned: BTreeSet<String>,
     /// The containers, stopped ones included.
     pub containers: Vec<Container>,
     /// Its place in a swarm.

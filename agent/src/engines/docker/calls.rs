@@ -98,7 +98,7 @@ async fn answer(docker: &Docker, mut stream: UnixStream) -> io::Result<()> {
 async fn perform(docker: &Docker, call: &str, body: &str) -> Result<Value> {
     Ok(match call {
         "IpamDriver.RequestPool" => to_value(docker.request_pool(&parse(body)?).await?)?,
-        "IpamDriver.ReleasePool" => to_value(docker.release_pool(&parse(body)?).await?)?,
+        "IpamDriver.ReleasePool" => to_value(docker.release_pool(&parse(body)?)?)?,
         "IpamDriver.RequestAddress" => to_value(docker.request_address(&parse(body)?).await?)?,
         "IpamDriver.ReleaseAddress" => to_value(docker.release_address(&parse(body)?).await?)?,
         "NetworkDriver.CreateNetwork" => to_value(docker.create_network(parse(body)?).await?)?,

@@ -170,12 +170,8 @@ impl Docker {
     }
 
     /// Ends the creation of a network that has failed. The reconciler learns of a removed network from Docker's events.
-    pub(super) async fn release_pool(&self, pool: &Pool) -> Result<()> {
-        let pool = pool.id.parse().context("the pool")?;
-        self.ipam.take_new(pool);
-        if let Ok(daemon) = self.client.daemon() {
-            daemon.removals.inquire(pool).await;
-        }
+    pub(super) fn release_pool(&self, pool: &Pool) -> Result<()> {
+        self.ipam.take_new(pool.id.parse().context("the pool")?);
         Ok(())
     }
 

@@ -11,7 +11,6 @@
 //! | `observer` | follows Docker's networks and containers |
 //! | `describe`, `options` | convert Docker's descriptions and options |
 //! | `process` | finds the daemon |
-//! | `removals` | tells `docker network rm` from a prune |
 //! | `swarm` | the plugin through which services of swarm use the networks |
 //!
 //! Docker requests an address before it names the container. So the endpoint begins in the namespace of the host. Docker moves its
@@ -26,7 +25,6 @@ mod observer;
 mod options;
 mod plugin;
 mod process;
-mod removals;
 mod signals;
 pub(crate) mod swarm;
 

@@ -19,12 +19,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use super::removals::Removals;
 use super::swarm::Follower;
 use super::{describe, signals};
 
 /// The events that change networks, containers and plugins.
-const EVENTS: [&str; 15] = [
+const EVENTS: [&str; 16] = [
+    "prune",
     "enable",
     "disable",
     "remove",
@@ -60,6 +60,17 @@ const END_PAUSE: Duration = Duration::from_millis(200);
 /// Seconds before the start for which the events are searched for containers that are being stopped.
 const REPLAY_SECONDS: i64 = 120;
 
+/// Longest time between two events of a prune. It reports itself only after it has removed its last network.
+const PRUNE_GAP: Duration = Duration::from_secs(3);
+
+/// The command that has removed a network.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Remover {
+    Unknown,
+    Rm,
+    Prune,
+}
+
 /// A run of the daemon.
 #[derive(Debug)]
 pub(super) struct Observer {
@@ -67,7 +78,6 @@ pub(super) struct Observer {
     /// Directory of the daemon in `/proc`.
     pub(super) process: PathBuf,
     pub(super) swarm: Arc<Follower>,
-    pub(super) removals: Removals,
     changed: Arc<Notify>,
     inspections: Semaphore,
     state: Mutex<State>,
@@ -83,8 +93,7 @@ struct State {
     /// Time of the last change of the networks, and of the request that has listed them.
     networks_changed: u64,
     networks_listed: u64,
-    /// Ids of removed networks, each with true if `docker network rm` has certainly removed it.
-    removed: VecDeque<(String, bool)>,
+    removed: VecDeque<(String, Remover)>,
     containers: BTreeMap<String, Known>,
     /// The signals that containers have got since they started.
     signals: BTreeMap<String, BTreeSet<u32>>,
@@ -106,6 +115,19 @@ impl State {
         self.clock += 1;
         self.clock
     }
+
+    fn blame(&mut self, remover: Remover) {
+        let unknown = self
+            .removed
+            .iter_mut()
+            .filter(|it| it.1 == Remover::Unknown);
+        unknown.for_each(|it| it.1 = remover);
+    }
+
+    fn removed_by(&self, remover: Remover) -> BTreeSet<String> {
+        let removed = self.removed.iter().filter(|it| it.1 == remover);
+        removed.map(|it| it.0.clone()).collect()
+    }
 }
 
 impl Observer {
@@ -114,7 +136,6 @@ impl Observer {
         let observer = Arc::new(Self {
             inspections: Semaphore::new(INSPECTIONS_MAX as usize),
             state: Mutex::default(),
-            removals: Removals::default(),
             swarm: Follower::new(api.clone(), Arc::clone(&changed)),
             api,
             process,
@@ -185,6 +206,13 @@ impl Observer {
         if event.typ == Some(EventMessageTypeEnum::PLUGIN) {
             return self.swarm.refresh();
         }
+        if event.action.as_deref() == Some("prune") {
+            if event.typ == Some(EventMessageTypeEnum::NETWORK) {
+                self.state.lock().blame(Remover::Prune);
+                self.changed.notify_one();
+            }
+            return;
+        }
         if event.typ != Some(EventMessageTypeEnum::NETWORK) {
             return self.inspect(&mut self.state.lock(), id);
         }
@@ -192,14 +220,24 @@ impl Observer {
             return self.inspect(&mut self.state.lock(), container);
         }
         if event.action.as_deref() == Some("destroy") {
-            let is_explicit = self.removals.take(&id);
             let removed = &mut self.state.lock().removed;
             removed.truncate(REMOVED_MAX - 1);
-            removed.push_front((id, is_explicit));
+            removed.push_front((id.clone(), Remover::Unknown));
+            tasks::spawn_request(Arc::clone(self).await_prune(id));
         }
         self.networks_changed();
         // A host that joins or leaves a swarm has no other event than that of the ingress network.
         self.swarm.refresh();
+    }
+
+    /// Takes the last removals for `docker network rm`, unless a prune or another removal follows.
+    async fn await_prune(self: Arc<Self>, id: String) {
+        sleep(PRUNE_GAP).await;
+        let mut state = self.state.lock();
+        if !state.has_ended && state.removed.front().is_some_and(|it| it.0 == id) {
+            state.blame(Remover::Rm);
+            self.changed.notify_one();
+        }
     }
 
     /// Lists the networks again for the next snapshot.
@@ -331,9 +369,9 @@ impl Observer {
         snapshot.instance = self.process.display().to_string();
         snapshot.networks = state.networks.clone();
         snapshot.swarm = self.swarm.known();
-        snapshot.removed = state.removed.iter().map(|(id, _)| id.clone()).collect();
-        let pruned = state.removed.iter().filter(|(_, is_explicit)| !is_explicit);
-        snapshot.pruned = pruned.map(|(id, _)| id.clone()).collect();
+        snapshot.removed = state.removed.iter().map(|it| it.0.clone()).collect();
+        snapshot.pruned = state.removed_by(Remover::Prune);
+        snapshot.perhaps_pruned = state.removed_by(Remover::Unknown);
         let containers = state.containers.iter().filter_map(|(id, known)| {
             let mut container = known.container.clone()?;
             let mut got = state.signals.get(id).into_iter().flatten();
@@ -353,7 +391,6 @@ impl Observer {
         if asked > state.networks_listed {
             state.networks = found.into_iter().map(describe::network).collect();
             state.networks_listed = asked;
-            self.removals.note(&state.networks);
         }
         Ok(())
     }

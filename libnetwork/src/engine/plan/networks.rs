@@ -86,7 +86,8 @@ fn removals(facts: Facts<'_>, plan: &mut Plan) -> BTreeSet<NetworkId> {
             && !others.any(|(other, (of, _))| of == network && is_present(other))
             && let Some(definition) = facts.definitions.find(network.as_str())
             && definition.swarm().is_none()
-            && (definition.is_from_engine() || !snapshot.pruned.contains(id))
+            && (definition.is_from_engine()
+                || !(snapshot.pruned.contains(id) || snapshot.perhaps_pruned.contains(id)))
         {
             let (name, action) = (
                 definition.name.as_str(),
@@ -127,6 +128,12 @@ fn plan_missing(facts: Facts<'_>, definition: &NetworkDefinition, plan: &mut Pla
         .iter()
         .filter(|(_, (of, _))| *of == id)
         .peekable();
+    let is_open = |(of_engine, _): (&String, _)| {
+        facts.snapshot.perhaps_pruned.contains(of_engine) && !memory.dropped.contains_key(of_engine)
+    };
+    if definition.swarm().is_none() && earlier.clone().any(is_open) {
+        return;
+    }
     let is_returning = earlier.peek().is_some();
     let mut creations = memory.creations.values();
     let after = if creations.any(|it| it.is_accepted || is_returning) {

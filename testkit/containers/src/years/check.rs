@@ -36,10 +36,15 @@ async fn findings(agent: &Agent) -> Result<Vec<Finding>, String> {
     let (db, own) = (&agent.db, agent.db.advertised_addr().ip());
     let status = db.status().await.map_err(|it| it.to_string())?;
     let lives = lives(db).await.map_err(|it| it.to_string())?;
-    let mismatches = agent.keys.mismatches(&status.refused, &lives).into_iter();
+    let mismatches = agent.keys.mismatches(&status.refused, &lives);
+    let mismatches = mismatches.iter();
+    if let Some((other, _)) = mismatches.clone().find(|it| *it.1 == Mismatch::Ours) {
+        // The agent then reports nothing else.
+        return Ok(vec![Finding::Outdated(own, *other)]);
+    }
     let outdated = mismatches.map(|(other, mismatch)| match mismatch {
-        Mismatch::Ours => Finding::Outdated(own, other),
-        Mismatch::Theirs => Finding::Outdated(other, own),
+        Mismatch::Ours => Finding::Outdated(own, *other),
+        Mismatch::Theirs => Finding::Outdated(*other, own),
     });
     let live = db.cluster_peers();
     let refused = status

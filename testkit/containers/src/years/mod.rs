@@ -204,7 +204,6 @@ impl World {
             protocol: Config {
                 reap_interval: DAY / 2,
                 node_reap_interval: DAY,
-                stored_reap_interval: DAY * 30,
                 ..Config::lan()
             },
             ..NodeConfig::default()
