@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::plan::{Planner, Step};
 use crate::hosts::{FIRST_VERSION, Host, HostRecord, Hosts};
 
-/// Version of a host that is down, and of which no record is known.
+/// Version of a host that is down and has no record.
 const UNKNOWN_VERSION: &str = "unknown";
 
 /// The state of a host.
@@ -37,7 +37,7 @@ pub enum Life {
     Replaced,
 }
 
-/// What all hosts store about a member.
+/// Description of a member, which all hosts store.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub(crate) struct Profile {
     pub(crate) node: NodeName,

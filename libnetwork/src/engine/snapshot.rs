@@ -25,7 +25,7 @@ pub struct Snapshot {
     pub removed: BTreeSet<String>,
     /// Those of them that a prune has removed.
     pub pruned: BTreeSet<String>,
-    /// Those of which that is not known yet.
+    /// Those whose cause is not known yet.
     pub perhaps_pruned: BTreeSet<String>,
     /// The containers, stopped ones included.
     pub containers: Vec<Container>,

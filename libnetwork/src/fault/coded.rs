@@ -16,7 +16,7 @@ pub struct Code {
     pub after: u64,
     /// Names of its arguments.
     pub parameters: &'static [&'static str],
-    /// What does not work. `{parameter}` stands for an argument.
+    /// Description of the fault. `{parameter}` stands for an argument.
     pub text: &'static str,
     /// The action that repairs it, in the same form.
     pub remedy: &'static str,

@@ -27,7 +27,7 @@ const MAGIC: [u8; 4] = *b"NDBP";
 pub(crate) enum PacketKind {
     Request,
     Reply,
-    /// Asks the receiver to probe another host, whose [`subject`] is the number.
+    /// Requests that the receiver probes another host, whose [`subject`] is the number.
     Question,
     /// That host has answered.
     Confirmation,

@@ -49,7 +49,7 @@ const CHANGE_PAUSE: Duration = Duration::from_millis(100);
 /// Number of steps of one sort that use the kernel at the same time.
 const PARALLEL: usize = 4;
 
-/// What the loop shares with its steps and with the tasks that report.
+/// State that the loop shares with its steps and with the tasks that report.
 #[derive(Debug)]
 pub(super) struct Shared {
     memory: Mutex<Memory>,
@@ -100,7 +100,7 @@ impl Shared {
         }
     }
 
-    /// Changes the memory, and asks for another plan.
+    /// Changes the memory, and requests another plan.
     fn report(&self, change: impl FnOnce(&mut Memory)) {
         change(&mut self.memory.lock());
         self.wake.notify_one();
@@ -370,7 +370,7 @@ impl Host {
         used
     }
 
-    /// Forgets the faults of name servers whose endpoint or network is gone. Returns true if some remain.
+    /// Forgets the faults of name servers whose endpoint or network is removed. Returns true if some remain.
     fn prune_name_faults(&self) -> bool {
         let mut remains = false;
         self.faults.retain(NAMES, |key| {

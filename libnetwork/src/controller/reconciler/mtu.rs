@@ -38,7 +38,7 @@ pub(super) struct Wanted {
     pub(super) mtu: u32,
 }
 
-/// What was done to an interface.
+/// Changes that an interface has got.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Fitted {
     /// The wanted MTU that the interface has followed last, with the number of its namespace.

@@ -23,7 +23,7 @@ const ROUTES_PERIOD: Duration = Duration::from_secs(60);
 /// Shortest interval between two looks at the versions of the hosts. One that restarts looks like an old one for a moment.
 const HOSTS_PERIOD: Duration = Duration::from_secs(4);
 
-/// All that a plan depends on, besides the memory.
+/// All that a plan depends on, except the memory.
 #[derive(Debug)]
 pub(super) struct Facts<'a> {
     /// The node is not attached to the network with the state of this host.
@@ -48,7 +48,7 @@ pub(super) struct Services<'a> {
     pub(super) attached: BTreeSet<NetworkId>,
 }
 
-/// What was reported, and what steps have done. After a restart, all steps are repeated.
+/// Reports, and the results of steps. After a restart, all steps are repeated.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     /// Networks that may differ from the kernel.
@@ -132,7 +132,7 @@ impl Step for Action {
     }
 }
 
-/// Returns the steps by their keys, and forgets what the memory has about things that are gone.
+/// Returns the steps by their keys, and forgets removed endpoints and networks.
 pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
     let mut steps = Steps::new();
     if facts.has_left {

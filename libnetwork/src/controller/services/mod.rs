@@ -30,7 +30,7 @@ const READ_EVERY: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Counter {
     census: Census,
-    /// When each network of the census was read, and its digest.
+    /// Time at which each network of the census was read, and its digest.
     digests: BTreeMap<NetworkId, (Instant, Option<Digest>)>,
 }
 

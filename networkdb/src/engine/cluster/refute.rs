@@ -135,7 +135,7 @@ impl ClusterState {
         } else {
             self.sign_above(signed, now, io);
             if signed.node.tag() == io.me.tag() {
-                // If the other process is the member, no other node tells it of this one.
+                // If the other process is the member, no other node sends it this statement.
                 let own = wire::Message::Node(NodeRecord::new(self.own.clone()));
                 io.send_gossip_to(io.me.tag(), signed.addr, &own.encode());
             }

@@ -223,7 +223,7 @@ impl World {
         self.changes.extend(change.filter(|_| done == Ok(true)));
     }
 
-    /// Runs `node rm` for a host that is down and whose machine is gone.
+    /// Runs `node rm` for a host that is down and whose machine is dead.
     async fn remove_dead_host(&mut self, place: &str) -> Result<(), String> {
         let agent = self.machines[place].agent.clone();
         let Ok(lives) = lives(&agent.db).await else {

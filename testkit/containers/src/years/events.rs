@@ -1,4 +1,4 @@
-//! What happens to the machines.
+//! Events in the life of the machines.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
