@@ -311,7 +311,8 @@ async fn failed_host_counts_with_its_version_until_it_is_removed() -> Result<()>
     old.run("x", None).await?;
     // A program that uses only the database is no host.
     let _database = cluster.start("database").await;
-    sleep(WRITTEN).await;
+    // Only then is a host without a record known to be old.
+    sleep(WRITTEN + Duration::from_secs(20)).await;
     for name in ["b", "old"] {
         cluster.crash(name).await;
     }

@@ -133,6 +133,19 @@ pub(super) async fn read(
     Ok(Lives::new(db.id().clone(), all, keys))
 }
 
+/// Deletes the profiles of the hosts with an id that are not up.
+pub(super) async fn delete_profiles(db: &NetworkDb, name: &NodeName) -> Result<(), WriteError> {
+    let (profiles, live) = (table(db, PROFILES).unsynced(), db.cluster_peers());
+    let is_dead = |key: &Key| live.iter().all(|it| Some(it.id.tag()) != tag_in(key));
+    let dead: Vec<_> = profiles.iter().filter(|it| is_dead(&it.key)).collect();
+    for entry in dead {
+        if serde_json::from_slice::<Profile>(&entry.value).is_ok_and(|it| it.node == *name) {
+            profiles.delete(entry.key.as_str()).await?;
+        }
+    }
+    Ok(())
+}
+
 fn tag_in(key: &Key) -> Option<NodeTag> {
     u64::from_str_radix(key.as_str(), 16).ok().map(NodeTag)
 }

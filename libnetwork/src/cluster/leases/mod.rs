@@ -174,6 +174,7 @@ pub fn disconnected(db: &NetworkDb) -> Vec<Disconnected> {
 ///
 /// Otherwise they end a day after the failure. Does nothing if this node is not attached to [`CLUSTER`](super::CLUSTER).
 pub async fn end_leases(db: &NetworkDb, host: &NodeName) -> Result<usize, WriteError> {
+    super::life::delete_profiles(db, host).await?;
     end_leases_of(db, |owner| owner.name() == host).await
 }
 
