@@ -127,9 +127,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
     duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
-    let known = open_definitions(&db, has_lost_state)
-        .await?
-        .with_expiry(settings.expiry);
+    let known = open_definitions(&db, has_lost_state, settings.expiry).await?;
     let loaded = loading.end();
     data_path.iter().for_each(|path| path.follow(&known));
     let (started, receiver) = watch::channel(Started::default());
@@ -175,12 +173,18 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     agent.serve(flags, &mut signals, address).await
 }
 
-async fn open_definitions(db: &NetworkDb, has_lost_state: bool) -> Result<Definitions> {
+async fn open_definitions(
+    db: &NetworkDb,
+    has_lost_state: bool,
+    expiry: Option<Duration>,
+) -> Result<Definitions> {
     let definitions = duplicate::or_stopped(db, Definitions::open(db).await)?;
     if has_lost_state {
         definitions.note_lost_state();
     }
-    Ok(definitions.with_version(env!("NETWORKDB_VERSION")))
+    Ok(definitions
+        .with_expiry(expiry)
+        .with_version(env!("NETWORKDB_VERSION")))
 }
 
 impl Agent {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use diagnostic::UNRESERVED;
+use libnetwork::Networks;
 use libnetwork::cluster::keys::Revocations;
 use libnetwork::cluster::{self, leases};
 use libnetwork::hosts::{Capability, Hosts};
@@ -105,21 +106,24 @@ pub(super) fn walk(
     facts.is_all_encrypted = is_used && networks.iter().all(|it| it.is_encrypted());
     facts.revoked = Revocations::read(db);
     facts.underlay = underlay::find(&networks, hosts, &mut facts.causes);
-    for network in networks.iter() {
-        let held = leases::held_by_down_hosts(db, &network.id());
-        let (count, hosts) = (held.offsets.len(), held.hosts.len());
-        if hosts > 1 && count * 2 >= network.free_addresses(std::iter::empty()) {
-            let cause = codes::addresses_held(&network.name, count, hosts);
-            facts
-                .causes
-                .push(Cause::new(format!("held/{}", network.id()), cause));
-        }
-    }
+    held_addresses(db, &networks, &mut facts.causes);
     definitions::conflicts(&networks, &mut facts.causes);
     definitions::equal_names(&networks, &services, &mut facts.causes);
     definitions::orphans(&networks, &services, &mut facts.causes);
     definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);
     facts
+}
+
+/// Finds networks in which dead hosts hold most addresses.
+fn held_addresses(db: &NetworkDb, networks: &Networks, causes: &mut Vec<Cause>) {
+    for network in networks.iter() {
+        let held = leases::held_by_down_hosts(db, &network.id());
+        let (count, hosts) = (held.offsets.len(), held.hosts.len());
+        if hosts > 1 && count * 2 >= network.free_addresses(std::iter::empty()) {
+            let cause = codes::addresses_held(&network.name, count, hosts);
+            causes.push(Cause::new(format!("held/{}", network.id()), cause));
+        }
+    }
 }
 
 /// Returns the command that deletes an entry.
