@@ -201,6 +201,7 @@ impl Facts {
 
 impl Reader {
     pub(super) fn new(db: NetworkDb, join: Vec<String>, source: Option<DataPathParts>) -> Self {
+        let tcp = Some(TcpProbes::new(db.advertised_addr().ip()));
         Self {
             db,
             lives: life::Cache::default(),
@@ -212,7 +213,7 @@ impl Reader {
             last_member: None,
             was_reached: false,
             returns: Returns::default(),
-            tcp: Some(TcpProbes::default()),
+            tcp,
             firewall: Inspector::default(),
             history: History::default(),
             synced: BTreeSet::new(),

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use networkdb::internal::node::MemberStatus;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -45,9 +45,18 @@ pub(super) struct TcpProbes {
     /// All members. The one that was called last is at the end.
     turns: Vec<SocketAddr>,
     updates: usize,
+    /// The advertised address. The firewalls of other hosts may admit no other one.
+    source: Option<IpAddr>,
 }
 
 impl TcpProbes {
+    pub(super) fn new(source: IpAddr) -> Self {
+        Self {
+            source: Some(source),
+            ..Self::default()
+        }
+    }
+
     /// Calls all members that do not answer, and one of the others in turn. Returns the last answers.
     pub(super) fn update(&mut self, others: &[&MemberStatus]) -> BTreeMap<SocketAddr, TcpAnswer> {
         while let Some(ended) = self.running.try_join_next() {
@@ -82,14 +91,26 @@ impl TcpProbes {
         for addr in chosen {
             self.turns.push(addr);
             self.calling.insert(addr);
-            self.running.spawn(async move { (addr, call(addr).await) });
+            let source = self.source;
+            self.running
+                .spawn(async move { (addr, call(source, addr).await) });
         }
         self.answers.clone()
     }
 }
 
-async fn call(addr: SocketAddr) -> TcpAnswer {
-    let mut stream = match timeout(TIMEOUT, TcpStream::connect(addr)).await {
+async fn connect(source: Option<IpAddr>, addr: SocketAddr) -> std::io::Result<TcpStream> {
+    let socket = match addr {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // Behind a NAT no interface has that address, and the route selects one.
+    drop(source.map(|ip| socket.bind((ip, 0).into())));
+    socket.connect(addr).await
+}
+
+async fn call(source: Option<IpAddr>, addr: SocketAddr) -> TcpAnswer {
+    let mut stream = match timeout(TIMEOUT, connect(source, addr)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
             return TcpAnswer::Refuses;
@@ -121,14 +142,14 @@ mod tests {
             ..NodeConfig::default()
         };
         let db = NetworkDb::start(config).await.unwrap();
-        assert_eq!(call(db.gossip_addr()).await, TcpAnswer::Answers);
+        assert_eq!(call(None, db.gossip_addr()).await, TcpAnswer::Answers);
         let stats = db.stats().await.unwrap();
         assert_eq!((stats.refused_connections, stats.refused_seal), (0, 0));
         // Accepts nothing, like a stopped process.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        assert_eq!(call(addr).await, TcpAnswer::Hangs);
+        assert_eq!(call(None, addr).await, TcpAnswer::Hangs);
         drop(listener);
-        assert_eq!(call(addr).await, TcpAnswer::Refuses);
+        assert_eq!(call(None, addr).await, TcpAnswer::Refuses);
     }
 }
