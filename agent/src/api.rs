@@ -66,6 +66,20 @@ pub struct CodedStatus {
     pub members: usize,
     /// Everything that is not well, the most important first. Empty if all is well.
     pub findings: Vec<CodedFinding>,
+    /// What is worth knowing and no fault; absent if there is nothing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub notes: Vec<Note>,
+}
+
+/// Something that is worth knowing and no fault, such as a service without containers.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Note {
+    /// Its sort, such as `service-without-containers`. Unlike the text, it is the same in every release.
+    pub code: String,
+    /// Its description.
+    pub text: String,
 }
 
 /// A finding with the code of its cause.
@@ -219,6 +233,7 @@ impl CodedStatus {
             node,
             members,
             findings: findings.collect(),
+            notes: Vec::new(),
         }
     }
 

@@ -9,6 +9,7 @@
 
 mod encryption;
 pub(crate) mod options;
+mod settings;
 mod swarm;
 
 use std::collections::BTreeMap;

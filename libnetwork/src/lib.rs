@@ -23,6 +23,7 @@
 
 pub mod addresses;
 mod allocation;
+mod changes;
 pub mod cluster;
 mod compat;
 pub mod controller;

@@ -1,9 +1,9 @@
 //! Definitions of services: names with a virtual IP (VIP) in a network.
 
-pub(crate) mod changes;
 mod check;
 mod member;
 mod ports;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

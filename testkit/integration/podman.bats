@@ -190,7 +190,9 @@ answers() {
     fails_with unreachable podman exec db ping -c 1 "$NAME_SERVER"
     eventually in_system 2 networkdb status
     podman rm --all --force
-    podman network rm own back
+    podman network prune --force | grep -x back
+    eventually podman network inspect back
+    in_system 2 networkdb network rm back
 }
 
 @test "a container that Podman cannot inspect keeps its network, and holds up no other" {
@@ -209,7 +211,7 @@ answers() {
     eventually in_system 2 networkdb status
     eventually prints odd fetch next odd
     podman rm --all --force
-    podman network rm spare
+    in_system 2 networkdb network rm spare
 }
 
 @test "a pod is one container, and gets requests while it is healthy" {

@@ -24,6 +24,18 @@ pub struct NetworkList {
     pub networks: Vec<NetworkDetails>,
 }
 
+/// Changes of a network. What is absent stays.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NetworkChange {
+    /// MTU of the containers; 0 for the largest one that all hosts allow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
+    /// Labels to add or to replace. `null` removes one.
+    pub labels: BTreeMap<String, Option<String>>,
+}
+
 /// A network with its options.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
 #[non_exhaustive]
@@ -157,6 +169,12 @@ impl NetworkDetails {
     #[must_use]
     pub fn put(network: &str, settings: &NetworkSettings) -> Call<Self> {
         Call::new(Method::PUT, &["definitions", "networks", network]).with_body(settings)
+    }
+
+    /// Requests to change some settings of a network, given by id or name.
+    #[must_use]
+    pub fn patch(network: &str, change: &NetworkChange) -> Call<Self> {
+        Call::new(Method::PATCH, &["definitions", "networks", network]).with_body(change)
     }
 
     /// Requests to encrypt a network, given by id or name. With `is_dry_run` nothing changes.

@@ -108,6 +108,22 @@ pub struct ServiceChange {
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub check: Option<Option<Check>>,
+    /// The aliases and ports that the client has read. If they are given, only the differences from them are applied, so
+    /// concurrent changes stay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous: Option<PreviousSettings>,
+}
+
+/// The aliases and ports of a service before a change.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PreviousSettings {
+    /// Additional names.
+    #[schema(value_type = Vec<String>)]
+    pub aliases: Vec<Name>,
+    /// Published ports.
+    pub ports: Vec<PortConfig>,
 }
 
 /// The service of an endpoint.

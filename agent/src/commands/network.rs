@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use agent::api::definitions::{NetworkDefinition, NetworkSettings, NewNetwork, overlay};
+use agent::api::networks::NetworkChange;
 use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use anyhow::Result;
 use clap::CommandFactory as _;
@@ -97,13 +98,7 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
         network = encrypt(client, &network).await?;
     }
     let NetworkDefinition {
-        id,
-        name,
-        driver,
-        mtu,
-        internal,
-        mut labels,
-        ..
+        id, name, driver, ..
     } = network.definition;
     if driver != overlay() {
         let reason = format!(
@@ -111,14 +106,14 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
         );
         return Err(Refused(reason).into());
     }
-    labels.retain(|name, _| !args.removed_labels.contains(name));
-    labels.extend(args.labels.iter().cloned());
-    let settings = NetworkSettings {
-        mtu: args.mtu.or(mtu).filter(|mtu| *mtu > 0),
-        internal,
-        labels,
-    };
-    let changed = agent::call(client, &NetworkDetails::put(id.as_str(), &settings)).await?;
+    let mut change = NetworkChange::default();
+    let removed = args.removed_labels.iter().map(|it| (it.clone(), None));
+    let added = args
+        .labels
+        .iter()
+        .map(|(name, it)| (name.clone(), Some(it.clone())));
+    (change.mtu, change.labels) = (args.mtu, removed.chain(added).collect());
+    let changed = agent::call(client, &NetworkDetails::patch(id.as_str(), &change)).await?;
     print_written(&changed, args.output)
 }
 

@@ -7,7 +7,7 @@ use agent::api::cluster::{Cluster, Health};
 use agent::api::definitions::{EndpointMode, NetworkDefinition, ServiceDefinition};
 use agent::api::networks::NetworkList;
 use agent::api::services::{
-    ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
+    PreviousSettings, ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
 };
 use anyhow::Result;
 use diagnostic::Client;
@@ -204,6 +204,8 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     let aliases: BTreeSet<_> = aliases.chain(&args.alias_add).cloned().collect();
     change.aliases = aliases.into_iter().collect();
     change.check = (args.no_check || args.check.is_some()).then(|| args.check.clone());
+    let previous = change.previous.insert(PreviousSettings::default());
+    (previous.aliases, previous.ports) = (held.aliases.clone(), held.ports.clone());
     let changed = change.put(held.network.as_str(), held.name.as_str());
     print_written(&agent::call(client, &changed).await?, args.scope.output)
 }

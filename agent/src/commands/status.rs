@@ -29,14 +29,19 @@ const NAMED_MAX: usize = 5;
 pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     let asked = async {
-        match args.all {
-            true => Ok(of_cluster(&cluster::read(&client, true).await?)),
+        let status = client.call(&CodedStatus::get()).await?;
+        let (is_well, mut lines, mut json) = match args.all {
+            true => of_cluster(&cluster::read(&client, true).await?),
             false => {
-                let status = client.call(&CodedStatus::get()).await?;
                 directory::load(&client).await;
-                Ok((status.findings.is_empty(), lines(&status), json!(status)))
+                (status.findings.is_empty(), lines(&status), json!(status))
             }
+        };
+        if !status.notes.is_empty() {
+            lines.extend(status.notes.iter().map(|it| format!("note: {}", it.text)));
+            json["notes"] = json!(status.notes);
         }
+        Ok((is_well, lines, json))
     };
     let seconds = TIMEOUT.as_secs();
     let late = || anyhow!("no answer within {seconds} s; run: networkdb down && networkdb up");

@@ -39,6 +39,7 @@ fn codes_are_unique_and_use_exactly_their_parameters() {
             .collect();
         let declared: BTreeSet<_> = code.parameters.iter().copied().collect();
         assert_eq!(used, declared, "{}", code.function);
+        assert!(code.is_note() || kind_of(code).to_string() == code.kind);
     }
 }
 
@@ -52,9 +53,10 @@ fn manual_lists_all_codes() {
     };
     let stored = fs::read_to_string(PAGE).unwrap();
     let mut page = stored.split_once(MARK).unwrap().0.to_owned() + MARK;
-    for kind in Kind::value_variants() {
+    let kinds = Kind::value_variants().iter().map(ToString::to_string);
+    for kind in kinds.chain(["note".to_owned()]) {
         page += &format!("\n## {kind}\n| code | text | remedy |\n|---|---|---|\n");
-        for code in all().filter(|it| kind_of(it) == *kind) {
+        for code in all().filter(|it| it.kind == kind) {
             page += &format!(
                 "| `{}` | {} | {} |\n",
                 code.name(),

@@ -35,7 +35,7 @@ pub(crate) mod underlay;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use agent::api::{CodedStatus, Kind};
+use agent::api::{CodedStatus, Kind, Note};
 use clap::ValueEnum as _;
 use diagnostic::Families;
 use networkdb::internal::node::Closed;
@@ -149,8 +149,10 @@ impl Watcher {
             tokio::task::spawn_blocking(diagnostic::release_memory);
         }
         let mut causes = causes(&facts);
+        let faults = self.host.iter().flat_map(Parts::faults);
+        let (notes, faults): (Vec<_>, _) = faults.partition(|it| it.cause().code.is_note());
         if let Some(host) = &self.host {
-            causes.extend(Cause::of_faults(host.faults()));
+            causes.extend(Cause::of_faults(faults));
             causes.extend(self.losses.causes(&host.definitions));
             let rotation = || Cause::new("rotation", codes::rotation_unfinished());
             causes.extend(host.keys.is_unfinished().then(rotation));
@@ -189,11 +191,13 @@ impl Watcher {
             .findings()
             .into_iter()
             .map(|it| (it.finding, it.code));
-        Ok(CodedStatus::new(
-            facts.me.name().clone(),
-            up.count(),
-            findings,
-        ))
+        let mut status = CodedStatus::new(facts.me.name().clone(), up.count(), findings);
+        status.notes.extend(notes.iter().map(|fault| {
+            let mut note = Note::default();
+            (note.code, note.text) = (fault.code(), format!("{}; {}", fault.text, fault.remedy));
+            note
+        }));
+        Ok(status)
     }
 
     async fn run(

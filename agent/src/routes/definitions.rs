@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use agent::api::definitions::{self, NetworkSettings};
 use agent::api::hosts::Hosts;
+use agent::api::networks::NetworkChange;
 use agent::api::networks::{NetworkDetails, NetworkList, NetworkRequest};
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -40,7 +41,12 @@ pub(crate) struct NetworkPath {
 pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
     let networks = OpenApiRouter::new()
         .routes(routes!(list_networks, create_network))
-        .routes(routes!(get_network, change_network, remove_network))
+        .routes(routes!(
+            get_network,
+            change_network,
+            edit_network,
+            remove_network
+        ))
         .route_layer(from_fn(no_query))
         .with_state(parts.clone());
     let hosts = OpenApiRouter::new()
@@ -297,8 +303,43 @@ async fn change_network(
     PathParams(path): PathParams<NetworkPath>,
     JsonBody(settings): JsonBody<NetworkSettings>,
 ) -> Result<Json<NetworkDetails>, Problem> {
-    let (cluster, settings) = (&parts.definitions, of_cluster(settings));
-    let (changed, unstored) = match cluster.change_network(&path.network, &settings).await {
+    let settings = of_cluster(settings);
+    write_network(&parts.definitions, &path, |it| it.clone_from(&settings)).await
+}
+
+/// Changes some settings of a network of the cluster.
+///
+/// Concurrent changes of other settings stay.
+#[utoipa::path(patch, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "patchNetworkDefinition",
+    params(NetworkPath), request_body = NetworkChange, responses(
+    (status = 200, description = "The changed network.", body = NetworkDetails),
+    (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
+    (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn edit_network(
+    State(parts): State<Parts>,
+    PathParams(path): PathParams<NetworkPath>,
+    JsonBody(change): JsonBody<NetworkChange>,
+) -> Result<Json<NetworkDetails>, Problem> {
+    let edit = |held: &mut cluster::NetworkSettings| {
+        held.mtu = change.mtu.or(held.mtu).filter(|mtu| *mtu > 0);
+        for (name, value) in change.labels.clone() {
+            held.labels.remove(&name);
+            held.labels.extend(value.map(|it| (name, it)));
+        }
+    };
+    write_network(&parts.definitions, &path, edit).await
+}
+
+async fn write_network(
+    cluster: &Definitions,
+    path: &NetworkPath,
+    edit: impl Fn(&mut cluster::NetworkSettings),
+) -> Result<Json<NetworkDetails>, Problem> {
+    let (changed, unstored) = match cluster.edit_network(&path.network, edit).await {
         Err(ChangeError::Write(WriteError::NotStored { reason })) => {
             (cluster.network(&path.network).await, Some(reason))
         }

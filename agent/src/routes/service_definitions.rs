@@ -10,10 +10,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
-use libnetwork::ServiceDefinition;
 use libnetwork::cluster::{self, Definitions, ServiceRecord, VipRequest};
 use libnetwork::hosts::Capability;
 use libnetwork::services::{ServiceOptions, checked_ports};
+use libnetwork::{Name, ServiceDefinition};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
@@ -139,15 +139,38 @@ async fn change_service(
     PathParams(path): PathParams<ServicePath>,
     JsonBody(change): JsonBody<ServiceChange>,
 ) -> Result<Json<ServiceDetails>, Problem> {
-    let settings = cluster::ServiceSettings {
-        aliases: change.aliases,
-        ports: checked_ports(change.ports).map_err(Problem::shape)?,
-    };
+    let ports = checked_ports(change.ports).map_err(Problem::shape)?;
     let ServicePath { network, service } = &path;
-    let changed = definitions.change_service_with(network, service, &settings, |options| {
+    let changed = definitions.edit_service(network, service, |held, options| {
+        let previous = change.previous.as_ref();
+        let (aliases, before) = (
+            previous.map(|it| &it.aliases[..]),
+            previous.map(|it| &it.ports[..]),
+        );
+        apply_difference(&mut held.aliases, aliases, &change.aliases, Name::eq);
+        apply_difference(&mut held.ports, before, &ports, |one, two| {
+            (one.protocol, one.published_port) == (two.protocol, two.published_port)
+        });
         options.check = change.check.clone().unwrap_or(options.check.take());
     });
     with_warnings(&definitions, changed.await.map_err(change_problem)?.into()).await
+}
+
+/// Removes and adds what differs between two lists. An item replaces its `rival`. Without the first list, it replaces all.
+fn apply_difference<T: Clone + PartialEq>(
+    held: &mut Vec<T>,
+    before: Option<&[T]>,
+    after: &[T],
+    is_rival: impl Fn(&T, &T) -> bool,
+) {
+    let Some(before) = before.filter(|it| it != held) else {
+        return after.clone_into(held);
+    };
+    let added = after.iter().filter(|it| !before.contains(it));
+    let removed = before.iter().filter(|it| !after.contains(it));
+    let named = added.clone().chain(removed);
+    held.retain(|own| !named.clone().any(|it| is_rival(it, own)));
+    held.extend(added.cloned());
 }
 
 /// Removes a service from the cluster.

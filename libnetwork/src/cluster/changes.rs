@@ -1,4 +1,4 @@
-//! Stores the [changes](crate::services::changes) of services, and applies those that a record lacks.
+//! Stores the [changes](crate::changes) of services and networks, and applies those that a record lacks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,26 +8,39 @@ use networkdb::{Entry, Raw, Table, WriteError};
 use sha2::{Digest as _, Sha256};
 use tracing::info;
 
-use super::{Definitions, SERVICES, service_in, table, table_name};
+use super::{Definitions, NETWORKS, SERVICES, network_in, service_in, table, table_name};
+use crate::changes::{Change, Changes, Dispute, Mergeable, Set};
+use crate::definitions::NetworkDefinition;
 use crate::fault::{Fault, Subject, codes};
 use crate::services::ServiceDefinition;
-use crate::services::changes::{Change, Changes, Dispute, Set};
-
-/// Table with the changes, under `NETWORK/SERVICE/ID`. Also our part in the registry of faults.
-const CHANGES: &str = "service-changes";
-
-/// Table with the changes that a tombstone includes, under `NETWORK/SERVICE/HOST`, and with the version of that tombstone.
-const ENDS: &str = "service-ends";
 
 /// Time for which a removal is kept. It is that of tombstones.
 const REMOVAL_TIME: Duration = Duration::from_secs(30 * 24 * 3_600);
 
-/// A service as this host knows it.
+/// A sort of definition with its tables.
+pub(super) trait Stored: Mergeable {
+    const RECORDS: &str;
+    /// Table with the changes, under `KEY/ID`. Also its part in the registry of faults.
+    const CHANGES: &str;
+    /// Table with the changes that a tombstone includes, under `KEY/HOST`, and with the version of that tombstone.
+    const ENDS: &str;
+
+    fn read(record: &Entry<Vec<u8>>) -> Option<Self>;
+
+    fn record_key(&self) -> String;
+
+    fn record(&self) -> Vec<u8>;
+
+    /// Describes two commands that exclude each other. `has_record` is true if the definition exists.
+    fn describe(dispute: &Dispute<'_, Self>, has_record: bool, all: &Definitions) -> Option<Fault>;
+}
+
+/// A definition as this host knows it.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct Held<T> {
     key: String,
     record: Option<Entry<Vec<u8>>>,
-    changes: Changes,
+    changes: Changes<T>,
     /// The changes that the record or its tombstone includes.
     pub(super) included: Set,
 }
@@ -36,48 +49,64 @@ pub(super) struct Held {
 #[derive(Debug, Default)]
 pub(super) struct CheckedChanges {
     digest: Option<Digest>,
-    /// Number of searches in a row that have found each service.
+    /// Number of searches in a row that have found each definition.
     due: BTreeMap<String, usize>,
 }
 
-impl Held {
-    /// Returns the service with all known changes.
-    pub(super) fn merged(&self) -> Option<ServiceDefinition> {
+impl<T: Stored> Held<T> {
+    /// Returns the definition with all known changes.
+    pub(super) fn merged(&self) -> Option<T> {
         self.changes
-            .merge(self.record.as_ref().and_then(service_in), &self.included)
+            .merge(self.record.as_ref().and_then(T::read), &self.included)
     }
 
-    pub(super) fn disputes(&self) -> Vec<Dispute<'_>> {
+    pub(super) fn disputes(&self) -> Vec<Dispute<'_, T>> {
         self.changes.disputes()
     }
 
     pub(super) fn known(&self) -> Set {
         self.changes.ids()
     }
+
+    /// Returns the settings that a command names. One that changes none confirms the disputed ones.
+    pub(super) fn named(&self, before: &T, after: &T) -> Set {
+        let (before, after) = (before.settings(), after.settings());
+        let all = before.keys().chain(after.keys());
+        let mut named: Set = all
+            .filter(|it| before.get(*it) != after.get(*it))
+            .cloned()
+            .collect();
+        if named.is_empty() {
+            named.extend(self.disputes().iter().filter_map(|it| it.setting.cloned()));
+        }
+        named
+    }
 }
 
 impl Definitions {
-    pub(super) fn held(&self, key: &str) -> Held {
-        let entries = table(&self.node, CHANGES).prefix(&format!("{key}/"));
+    pub(super) fn held<T: Stored>(&self, key: &str) -> Held<T> {
+        let entries = table(&self.node, T::CHANGES).prefix(&format!("{key}/"));
         let changes = entries.filter_map(|entry| {
-            let change: Change = serde_json::from_slice(&entry.value).ok()?;
+            let change: Change<T> = serde_json::from_slice(&entry.value).ok()?;
             let is_valid = entry.key.as_str() == format!("{key}/{}", change.id)
-                && change.after.iter().all(|it| it.key() == key);
+                && change.after.iter().all(|it| it.record_key() == key);
             is_valid.then(|| Change {
                 time: entry.full_version().time.0,
                 ..change
             })
         });
-        let (changes, record): (Changes, _) =
-            (changes.collect(), self.services.get(key).ok().flatten());
+        let (changes, record): (Changes<T>, _) = (
+            changes.collect(),
+            table(&self.node, T::RECORDS).get(key).ok().flatten(),
+        );
         // An earlier agent lists nothing. Its write counts as a change that follows all those with a lower time.
-        let included = match (&record, self.tombstone(key)) {
+        let included = match (&record, self.tombstone::<T>(key)) {
             (Some(record), _) => {
-                let listed = service_in(record).and_then(|it| it.included());
+                let listed = T::read(record).and_then(|it| it.included());
                 listed.unwrap_or_else(|| changes.before(record.full_version().time.0))
             }
             (None, Some((version, time))) => {
-                let ends = table(&self.node, ENDS).prefix(&format!("{key}/"));
+                let ends = table(&self.node, T::ENDS).prefix(&format!("{key}/"));
                 let mut ends =
                     ends.filter_map(|it| serde_json::from_slice::<(String, Set)>(&it.value).ok());
                 ends.find(|(of, _)| *of == version)
@@ -94,26 +123,26 @@ impl Definitions {
         }
     }
 
-    /// Returns the version and the time of a service's tombstone.
-    fn tombstone(&self, key: &str) -> Option<(String, u64)> {
-        let services = self
+    /// Returns the version and the time of a definition's tombstone.
+    fn tombstone<T: Stored>(&self, key: &str) -> Option<(String, u64)> {
+        let records = self
             .node
             .store()
             .network(&self.cluster)?
-            .table(&table_name(SERVICES))?;
-        let version = services.inspect(key, |record: &RecordRef<'_>| record.version())?;
+            .table(&table_name(T::RECORDS))?;
+        let version = records.inspect(key, |record: &RecordRef<'_>| record.version())?;
         version
             .tombstone
             .then(|| (version.tag().to_string(), version.time.0))
     }
 
     /// Returns the change for a command of this host.
-    pub(super) fn new_change(
+    pub(super) fn new_change<T: Stored>(
         &self,
-        held: &Held,
+        held: &Held<T>,
         named: Set,
-        after: Option<ServiceDefinition>,
-    ) -> Change {
+        after: Option<T>,
+    ) -> Change<T> {
         // The record can arrive before the changes that it lists.
         let seen = &held.known() | &held.included;
         let hash = Sha256::digest(format!(
@@ -125,8 +154,7 @@ impl Definitions {
             id: hash[..6].iter().map(|byte| format!("{byte:02x}")).collect(),
             time: 0,
             host: self.node.id().name().to_string(),
-            is_creation: after.is_some()
-                && held.merged().is_none_or(|it| it.options().is_from_labels),
+            is_creation: after.is_some() && held.merged().is_none_or(|it| it.is_implicit()),
             seen,
             named,
             after,
@@ -134,12 +162,16 @@ impl Definitions {
     }
 
     /// Writes the result of a command, and its change. Returns false if the record has changed since it was read.
-    pub(super) async fn commit(&self, held: &Held, change: &Change) -> Result<bool, WriteError> {
+    pub(super) async fn commit<T: Stored>(
+        &self,
+        held: &Held<T>,
+        change: &Change<T>,
+    ) -> Result<bool, WriteError> {
         let mut included = held.known();
         included.insert(change.id.clone());
         let is_written = self
-            .write_service(
-                &self.services.unsynced(),
+            .write_definition(
+                &table(&self.node, T::RECORDS).unsynced(),
                 held,
                 change.after.clone(),
                 &included,
@@ -151,8 +183,15 @@ impl Definitions {
         Ok(is_written)
     }
 
-    pub(super) async fn store_change(&self, key: &str, change: &Change) -> Result<(), WriteError> {
-        let (key, changes) = (format!("{key}/{}", change.id), table(&self.node, CHANGES));
+    pub(super) async fn store_change<T: Stored>(
+        &self,
+        key: &str,
+        change: &Change<T>,
+    ) -> Result<(), WriteError> {
+        let (key, changes) = (
+            format!("{key}/{}", change.id),
+            table(&self.node, T::CHANGES),
+        );
         let value = serde_json::to_vec(change).expect("texts and numbers are JSON");
         match change.after {
             Some(_) => changes.put(&key, &value).await.map(drop),
@@ -160,19 +199,19 @@ impl Definitions {
         }
     }
 
-    /// Writes or deletes the record of a service. Returns false if it has changed since it was read.
-    pub(super) async fn write_service(
+    /// Writes or deletes the record of a definition. Returns false if it has changed since it was read.
+    pub(super) async fn write_definition<T: Stored>(
         &self,
-        services: &Table<Raw>,
-        held: &Held,
-        service: Option<ServiceDefinition>,
+        records: &Table<Raw>,
+        held: &Held<T>,
+        definition: Option<T>,
         included: &Set,
     ) -> Result<bool, WriteError> {
-        let value = service.map(|it| it.including(included).encode());
+        let value = definition.map(|it| it.including(included).record());
         let written = match (&held.record, &value) {
-            (Some(record), Some(value)) => services.update_if(record, value).await.map(drop),
-            (None, Some(value)) => services.create(&held.key, value).await.map(drop),
-            (Some(record), None) => services.unsynced().delete_if(record).await.map(drop),
+            (Some(record), Some(value)) => records.update_if(record, value).await.map(drop),
+            (None, Some(value)) => records.create(&held.key, value).await.map(drop),
+            (Some(record), None) => records.unsynced().delete_if(record).await.map(drop),
             (None, None) => Ok(()),
         };
         match written {
@@ -182,30 +221,30 @@ impl Definitions {
             written => written?,
         }
         if value.is_none() {
-            self.explain_tombstone(&held.key, included).await?;
+            self.explain_tombstone::<T>(&held.key, included).await?;
         }
         Ok(true)
     }
 
-    /// Stores the changes that the tombstone of a service includes.
-    pub(super) async fn explain_tombstone(
+    /// Stores the changes that the tombstone of a definition includes.
+    pub(super) async fn explain_tombstone<T: Stored>(
         &self,
         key: &str,
         included: &Set,
     ) -> Result<(), WriteError> {
-        let Some((version, _)) = self.tombstone(key) else {
+        let Some((version, _)) = self.tombstone::<T>(key) else {
             return Ok(());
         };
         let value = serde_json::to_vec(&(version, included)).expect("texts are JSON");
         let key = format!("{key}/{}", self.node.id().tag());
-        table(&self.node, ENDS)
+        table(&self.node, T::ENDS)
             .put_for(&key, &value, REMOVAL_TIME)
             .await
             .map(drop)
     }
 
     /// Applies the changes that records lack, deletes obsolete ones, and reports the commands that exclude each other.
-    pub(super) async fn merge_services(
+    pub(super) async fn merge<T: Stored>(
         &self,
         checked: &mut CheckedChanges,
     ) -> Result<(), WriteError> {
@@ -214,7 +253,7 @@ impl Definitions {
             return Ok(());
         }
         let _changing = self.changing.lock().await;
-        let changes = table(&self.node, CHANGES);
+        let changes = table(&self.node, T::CHANGES);
         let keys = changes
             .iter()
             .filter_map(|it| Some(it.key.as_str().rsplit_once('/')?.0.to_owned()));
@@ -224,8 +263,9 @@ impl Definitions {
             2 + usize::from(peers.first().is_some_and(|it| it.id != *self.node.id())) * 2;
         let (mut due, mut faults) = (BTreeMap::new(), Vec::new());
         for key in keys.collect::<Set>() {
-            let held = self.held(&key);
-            faults.extend(held.disputes().iter().filter_map(|it| self.describe(it)));
+            let held = self.held::<T>(&key);
+            let describe = |it| T::describe(it, held.record.is_some(), self);
+            faults.extend(held.disputes().iter().filter_map(describe));
             let (known, obsolete) = (held.known(), held.changes.obsolete());
             let is_complete = known.is_subset(&held.included);
             if is_complete && obsolete.is_empty() {
@@ -239,45 +279,94 @@ impl Definitions {
                     changes.delete(&format!("{key}/{id}")).await?;
                 }
             } else if self
-                .write_service(&self.services, &held, held.merged(), &known)
+                .write_definition(&table(&self.node, T::RECORDS), &held, held.merged(), &known)
                 .await?
             {
-                info!(service = key, "concurrent changes of a service merged");
+                info!(table = T::RECORDS, key, "concurrent changes merged");
             }
         }
-        self.faults
-            .replace(CHANGES, faults.into_iter().map(|it| (it, Duration::ZERO)));
+        self.faults.replace(
+            T::CHANGES,
+            faults.into_iter().map(|it| (it, Duration::ZERO)),
+        );
         *checked = CheckedChanges { digest, due };
         Ok(())
     }
+}
 
-    fn describe(
-        &self,
-        Dispute {
-            setting,
-            winner,
-            loser,
-        }: &Dispute<'_>,
-    ) -> Option<Fault> {
+/// Returns the value of a setting after a command, and its host.
+fn side<T: Mergeable>(change: &Change<T>, setting: &str) -> String {
+    let value = change.value(setting).unwrap_or("none".to_owned());
+    format!("{value} on host {}", change.host)
+}
+
+impl Stored for ServiceDefinition {
+    const RECORDS: &str = SERVICES;
+    const CHANGES: &str = "service-changes";
+    const ENDS: &str = "service-ends";
+
+    fn read(record: &Entry<Vec<u8>>) -> Option<Self> {
+        service_in(record)
+    }
+
+    fn record_key(&self) -> String {
+        self.key()
+    }
+
+    fn record(&self) -> Vec<u8> {
+        self.encode()
+    }
+
+    fn describe(dispute: &Dispute<'_, Self>, _: bool, all: &Definitions) -> Option<Fault> {
+        let (winner, loser) = (dispute.winner, dispute.loser);
         let service = loser.after.as_ref()?;
         let (name, id) = (&service.name, service.network.as_str());
-        let network = self
-            .known_networks()
-            .find(id)
-            .map_or(id.to_owned(), |it| it.name.to_string());
-        let cause = match setting {
-            Some(setting) => {
-                let side = |it: &Change| {
-                    format!(
-                        "{} on host {}",
-                        it.value(setting).unwrap_or("none".to_owned()),
-                        it.host
-                    )
-                };
-                codes::service_changes_conflict(name, network, setting, side(winner), side(loser))
-            }
+        let networks = all.known_networks();
+        let network = networks.find(id).map_or(id, |it| it.name.as_str());
+        let cause = match dispute.setting {
+            Some(it) => codes::service_changes_conflict(
+                name,
+                network,
+                it,
+                side(winner, it),
+                side(loser, it),
+            ),
             None => codes::service_removed_and_changed(name, network, &winner.host, &loser.host),
         };
         Some(cause.of(Subject::Service(service.key())))
+    }
+}
+
+impl Stored for NetworkDefinition {
+    const RECORDS: &str = NETWORKS;
+    const CHANGES: &str = "network-changes";
+    const ENDS: &str = "network-ends";
+
+    fn read(record: &Entry<Vec<u8>>) -> Option<Self> {
+        network_in(record)
+    }
+
+    fn record_key(&self) -> String {
+        self.id().into()
+    }
+
+    fn record(&self) -> Vec<u8> {
+        self.encode()
+    }
+
+    fn describe(dispute: &Dispute<'_, Self>, has_record: bool, _: &Definitions) -> Option<Fault> {
+        let (winner, loser) = (dispute.winner, dispute.loser);
+        let network = loser.after.as_ref()?;
+        let (name, id) = (&network.name, network.id());
+        let cause = match dispute.setting {
+            Some(it) => {
+                codes::network_changes_conflict(name, it, side(winner, it), side(loser, it))
+            }
+            // The removal has ended an earlier network.
+            None if has_record && loser.is_creation => return None,
+            None if has_record => codes::network_removed_and_kept(name, &winner.host, &loser.host),
+            None => codes::network_removed_and_changed(name, &winner.host, &loser.host, id),
+        };
+        Some(cause.of(Subject::Network(name.to_string())))
     }
 }

@@ -106,19 +106,13 @@ impl Definitions {
         &self,
         id_or_name: &str,
     ) -> Result<NetworkDefinition, EncryptionError> {
-        self.attach().await?;
-        loop {
-            let (record, before) = self.network_record(id_or_name)?;
-            let network = self.as_encrypted(before.id().as_str()).await?;
-            if network == before {
-                return Ok(network);
-            }
-            match self.networks.update_if(&record, &network.encode()).await {
-                Ok(_) => return Ok(network),
-                Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
+        let before = self.network(id_or_name).await?;
+        if self.as_encrypted(id_or_name).await? == before {
+            return Ok(before);
         }
+        let (id, hosts) = (before.id(), self.settled_hosts().await?);
+        let encrypt = |network| Ok(encrypted_among(network, &hosts));
+        Ok(self.command_network(id.as_str(), encrypt).await?)
     }
 
     /// Waits until the packets of a network that this host is attached to leave it encrypted.

@@ -83,7 +83,7 @@ pub struct Definitions {
     cluster: NetworkId,
     networks: Table<Raw>,
     services: Table<Raw>,
-    /// Held from the reading of a service until its change is stored.
+    /// Held from the reading of a definition until its change is stored.
     changing: Arc<tokio::sync::Mutex<()>>,
     decoded: Decoded,
     /// Version in the record of this host.

@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use networkdb::internal::engine::ConsentError;
 use networkdb::{Closed, Entry, Mirror, NetworkError, NetworkId, NodeId, WriteError};
 use overlay_sync::Vni;
 use overlay_sync::kernel::routes::Routes;
+use parking_lot::Mutex;
 use tracing::warn;
 
 use super::leases::leases_in;
 use super::{ChangeError, CreateError, Created, Definitions, Proposal, Undefined};
 use crate::addresses::Subnets;
+use crate::changes::{Mergeable as _, Set};
 use crate::definitions::{
     Name, NetworkDefinition, NetworkOptions, Networks, SwarmNetwork, check_removal,
 };
@@ -165,10 +168,33 @@ impl Definitions {
                 return Err(conflict.into());
             }
             let id = changed.id();
-            let written = self.change_swarm(&id, |known| known.or(Some(swarm.clone())));
+            let with_swarm = |it: NetworkDefinition| {
+                let swarm = it.swarm().unwrap_or(swarm.clone());
+                Ok(it.with_swarm(Some(&swarm)))
+            };
+            let written = self.command_network(id.as_str(), with_swarm);
             created.definition = written.await.map_err(Box::new)?;
         }
         Ok(created)
+    }
+
+    /// Changes a network, given by id or name, so that concurrent commands merge.
+    pub(super) async fn command_network(
+        &self,
+        id_or_name: &str,
+        change: impl Fn(NetworkDefinition) -> Result<NetworkDefinition, ChangeError>,
+    ) -> Result<NetworkDefinition, ChangeError> {
+        let _changing = self.changing.lock().await;
+        loop {
+            let (record, stored) = self.network_record(id_or_name)?;
+            let held = self.held::<NetworkDefinition>(record.key.as_str());
+            let before = held.merged().unwrap_or(stored);
+            let after = change(before.clone())?;
+            let command = self.new_change(&held, held.named(&before, &after), Some(after));
+            if self.commit(&held, &command).await? {
+                return Ok(self.network_record(record.key.as_str())?.1);
+            }
+        }
     }
 
     /// Replaces what a network has in swarm.
@@ -204,19 +230,45 @@ impl Definitions {
         };
         let hosts = self.settled_hosts().await?;
         let occupied = self.occupied(&hosts).await?;
+        let creation = Mutex::new(None);
         let propose = |_| {
             let known = self.known_networks();
             let options = NetworkOptions {
                 encrypted: encrypted || self.encrypts_new_networks(),
                 ..options.clone()
             };
-            new.propose(
+            let proposal = new.propose(
                 (&options, swarm, is_from_engine),
                 &known,
                 (&hosts, &occupied),
-            )
+            )?;
+            let Proposal::New(network, key, _) = proposal else {
+                return Ok(proposal);
+            };
+            let held = self.held::<NetworkDefinition>(&key);
+            let named = network.settings().into_keys().collect();
+            let mut change = self.new_change(&held, named, Some(network.clone()));
+            change.is_creation = true;
+            let network = network.including(&(&held.known() | &Set::from([change.id.clone()])));
+            *creation.lock() = Some((key.clone(), change, held.included));
+            let value = network.encode();
+            Ok(Proposal::New(network, key, value))
         };
-        self.create(&self.networks, propose, |_, _| None).await
+        let created = self.create(&self.networks, propose, |_, _| None).await;
+        let stored = match (&created, creation.into_inner()) {
+            (Ok(Created { is_new: true, .. }), Some((key, change, _))) => {
+                self.store_change(&key, &change).await
+            }
+            // The tombstone of a withdrawn proposal does not end what another host has created.
+            (Err(CreateError::Consent(_)), Some((key, _, included))) => {
+                self.explain_tombstone::<NetworkDefinition>(&key, &included)
+                    .await
+            }
+            (Ok(_) | Err(_), _) => Ok(()),
+        };
+        let created = created?;
+        stored.map_err(ConsentError::Write)?;
+        Ok(created)
     }
 
     /// Returns a subnet that a new network can have, `None` if none is left.
@@ -232,15 +284,30 @@ impl Definitions {
         id_or_name: &str,
         settings: &NetworkSettings,
     ) -> Result<NetworkDefinition, ChangeError> {
+        self.edit_network(id_or_name, |it| it.clone_from(settings))
+            .await
+    }
+
+    /// Changes some settings of a network, given by id or name. Concurrent changes of the others stay.
+    pub async fn edit_network(
+        &self,
+        id_or_name: &str,
+        edit: impl Fn(&mut NetworkSettings),
+    ) -> Result<NetworkDefinition, ChangeError> {
         self.attach().await?;
         let hosts = self.settled_hosts().await?;
-        loop {
-            let (record, definition) = self.network_record(id_or_name)?;
+        let change = |definition: NetworkDefinition| {
+            let mut settings = NetworkSettings {
+                mtu: definition.mtu,
+                internal: definition.internal,
+                labels: definition.labels.clone(),
+            };
+            edit(&mut settings);
             let NetworkSettings {
                 mtu,
                 internal,
                 labels,
-            } = settings.clone();
+            } = settings;
             let changed = NetworkDefinition {
                 mtu,
                 internal,
@@ -249,29 +316,40 @@ impl Definitions {
             };
             let changed = with_default_mtu(changed, &hosts);
             changed.config()?;
-            match self.networks.update_if(&record, &changed.encode()).await {
-                Ok(_) => return Ok(changed),
-                Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+            Ok(changed)
+        };
+        self.command_network(id_or_name, change).await
     }
 
     /// Removes a network, given by id or name, unless hosts are attached to it or services are defined in it.
     pub async fn remove_network(&self, id_or_name: &str) -> Result<(), ChangeError> {
         self.attach().await?;
         loop {
-            let (record, definition) = self.network_record(id_or_name)?;
-            let id = definition.id();
+            let id = match self.network_record(id_or_name) {
+                Ok((_, definition)) => definition.id(),
+                // The operator confirms a removal.
+                Err(error) => NetworkId::new(id_or_name)
+                    .ok()
+                    .filter(|id| {
+                        !self
+                            .held::<NetworkDefinition>(id.as_str())
+                            .disputes()
+                            .is_empty()
+                    })
+                    .ok_or(error)?,
+            };
             self.end_unused_services(&id).await?;
             let hosts = self.users_of(&id).await?;
             let services = self.services_of(&id).into_iter();
             let names: Vec<Name> = services.map(|service| service.name).collect();
             check_removal(&hosts, &names)?;
-            match self.networks.delete_if(&record).await {
-                Ok(_) => return Ok(()),
-                Err(WriteError::Changed { .. } | WriteError::Missing { .. }) => {}
-                Err(error) => return Err(error.into()),
+            let _changing = self.changing.lock().await;
+            let held = self.held::<NetworkDefinition>(id.as_str());
+            if self
+                .commit(&held, &self.new_change(&held, Set::new(), None))
+                .await?
+            {
+                return Ok(());
             }
         }
     }

@@ -13,10 +13,10 @@ use super::{
     services_in,
 };
 use crate::allocation::{Allocation, Reach};
+use crate::changes::{Mergeable as _, Set};
 use crate::definitions::{Name, NetworkDefinition};
 use crate::hosts::Capability;
 use crate::pool::FixedAddressError;
-use crate::services::changes::Set;
 use crate::services::{ServiceConflict, ServiceDefinition, ServiceOptions};
 
 /// A service to create.
@@ -162,7 +162,7 @@ impl Definitions {
         };
         let reach = reach(&self.node).await?;
         let key = format!("{}/{}", network.id(), new.name);
-        let held = self.held(&key);
+        let held = self.held::<ServiceDefinition>(&key);
         let mut change = self.new_change(&held, Set::new(), None);
         // Labels yield to the commands that the tombstone does not include.
         let included = match options.is_from_labels {
@@ -207,7 +207,8 @@ impl Definitions {
             }
             // The tombstone of a withdrawn proposal does not end what another host has created.
             Err(CreateError::Consent(_) | CreateError::VipInUse(_)) => {
-                self.explain_tombstone(&key, &held.included).await
+                self.explain_tombstone::<ServiceDefinition>(&key, &held.included)
+                    .await
             }
             Ok(_) | Err(_) => Ok(()),
         };
@@ -247,17 +248,35 @@ impl Definitions {
         settings: &ServiceSettings,
         change: impl Fn(&mut ServiceOptions),
     ) -> Result<ServiceDefinition, ChangeError> {
+        let edit = |held: &mut ServiceSettings, options: &mut ServiceOptions| {
+            held.clone_from(settings);
+            change(options);
+        };
+        self.edit_service(network, name, edit).await
+    }
+
+    /// Changes some settings and options of a service. Concurrent changes of the others stay. Labels no longer define it then.
+    pub async fn edit_service(
+        &self,
+        network: &str,
+        name: &str,
+        edit: impl Fn(&mut ServiceSettings, &mut ServiceOptions),
+    ) -> Result<ServiceDefinition, ChangeError> {
         self.attach().await?;
         let key = self.service_key(network, name);
         let _changing = self.changing.lock().await;
         loop {
-            let held = self.held(&key);
+            let held = self.held::<ServiceDefinition>(&key);
             let service = held.merged().ok_or_else(|| undefined(name))?;
-            let before = service.settings();
-            let ServiceSettings { aliases, ports } = settings.clone();
+            let before = service.clone();
+            let mut settings = ServiceSettings {
+                aliases: service.aliases.clone(),
+                ports: service.ports.clone(),
+            };
             let mut options = service.options();
             options.is_from_labels = false;
-            change(&mut options);
+            edit(&mut settings, &mut options);
+            let ServiceSettings { aliases, ports } = settings;
             // It can keep a port that another service has got during a partition.
             let mut added = ports.clone();
             added.retain(|port| !service.ports.contains(port));
@@ -270,16 +289,7 @@ impl Definitions {
                 ports,
                 ..service.with_options(&options)
             };
-            let after = changed.settings();
-            let differing = before
-                .keys()
-                .chain(after.keys())
-                .filter(|it| before.get(*it) != after.get(*it));
-            let mut named: Set = differing.cloned().collect();
-            if named.is_empty() {
-                // The operator confirms the present values.
-                named.extend(held.disputes().iter().filter_map(|it| it.setting.cloned()));
-            }
+            let named = held.named(&before, &changed);
             if self
                 .commit(&held, &self.new_change(&held, named, Some(changed)))
                 .await?
@@ -295,7 +305,7 @@ impl Definitions {
         let key = self.service_key(network, name);
         let _changing = self.changing.lock().await;
         loop {
-            let held = self.held(&key);
+            let held = self.held::<ServiceDefinition>(&key);
             let has_record = self.services.get(&key).is_ok_and(|it| it.is_some());
             if !has_record && held.disputes().is_empty() {
                 return Err(undefined(name).into());
@@ -316,9 +326,9 @@ impl Definitions {
         new: Option<&ServiceDefinition>,
     ) -> Result<(), WriteError> {
         let _changing = self.changing.lock().await;
-        let held = self.held(&old.key());
+        let held = self.held::<ServiceDefinition>(&old.key());
         if held.merged().as_ref() == Some(old) {
-            self.write_service(&self.services, &held, new.cloned(), &held.included)
+            self.write_definition(&self.services, &held, new.cloned(), &held.included)
                 .await?;
         }
         Ok(())
@@ -331,8 +341,22 @@ impl Definitions {
     }
 
     /// Returns a service by its key, without waiting for the other hosts.
-    pub(crate) fn known_service(&self, key: &str) -> Option<ServiceDefinition> {
+    fn known_service(&self, key: &str) -> Option<ServiceDefinition> {
         service_in(&self.services.get(key).ok()??)
+    }
+
+    /// Returns the service that a container asks for. Names are equal regardless of case.
+    pub(crate) fn service_like(
+        &self,
+        network: &NetworkId,
+        name: &Name,
+    ) -> Option<ServiceDefinition> {
+        self.known_service(&format!("{network}/{name}"))
+            .or_else(|| {
+                let all = self.services_of(network).into_iter();
+                let equal = all.filter(|it| it.name.as_str().eq_ignore_ascii_case(name.as_str()));
+                equal.min_by(|one, two| one.name.cmp(&two.name))
+            })
     }
 
     /// Returns the services that this host knows, in no particular order.

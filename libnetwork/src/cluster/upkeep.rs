@@ -6,7 +6,7 @@
 //!   because it did not know of this one. Each network therefore has a copy of its definition in a table of its own.
 //! * It encrypts the plain networks that hosts have created without knowing that the cluster encrypts.
 //! * It moves services whose VIP was given out twice (`vips`).
-//! * It merges concurrent changes of services (`changes`).
+//! * It merges concurrent changes of services and networks (`changes`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,6 +22,7 @@ use super::changes::CheckedChanges;
 use super::vips::CheckedVips;
 use super::{COPY_TABLE, ChangeError, Definitions, life, table_name};
 use crate::definitions::{NetworkDefinition, Networks};
+use crate::services::ServiceDefinition;
 
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -41,7 +42,10 @@ impl Definitions {
         let (mut checked, mut stale) = (CheckedVips::default(), Vec::new());
         let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
         let (mut local, mut kept) = (self.local.subscribe(), None);
-        let (mut plain, mut merged) = (BTreeSet::new(), CheckedChanges::default());
+        let (mut plain, mut merged) = (
+            BTreeSet::new(),
+            <(CheckedChanges, CheckedChanges)>::default(),
+        );
         let mut lives = life::Upkeep::default();
         for check in 1_u64.. {
             tokio::select! {
@@ -89,8 +93,13 @@ impl Definitions {
                 );
                 kept = done.ok().map(|()| state);
             }
-            if let Err(error) = self.merge_services(&mut merged).await {
-                debug!(%error, "could not merge the changes of a service; trying again");
+            let networks = self.merge::<NetworkDefinition>(&mut merged.0).await;
+            if let Err(error) = self
+                .merge::<ServiceDefinition>(&mut merged.1)
+                .await
+                .and(networks)
+            {
+                debug!(%error, "could not merge the changes of a definition; trying again");
             }
             if let Err(error) = self.separate_vips(&mut checked, uptime).await {
                 debug!(%error, "could not move a VIP; trying again");

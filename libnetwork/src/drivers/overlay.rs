@@ -386,8 +386,8 @@ pub async fn publish_names(
     definitions: &Definitions,
     endpoint: &Endpoint,
 ) -> Result<(), WriteError> {
-    let service = endpoint.service_key();
-    let service = service.and_then(|key| definitions.known_service(&key));
+    let member = endpoint.member.as_ref();
+    let service = member.and_then(|it| definitions.service_like(&endpoint.network, &it.service));
     for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
         let names_of = record_of(endpoint, address.addr(), service.as_ref());
         let (value, known) = (names_of.encode(), names.get(key.as_str()));

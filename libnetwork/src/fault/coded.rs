@@ -10,7 +10,7 @@ const SHOWN_MAX: usize = 128;
 pub struct Code {
     /// Name of the function that creates it. Programs and alerts rely on it, so it never changes.
     pub function: &'static str,
-    /// The kind of its findings.
+    /// The kind of its findings, or `note` if it is worth knowing and no fault.
     pub kind: &'static str,
     /// Seconds for which it must last to become a finding.
     pub after: u64,
@@ -51,6 +51,12 @@ pub struct Coded {
 }
 
 impl Code {
+    /// Returns true if it leaves the verdict good.
+    #[must_use]
+    pub fn is_note(&self) -> bool {
+        self.kind == "note"
+    }
+
     /// Returns the name that users see.
     #[must_use]
     pub fn name(&self) -> String {

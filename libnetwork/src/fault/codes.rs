@@ -79,6 +79,18 @@ crate::codes! {
     service_removed_and_changed(service: Word, network: Word, remover: Text, changer: Text) in "service" after 5:
         "service {service} of network {network} was removed on host {remover} while host {changer} changed it",
         "create it again, or to confirm the removal, run: networkdb service rm --network {network} {service}";
+    network_changes_conflict(network: Word, setting: Text, kept: Text, lost: Text) in "definition" after 5:
+        "two commands have set the {setting} of network {network} at the same time: {kept}, which counts, and {lost}",
+        "set it again, or to keep it, run: networkdb network update {network}";
+    network_removed_and_changed(network: Text, remover: Text, changer: Text, id: Word) in "definition" after 5:
+        "network {network} was removed on host {remover} while host {changer} changed it",
+        "create it again, or to confirm the removal, run: networkdb network rm {id}";
+    network_removed_and_kept(network: Word, remover: Text, changer: Text) in "definition" after 5:
+        "network {network} was removed on host {remover} while host {changer} changed it, so it has stayed",
+        "remove it again, or to keep it, run: networkdb network update {network}";
+    service_without_containers(service: Text, network: Text, ports: Text) in "note":
+        "service {service} of network {network} has no running container, so its ports refuse connections: {ports}",
+        "start its containers, or remove the service";
     ports_not_followed(network: Text, error: Text) in "service" after 1:
         "this host does not follow the published ports of network {network}: {error}", RETRIED;
     ports_on_old_hosts(services: Text, hosts: Text) in "service" after 1:
@@ -111,9 +123,9 @@ crate::codes! {
         "network {network}: {reason}", EVERYWHERE;
     engine_network_not_internal(network: Text, engine: Word) in "definition" after 1:
         "network {network} is internal, but its containers in {engine} reach the outside", RECREATE;
-    engine_network_returned(network: Text) in "definition" after 1:
+    engine_network_returned(network: Text) in "note":
         "network {network} was removed here while other hosts used it, so it has returned with its old settings",
-        "nothing if its settings are unchanged: this ends after 10 minutes; to change a network, remove its containers and the network on all hosts first";
+        "to change a network, remove its containers and the network on all hosts first";
     engine_network_twice(network: Text, engine: Word) in "definition" after 1:
         "network {network} exists twice in {engine}", RECREATE;
     engine_network_invalid(network: Id, engine: Word, reason: Text, target: Word) in "definition" after 1:

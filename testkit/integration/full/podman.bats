@@ -93,6 +93,14 @@ teardown_file() {
     printf 'FROM localhost/box\nRUN sleep 65; wget -qO- web\n' | in_system 2 sh -c 'mkdir /root/empty; podman build --network app -f - /root/empty'
 }
 
+@test "the API of Podman is replaced if it hangs" {
+    in_system 2 systemctl kill --signal STOP networkdb-podman.service
+    in_system 1 networkdb network create later
+    patiently in_system 2 podman network exists later
+    in_system 1 networkdb network rm later
+    eventually in_system 2 networkdb status
+}
+
 @test "an agent without systemd starts the API of Podman" {
     copy_program 3
     in_system 3 mv /run/systemd/system /run/systemd/hidden

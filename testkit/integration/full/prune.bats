@@ -2,6 +2,7 @@
 
 load ../helpers
 load ../engine
+load ../services
 
 setup_file() {
     export HOSTS
@@ -31,4 +32,12 @@ teardown_file() {
 @test "a name in another case is no other network" {
     at 1 networkdb network create app
     fails_with 'network app exists, and names are equal regardless of case' at 1 networkdb network create APP
+}
+
+@test "a label in another case joins the service" {
+    at 1 networkdb service create --network app shop
+    at 1 docker run -d --name upper --network app --label networkdb.service=SHOP box httpd -f
+    eventually is_listed shop 1/1 at 1
+    eventually at 1 networkdb status
+    at 1 docker rm -f upper
 }

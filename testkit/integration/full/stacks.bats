@@ -28,9 +28,10 @@ teardown() {
     stack 1 up -d web
     stack 2 up -d db
     eventually answers 1 "$(container_of 1 web)" db
+    all_is_good
 }
 
-@test "a changed network of a Compose file is reported until the stack was down on all hosts" {
+@test "a changed network of a Compose file is noted until the stack was down on all hosts" {
     write_stack
     stack 1 up -d web
     everywhere shop_default
@@ -40,7 +41,7 @@ teardown() {
     everywhere shop_default
     # Version 1 compares the settings. Versions before 2.31 use the old network, and later ones replace it.
     run stack 1 up -d web
-    [[ $status != 0 && $output == *'needs to be recreated'* ]] || eventually has_finding 1 shop_default 'on all hosts'
+    [[ $status != 0 && $output == *'needs to be recreated'* ]] || eventually at 1 sh -c 'networkdb status | grep "^note: network shop_default .* on all hosts"'
     stack 1 down
     stack 2 down
     eventually lacks_network shop_default at 1

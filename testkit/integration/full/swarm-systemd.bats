@@ -98,6 +98,13 @@ time_docker() {
     at_last all_is_well
 }
 
+@test "the plugin is replaced if it hangs" {
+    at 2 pkill -STOP --exact --full '/networkdb swarm-plugin'
+    at_last at 2 sh -c 'journalctl -u networkdb | grep "plugin for swarm hangs"'
+    service update --force web
+    at_last all_is_well
+}
+
 @test "Docker starts with its plugin while the agent is missing or hangs" {
     at 2 systemctl stop docker
     time_docker 'with the agent'

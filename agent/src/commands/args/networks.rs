@@ -85,21 +85,20 @@ pub(crate) struct CreateNetworkArgs {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 pub(crate) struct UpdateNetworkArgs {
     /// Name or id
     pub(crate) network: String,
     /// MTU of the containers; 0 for the largest one that all hosts allow
-    #[arg(long, value_name = "BYTES", group = "change")]
+    #[arg(long, value_name = "BYTES")]
     pub(crate) mtu: Option<u32>,
     /// Encrypt its traffic between hosts from now on. Done when every attached host has confirmed. It cannot be undone
-    #[arg(long, group = "change")]
+    #[arg(long)]
     pub(crate) encrypted: bool,
     /// Label to add or to replace
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label, group = "change")]
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
     /// Label to remove
-    #[arg(long = "label-rm", value_name = "NAME", group = "change")]
+    #[arg(long = "label-rm", value_name = "NAME")]
     pub(crate) removed_labels: Vec<String>,
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]

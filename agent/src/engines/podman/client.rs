@@ -363,6 +363,8 @@ impl Engine for Client {
         });
         snapshot.containers = describe::containers(&reading.listed, &reading.inspected, refused);
         snapshot.removed = reading.removed.keys().cloned().collect();
+        // Podman does not tell a prune from `podman network rm`.
+        snapshot.pruned.clone_from(&snapshot.removed);
         Ok(Some(snapshot))
     }
 

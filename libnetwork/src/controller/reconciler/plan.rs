@@ -186,8 +186,8 @@ fn plan_members(
     for endpoint in members {
         let id = &endpoint.id;
         ids.insert(id);
-        let service = endpoint
-            .service_key()
+        let service = known
+            .key_of(endpoint)
             .and_then(|key| known.by_key.get(&key));
         if memory.announced.get(id).map(Option::as_ref) != Some(service) {
             steps.insert(

@@ -26,7 +26,7 @@ pub(super) const HOLDER: &str = "services";
 /// A network is read again after this time. Its digest does not show that the records of a host have ended with its attachment.
 const READ_EVERY: Duration = Duration::from_secs(5);
 
-/// Reads the records in the networks with services of labels.
+/// Reads the records in the networks with services of labels, or with published ports.
 #[derive(Debug, Default)]
 pub(super) struct Counter {
     census: Census,
@@ -62,7 +62,11 @@ impl Counter {
         (db, definitions): (&NetworkDb, &Definitions),
         known: &Known,
     ) -> Result<&Census, Closed> {
-        let networks = known.of_labels.iter().map(|key| &known.by_key[key].network);
+        let networks = known
+            .of_labels
+            .iter()
+            .chain(&known.published)
+            .map(|key| &known.by_key[key].network);
         let Self {
             mut census,
             digests,

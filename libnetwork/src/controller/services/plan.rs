@@ -22,6 +22,8 @@ pub(in crate::controller) struct Known {
     /// Keys of the services with published ports.
     pub(in crate::controller) published: BTreeSet<String>,
     owners: BTreeMap<HostPort, String>,
+    /// The lowest key for each one in lower case.
+    spellings: BTreeMap<String, String>,
 }
 
 /// The ports in the records of all containers, by the key of their service. A network is missing unless all are known.
@@ -50,12 +52,30 @@ impl Known {
             wanted.map(ServiceDefinition::key)
         };
         let owners = port_owners(&services).into_iter();
+        let all: BTreeSet<String> = keys(|_| true).collect();
         Self {
+            spellings: all
+                .into_iter()
+                .rev()
+                .map(|it| (it.to_ascii_lowercase(), it))
+                .collect(),
             owners: owners.map(|(port, it)| (port, it.key())).collect(),
             of_labels: keys(|it| it.options().is_from_labels).collect(),
             published: keys(|it| it.published().next().is_some()).collect(),
             by_key: services.into_iter().map(|it| (it.key(), it)).collect(),
         }
+    }
+
+    /// Returns the key of an endpoint's service. Names are equal regardless of case.
+    pub(in crate::controller) fn key_of(&self, endpoint: &Endpoint) -> Option<String> {
+        let key = endpoint.service_key()?;
+        let other = self.spellings.get(&key.to_ascii_lowercase());
+        Some(
+            other
+                .filter(|_| !self.by_key.contains_key(&key))
+                .cloned()
+                .unwrap_or(key),
+        )
     }
 
     /// Returns the ports that no other service has.
@@ -88,7 +108,7 @@ pub(in crate::controller) fn plan(
     for endpoint in members {
         plan.follow_labels(known, networks, endpoint, census);
     }
-    let local: BTreeSet<String> = members.iter().filter_map(Endpoint::service_key).collect();
+    let local: BTreeSet<String> = members.iter().filter_map(|it| known.key_of(it)).collect();
     for key in known.of_labels.iter().filter(|key| !local.contains(*key)) {
         let records = census.get(&known.by_key[key].network);
         if records.is_some_and(|records| !records.contains_key(key)) {
@@ -96,6 +116,19 @@ pub(in crate::controller) fn plan(
         }
     }
     for (key, service) in known.published.iter().map(|key| (key, &known.by_key[key])) {
+        if census
+            .get(&service.network)
+            .is_some_and(|it| !it.contains_key(key))
+            && !local.contains(key)
+        {
+            let network = network_name(networks, &service.network);
+            let note = codes::service_without_containers(
+                &service.name,
+                network,
+                ports_text(&service.ports),
+            );
+            plan.faults.push(note.of(Subject::Service(key.clone())));
+        }
         let mut ports = service.published();
         if let Some((port, rival)) = ports.find_map(|it| Some((it, known.rival(key, it)?))) {
             let (name, network) = (&service.name, network_name(networks, &service.network));
@@ -118,7 +151,7 @@ impl Plan {
         endpoint: &Endpoint,
         census: &Census,
     ) {
-        let Some((member, key)) = endpoint.member.as_ref().zip(endpoint.service_key()) else {
+        let Some((member, key)) = endpoint.member.as_ref().zip(known.key_of(endpoint)) else {
             return;
         };
         let Some(labels) = &member.labels else {

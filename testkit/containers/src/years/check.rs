@@ -176,7 +176,7 @@ impl World {
                     Change::Port(service, ..) => is_named(service),
                     // A snapshot of it has been booted since.
                     Change::Died(id, _) | Change::Removed(id) => self.revived.contains(id.name()),
-                    Change::Network(_) => false,
+                    Change::Network(_) | Change::Label(_) => false,
                 };
                 if !is_excused && !change.is_in_effect(agent).await {
                     return Err(format!("Y3: {change:?} is not in effect on {place}"));

@@ -24,6 +24,8 @@ const APP: &str = "app";
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Change {
     Network(String),
+    /// The network with the containers has a label that no other command names.
+    Label(String),
     /// A service has a port that no other command names, or no longer has it.
     Port(String, u16, bool),
     /// The machine at a place has died, so its host is down.
@@ -36,6 +38,12 @@ impl Change {
         let life = async |id| lives(&agent.db).await.ok().map(|it| it.of(id));
         match self {
             Self::Network(name) => agent.definitions.known_networks().find(name).is_some(),
+            Self::Label(label) => {
+                let networks = agent.definitions.known_networks();
+                networks
+                    .find(APP)
+                    .is_some_and(|it| it.labels.contains_key(label))
+            }
             Self::Port(service, port, is_open) => {
                 let all = libnetwork::cluster::services(&agent.db);
                 let found = all.iter().find(|it| it.name.as_str() == service);
@@ -64,7 +72,7 @@ impl Change {
             Self::Removed(id) => has("former-members", id),
             // A host that has never heard of the port also lacks it.
             Self::Port(_, _, false) => false,
-            Self::Network(_) | Self::Port(..) => self.is_in_effect(agent).await,
+            Self::Network(_) | Self::Label(_) | Self::Port(..) => self.is_in_effect(agent).await,
         }
     }
 }
@@ -88,11 +96,12 @@ impl World {
         let Some(place) = self.pick(|it| it.is_on && it.frozen.is_none()) else {
             return Ok(());
         };
-        match self.rng.random_range(0..12) {
+        match self.rng.random_range(0..14) {
             0 => self.create_network(&place).await?,
             1 => drop(self.run_container(&place).await),
             2 | 3 => self.rotate(&place).await?,
             4 | 5 => self.remove_dead_host(&place).await?,
+            6 | 7 => self.label_network(&place).await,
             _ => self.change_service(&place).await,
         }
         Ok(())
@@ -157,6 +166,20 @@ impl World {
         created.map_err(|it| it.to_string())?;
         self.changes.push(Change::Network(text));
         Ok(())
+    }
+
+    async fn label_network(&mut self, place: &str) {
+        let label = format!("l{}", self.number());
+        let edit = |it: &mut NetworkSettings| drop(it.labels.insert(label.clone(), String::new()));
+        let done = self.machines[place]
+            .agent
+            .definitions
+            .edit_network(APP, edit)
+            .await;
+        let done = done.map(drop).map_err(|it| it.to_string());
+        self.note(format_args!("{place}: label {label}: {done:?}"));
+        self.changes
+            .extend(done.is_ok().then_some(Change::Label(label)));
     }
 
     async fn run_container(&mut self, place: &str) -> Result<(), String> {

@@ -1,4 +1,4 @@
-//! Merges the commands that have changed one service.
+//! Merges the commands that have changed one service or network.
 //!
 //! The higher version of a record replaces the whole record. So each command also leaves a [`Change`] under a key of its own, and
 //! the record lists the changes that it includes. A host applies those that the record lacks. It never applies a listed one again,
@@ -7,62 +7,93 @@
 //! A change supersedes what it has seen. Among the others, a removal wins over a value, and else the later one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 
-use overlay_sync::record::PortConfig;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
-
-use super::{ServiceDefinition, host_port, host_port_text};
-use crate::definitions::Name;
+use serde_json::{Value, json};
 
 /// Field of a record with the ids of the changes that it includes.
 const INCLUDED: &str = "changes";
 
-/// Limit on the changes of a service. The oldest ones are dropped, and the record keeps their effect.
+/// Limit on the changes of a definition. The oldest ones are dropped, and the record keeps their effect.
 const CHANGES_MAX: usize = 64;
 
 /// Ids of changes, or names of settings.
 pub(crate) type Set = BTreeSet<String>;
 
+/// A definition whose settings merge.
+pub(crate) trait Mergeable:
+    Clone + Debug + DeserializeOwned + PartialEq + Serialize
+{
+    /// Returns the values of its settings by their names.
+    fn settings(&self) -> BTreeMap<String, String>;
+
+    fn copy_setting(&mut self, name: &str, from: &Self);
+
+    /// Returns true if a command replaces it as a whole.
+    fn is_implicit(&self) -> bool;
+
+    /// Returns true if its record stays although a concurrent command has removed it.
+    fn outlives_removal(&self) -> bool;
+
+    /// Takes over from the record that it replaces what no command can undo.
+    fn inherit(&mut self, _earlier: &Self) {}
+
+    fn fields(&self) -> &BTreeMap<String, Value>;
+
+    fn fields_mut(&mut self) -> &mut BTreeMap<String, Value>;
+
+    /// Returns the changes that its record includes, `None` if an agent before 0.1.3 has created it.
+    fn included(&self) -> Option<Set> {
+        Set::deserialize(self.fields().get(INCLUDED)?).ok()
+    }
+
+    fn including(mut self, ids: &Set) -> Self {
+        self.fields_mut().insert(INCLUDED.to_owned(), json!(ids));
+        self
+    }
+}
+
 /// The effect of one command.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub(crate) struct Change {
+pub(crate) struct Change<T> {
     pub(crate) id: String,
     /// Table time of its entry.
     #[serde(skip)]
     pub(crate) time: u64,
     pub(crate) host: String,
-    /// It has created the service, or taken it over from labels.
+    /// It has created the definition, or taken it over from labels.
     pub(crate) is_creation: bool,
     /// The changes that its host knew.
     pub(crate) seen: Set,
     /// The settings that it has set or removed.
     pub(crate) named: Set,
-    /// The service afterwards, `None` if it was removed.
-    pub(crate) after: Option<ServiceDefinition>,
+    /// The definition afterwards, `None` if it was removed.
+    pub(crate) after: Option<T>,
 }
 
-/// The changes of one service, oldest first.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Changes(Vec<Change>);
+/// The changes of one definition, oldest first.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Changes<T>(Vec<Change<T>>);
 
 /// Two commands that exclude each other.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Dispute<'a> {
-    /// `None` if the winner has removed the service.
+pub(crate) struct Dispute<'a, T> {
+    /// `None` if the winner has removed the definition.
     pub(crate) setting: Option<&'a String>,
-    pub(crate) winner: &'a Change,
-    pub(crate) loser: &'a Change,
+    pub(crate) winner: &'a Change<T>,
+    pub(crate) loser: &'a Change<T>,
 }
 
-impl Change {
+impl<T: Mergeable> Change<T> {
     pub(crate) fn value(&self, setting: &str) -> Option<String> {
         self.after.as_ref()?.settings().remove(setting)
     }
 }
 
-impl FromIterator<Change> for Changes {
-    fn from_iter<T: IntoIterator<Item = Change>>(changes: T) -> Self {
+impl<T: Mergeable> FromIterator<Change<T>> for Changes<T> {
+    fn from_iter<I: IntoIterator<Item = Change<T>>>(changes: I) -> Self {
         let mut all = Vec::from_iter(changes);
         all.sort_by(|one, two| (one.time, &one.id).cmp(&(two.time, &two.id)));
         all.dedup();
@@ -70,7 +101,7 @@ impl FromIterator<Change> for Changes {
     }
 }
 
-impl Changes {
+impl<T: Mergeable> Changes<T> {
     pub(crate) fn ids(&self) -> Set {
         self.before(u64::MAX)
     }
@@ -81,21 +112,22 @@ impl Changes {
         earlier.map(|it| it.id.clone()).collect()
     }
 
-    fn successors<'a>(&'a self, change: &'a Change) -> impl Iterator<Item = &'a Change> {
+    fn successors<'a>(&'a self, change: &'a Change<T>) -> impl Iterator<Item = &'a Change<T>> {
         self.0.iter().filter(|it| it.seen.contains(&change.id))
     }
 
     /// Returns the changes that no later creation or removal has ended.
-    fn current(&self) -> impl DoubleEndedIterator<Item = &Change> + Clone {
+    fn current(&self) -> impl DoubleEndedIterator<Item = &Change<T>> + Clone {
         self.0.iter().filter(|change| {
-            let ends = |it: &Change| it.is_creation || it.after.is_none() || change.after.is_none();
+            let ends =
+                |it: &Change<T>| it.is_creation || it.after.is_none() || change.after.is_none();
             !self.successors(change).any(ends)
         })
     }
 
     /// Returns the changes that count for each setting. The last one wins.
-    fn writers(&self) -> BTreeMap<&String, Vec<&Change>> {
-        let mut all: BTreeMap<_, Vec<&Change>> = BTreeMap::new();
+    fn writers(&self) -> BTreeMap<&String, Vec<&Change<T>>> {
+        let mut all: BTreeMap<_, Vec<&Change<T>>> = BTreeMap::new();
         for change in self.current() {
             for name in &change.named {
                 if !self.successors(change).any(|it| it.named.contains(name)) {
@@ -109,17 +141,12 @@ impl Changes {
         all
     }
 
-    /// Returns a service with the changes that are not `included` in its record.
-    pub(crate) fn merge(
-        &self,
-        held: Option<ServiceDefinition>,
-        included: &Set,
-    ) -> Option<ServiceDefinition> {
+    /// Returns a definition with the changes that are not `included` in its record.
+    pub(crate) fn merge(&self, held: Option<T>, included: &Set) -> Option<T> {
         let missing = self.current().filter(|it| !included.contains(&it.id));
-        let of_command = held.as_ref().filter(|it| !it.options().is_from_labels);
+        let of_command = held.as_ref().filter(|it| !it.is_implicit());
         if missing.clone().any(|it| it.after.is_none()) {
-            // Labels define a removed service again.
-            return held.filter(|it| it.options().is_from_labels);
+            return held.filter(T::outlives_removal);
         }
         let is_removed = self.current().any(|it| it.after.is_none());
         let Some(newest) = missing.clone().next_back().filter(|_| !is_removed) else {
@@ -133,11 +160,12 @@ impl Changes {
                 merged.copy_setting(name, writers.last()?.after.as_ref()?);
             }
         }
+        held.iter().for_each(|it| merged.inherit(it));
         Some(merged)
     }
 
     /// Returns the commands that have lost against a concurrent one.
-    pub(crate) fn disputes(&self) -> Vec<Dispute<'_>> {
+    pub(crate) fn disputes(&self) -> Vec<Dispute<'_, T>> {
         if let Some(winner) = self.current().find(|it| it.after.is_none()) {
             let losers = self.current().filter(|it| it.after.is_some());
             return losers
@@ -177,85 +205,12 @@ impl Changes {
     }
 }
 
-fn port_setting(port: &PortConfig) -> String {
-    format!("port {}", host_port_text(host_port(port)))
-}
-
-fn alias_setting(alias: &Name) -> String {
-    format!("alias {}", alias.as_str().to_ascii_lowercase())
-}
-
-impl ServiceDefinition {
-    /// Returns the values of its settings by their names.
-    pub(crate) fn settings(&self) -> BTreeMap<String, String> {
-        let aliases = self
-            .aliases
-            .iter()
-            .map(|it| (alias_setting(it), "present".to_owned()));
-        let mut all: BTreeMap<String, String> = aliases.collect();
-        for port in &self.ports {
-            let targets = all.entry(port_setting(port)).or_insert("target".to_owned());
-            targets.push_str(format!(" {} {}", port.target_port, port.name).trim_end());
-        }
-        all.extend(
-            self.options()
-                .check
-                .map(|it| ("check".to_owned(), it.to_string())),
-        );
-        all.extend(self.vip.map(|it| ("VIP".to_owned(), it.to_string())));
-        all.extend(
-            self.vip
-                .map(|_| ("endpoint mode".to_owned(), "vip".to_owned())),
-        );
-        all
-    }
-
-    fn copy_setting(&mut self, name: &str, from: &Self) {
-        self.ports.retain(|it| port_setting(it) != name);
-        self.ports.extend(
-            from.ports
-                .iter()
-                .filter(|it| port_setting(it) == name)
-                .cloned(),
-        );
-        self.aliases.retain(|it| alias_setting(it) != name);
-        self.aliases.extend(
-            from.aliases
-                .iter()
-                .filter(|it| alias_setting(it) == name)
-                .cloned(),
-        );
-        match name {
-            "check" => {
-                self.unknown.remove(name);
-                self.unknown.extend(
-                    from.unknown
-                        .get(name)
-                        .map(|it| (name.to_owned(), it.clone())),
-                );
-            }
-            "VIP" => self.vip = from.vip,
-            "endpoint mode" => self.vip = from.vip.and(self.vip.or(from.vip)),
-            _ => {}
-        }
-    }
-
-    /// Returns the changes that its record includes, `None` if an agent before 0.1.3 has created it.
-    pub(crate) fn included(&self) -> Option<Set> {
-        Set::deserialize(self.unknown.get(INCLUDED)?).ok()
-    }
-
-    pub(crate) fn including(mut self, ids: &Set) -> Self {
-        self.unknown.insert(INCLUDED.to_owned(), json!(ids));
-        self
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::ServiceDefinition;
 
     fn web(ports: &[(u16, u16)]) -> ServiceDefinition {
         let ports = ports.iter().map(|(port, target)| json!({"protocol": "tcp", "published_port": port, "target_port": target}));
@@ -281,9 +236,9 @@ mod tests {
                 named: [format!("port {port}/tcp")].into(),
                 after: Some(web(&[(*port, *target)][..usize::from(*target > 0)])),
             });
-            let all: Vec<Change> = all.collect();
+            let all: Vec<Change<_>> = all.collect();
             let base = Some(web(&[(1, 9), (2, 9)]));
-            let (mut held, mut known) = (base.clone(), Changes::default());
+            let (mut held, mut known) = (base.clone(), Changes(Vec::new()));
             for batch in batches.into_iter().chain([(0..9).collect()]) {
                 let included = known.ids();
                 known = known.0.into_iter().chain(batch.iter().filter_map(|at| all.get(*at).cloned())).collect();
