@@ -70,9 +70,9 @@ free_addresses() {
 
 @test "a snapshot from before a rotation is named as the outdated host" {
     cluster
-    on 2 sh -c "networkdb down; cp -a $STATE_DIR /var/lib/snapshot; networkdb up" 3>&-
+    on 2 sh -c "networkdb down; cp -a $STATE_DIR $BATS_TEST_TMPDIR/snapshot; networkdb up" 3>&-
     eventually on 1 networkdb key rotate
-    on 2 sh -c "networkdb down; cp -a /var/lib/snapshot/. $STATE_DIR"
+    on 2 sh -c "networkdb down; cp -a $BATS_TEST_TMPDIR/snapshot/. $STATE_DIR"
     fails_with 'is outdated' on 2 networkdb up 3>&-
     eventually has_only member-key-outdated 1
     join 2 3>&-
