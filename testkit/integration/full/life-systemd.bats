@@ -48,7 +48,7 @@ are_well() {
 
 # Succeeds if a program on a host reaches one on host 1: reaches_first HOST
 reaches_first() {
-    in_system "$1" networkdb run --network app -- ping -c 1 -W 1 first
+    in_system "$1" networkdb run --network app --name "client$RANDOM" -- ping -c 1 -W 1 first
 }
 
 @test "a copy that boots while its original is off does not lock it out" {

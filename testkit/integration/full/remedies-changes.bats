@@ -63,9 +63,11 @@ has_ports() {
     service 1 create web
     for number in 1 2 3 4 5 6; do
         service 1 update --publish-add 800$number:80 web &
+        started+=($!)
         on 1 networkdb network update --label l$number=x app &
+        started+=($!)
     done
-    wait
+    wait "${started[@]}"
     eventually has_ports web "$(echo 800{1..6}:80/tcp)"
     [ "$(on 1 networkdb network inspect -o json app | grep -c '"l[1-6]": "x"')" = 6 ]
     eventually read_finding 'note: service web of network app has no running container' on 2
