@@ -133,6 +133,9 @@ pub struct NetworkRequest {
     /// Its traffic between hosts is encrypted. Without this it is, too, if the cluster encrypts all new networks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
+    /// A user creates it in a container engine, so that engine's prune may remove it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_engine: bool,
 }
 
 impl NetworkList {
@@ -283,6 +286,7 @@ impl From<NewNetwork> for NetworkRequest {
             gateways: Vec::new(),
             aux_addresses: BTreeMap::new(),
             swarm: false,
+            from_engine: false,
             encrypted: false,
         }
     }

@@ -120,7 +120,7 @@ async fn define(
     });
     let options = &mut settings.options;
     (request.ip_ranges, request.gateways) = (options.ranges.clone(), options.gateways.clone());
-    request.encrypted = options.encrypted;
+    (request.encrypted, request.from_engine) = (options.encrypted, true);
     let created = call(&request.create(), WORK_MAX).await?;
     let defined = &created.definition;
     if defined.internal != settings.internal {

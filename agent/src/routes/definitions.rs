@@ -94,7 +94,8 @@ async fn create_network(
     State(parts): State<Parts>,
     JsonBody(request): JsonBody<NetworkRequest>,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
-    let (is_for_swarm, (new, options)) = (request.swarm, request.into_parts());
+    let (is_for_swarm, is_from_engine) = (request.swarm, request.from_engine);
+    let (new, options) = request.into_parts();
     let has_options =
         !(options.ranges.is_empty() && options.gateways.is_empty() && options.reserved.is_empty());
     if has_options {
@@ -125,6 +126,12 @@ async fn create_network(
     };
     let created = match is_for_swarm {
         true => parts.definitions.create_swarm_network(&new, &options).await,
+        false if is_from_engine => {
+            parts
+                .definitions
+                .create_network_of_engine(&new, &options)
+                .await
+        }
         false => parts.definitions.create_network_with(&new, &options).await,
     };
     let (created, unstored) = match created {

@@ -144,6 +144,16 @@ impl Definitions {
         self.define_network(new, (options, None), false).await
     }
 
+    /// Does the same for a network that a user creates in an engine. A prune there may remove it.
+    #[doc(hidden)]
+    pub async fn create_network_of_engine(
+        &self,
+        new: &NewNetwork,
+        options: &NetworkOptions,
+    ) -> Result<Created<NetworkDefinition>, CreateError> {
+        self.define_network(new, (options, None), true).await
+    }
+
     /// Creates a network that the services of Docker swarm can use, like [`Definitions::create_network_with`].
     ///
     /// An existing network keeps its name in the engines. Swarm gets it as `NAME-swarm`.
