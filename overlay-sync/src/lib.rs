@@ -5,6 +5,7 @@
 //! [`plan`]. It is applied in batches, after each change and on a timer. Correct state is never rewritten, so a restart
 //! loses no packet, and state that other programs made is left alone.
 
+mod checksum;
 mod compat;
 pub mod desired;
 pub mod driver;

@@ -22,6 +22,17 @@ pub const PEER_TABLE: &str = "overlay_peer_table";
 /// Table of the endpoints' services.
 pub const ENDPOINT_TABLE: &str = "endpoint_table";
 
+/// Separates the key of an endpoint's first record in that table from the number of a further one. It has one for each service.
+#[doc(hidden)]
+pub const FURTHER: char = '+';
+
+/// Returns the key of the first record of the endpoint that has a record.
+#[doc(hidden)]
+#[must_use]
+pub fn first_key(key: &str) -> &str {
+    key.split_once(FURTHER).map_or(key, |(first, _)| first)
+}
+
 /// Location of an endpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct PeerRecord {

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use networkdb::internal::engine::HostProbe;
-use networkdb::internal::node::{Closed, MemberState, Peer};
+use networkdb::internal::node::{Closed, Peer};
 use networkdb::{NetworkId, NodeId};
 use tracing::debug;
 
@@ -328,7 +328,7 @@ impl Prober {
         hosts.waiting.insert(host, nodes.clone());
         if hosts.confirmed.insert(host) {
             // Its backends must not get a connection when they become visible.
-            self.report_unreachable()?;
+            self.report_unreachable();
         }
         for node in nodes {
             self.runtime
@@ -337,9 +337,9 @@ impl Prober {
         Ok(())
     }
 
-    /// Reports to the data path which nodes answer neither gossip nor probes. A host that is cut off declares no other one down, so
-    /// their containers would keep their places in services.
-    pub(super) fn report_unreachable(&mut self) -> Result<(), Closed> {
+    /// Reports to the data path which nodes have a broken tunnel, whatever gossip says. Their containers would keep their places in
+    /// services.
+    pub(super) fn report_unreachable(&mut self) {
         let (mut lost, mut found) = (
             self.reports.unreachable(),
             BTreeMap::<_, BTreeSet<_>>::new(),
@@ -347,19 +347,15 @@ impl Prober {
         for (network, tunnel) in &self.tunnels {
             lost.extend(tunnel.hosts.one_way().map(|it| (network.clone(), it)));
         }
-        if !lost.is_empty() {
-            let members = self.runtime.block_on(self.db.members())?.into_iter();
-            // A node that had stopped before this one started is no member at all.
-            let alive = members.filter(|member| member.state == MemberState::Alive);
-            let alive: BTreeSet<NodeId> = alive.map(|member| member.id).collect();
-            for (network, host) in lost {
-                let owners = self
-                    .tunnels
-                    .get(&network)
-                    .and_then(|it| it.owners.get(&host));
-                let nodes = owners.into_iter().flat_map(|it| it.difference(&alive));
-                found.entry(network).or_default().extend(nodes.cloned());
-            }
+        for (network, host) in lost {
+            let owners = self
+                .tunnels
+                .get(&network)
+                .and_then(|it| it.owners.get(&host));
+            found
+                .entry(network)
+                .or_default()
+                .extend(owners.into_iter().flatten().cloned());
         }
         for (network, tunnel) in &mut self.tunnels {
             let nodes = found.remove(network).unwrap_or_default();
@@ -369,7 +365,6 @@ impl Prober {
                 tunnel.unreachable = nodes;
             }
         }
-        Ok(())
     }
 
     /// Passes the answers in a network to the database.

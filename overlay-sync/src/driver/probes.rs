@@ -174,7 +174,7 @@ impl Prober {
             if now >= targets_at || self.targets.lock().is_some() {
                 self.take_targets(now);
                 changed = self.update_tunnels(now);
-                self.report_unreachable()?;
+                self.report_unreachable();
                 targets_at = now + until_beat(self.db.unix_time(), TARGETS_PERIOD);
             }
             if now >= hosts_at {

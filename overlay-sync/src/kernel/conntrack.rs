@@ -57,6 +57,9 @@ const NESTED: u16 = 0x8000;
 /// Address families of the entries (`AF_INET`, `AF_INET6`).
 const FAMILIES: [u8; 2] = [2, 10];
 
+/// Number of connections that are deleted at a time. The errors of all fit into the buffer of the socket.
+const BATCH: usize = 64;
+
 /// Size of the receive buffer.
 const RECEIVE_BYTES: usize = 64 * 1_024;
 
@@ -84,6 +87,7 @@ struct Connection {
 pub(super) struct Flow {
     pub(super) protocol: u8,
     pub(super) source: IpAddr,
+    pub(super) source_port: u16,
     pub(super) destination: SocketAddr,
     /// The destination after its translation.
     pub(super) answered_by: SocketAddr,
@@ -114,22 +118,12 @@ pub(super) fn delete_udp(
 ) -> Result<(), RequestError> {
     const UDP: u8 = 17;
     inside(namespace, move |connections| {
-        for connection in connections.list()? {
-            let Connection {
-                original, reply, ..
-            } = &connection;
-            if let (UDP, Some(from), Some(to)) =
-                (original.protocol, original.source, original.destination)
-                && is_stale(
-                    from,
-                    (to, original.destination_port).into(),
-                    reply.source_port,
-                )
-            {
-                connections.remove(&connection)?;
-            }
-        }
-        Ok(())
+        let mut stale = connections.list()?;
+        stale.retain(|it| {
+            let flow = it.flow().filter(|it| it.protocol == UDP);
+            flow.is_some_and(|it| is_stale(it.source, it.destination, it.answered_by.port()))
+        });
+        connections.remove(&stale)
     })
 }
 
@@ -146,7 +140,7 @@ pub(super) fn delete_on_host(is_stale: impl Fn(&Flow) -> bool) -> Result<(), Req
     match listed {
         // The kernel lacks the interface. The flows expire when their clients pause.
         Err(error) if error.is(Errno::INVAL) => Ok(()),
-        listed => listed.and_then(|()| stale.iter().try_for_each(|it| connections.remove(it))),
+        listed => listed.and_then(|()| connections.remove(&stale)),
     }
 }
 
@@ -176,6 +170,32 @@ impl Connections {
         Ok(counts)
     }
 
+    /// Lists the open connections of a protocol, or of all, for whose frontends and targets `is_wanted` returns true.
+    pub(super) fn flows(
+        &mut self,
+        protocol: Option<Protocol>,
+        is_wanted: impl Fn(&[(Frontend, Target)]) -> bool,
+    ) -> Result<Vec<Flow>, RequestError> {
+        let mut flows = Vec::new();
+        self.send(GET, NLM_F_DUMP, 0, &[])?;
+        self.receive(|kind, payload| {
+            let mut attributes = Attributes(payload.get(4..).unwrap_or_default());
+            // UDP has no state, and most entries.
+            if kind == NEW
+                && (protocol != Some(Protocol::Tcp) || attributes.any(|it| it.0 == CTA_PROTOINFO))
+            {
+                let found =
+                    Connection::parse(payload).filter(|it| it.is_open && is_wanted(&it.paths()));
+                flows.extend(
+                    found
+                        .and_then(|it| it.flow())
+                        .filter(|it| protocol.is_none_or(|own| own.number() == it.protocol)),
+                );
+            }
+        })?;
+        Ok(flows)
+    }
+
     /// Deletes all connections between the given frontends and targets, and those that no target of the `opened` frontends
     /// has got. A client that keeps sending would keep such an entry.
     pub(super) fn delete_paths(
@@ -184,16 +204,15 @@ impl Connections {
         opened: &BTreeSet<Frontend>,
     ) -> Result<(), RequestError> {
         let paths: BTreeSet<&(Frontend, Target)> = paths.iter().collect();
-        for connection in self.list()? {
+        let mut stale = self.list()?;
+        stale.retain(|connection| {
             let is_refused = connection.original.destination == connection.reply.source;
             let is_stale = |path: &(Frontend, Target)| {
                 paths.contains(path) || is_refused && opened.contains(&path.0)
             };
-            if connection.paths().iter().any(is_stale) {
-                self.remove(&connection)?;
-            }
-        }
-        Ok(())
+            connection.paths().iter().any(is_stale)
+        });
+        self.remove(&stale)
     }
 
     fn list(&mut self) -> Result<Vec<Connection>, RequestError> {
@@ -209,21 +228,37 @@ impl Connections {
         Ok(all)
     }
 
-    fn remove(&mut self, connection: &Connection) -> Result<(), RequestError> {
-        self.send(
-            DELETE,
-            NLM_F_ACK,
-            connection.family,
-            &connection.delete_attributes,
-        )?;
-        match self.receive(|_, _| ()) {
-            // The connection has ended in the meantime.
-            Err(error) if error.is(Errno::NOENT) => Ok(()),
-            outcome => outcome,
+    /// Deletes connections. A busy name server has hundreds of thousands, so only the last request of each batch has an answer.
+    fn remove(&mut self, connections: &[Connection]) -> Result<(), RequestError> {
+        for batch in connections.chunks(BATCH) {
+            let mut requests = Vec::new();
+            for (at, it) in batch.iter().enumerate() {
+                let flags = if at + 1 == batch.len() { NLM_F_ACK } else { 0 };
+                requests.extend(self.request(DELETE, flags, it.family, &it.delete_attributes)?);
+            }
+            self.socket.send(&requests, 0)?;
+            match self.receive(|_, _| ()) {
+                // The connection has ended in the meantime.
+                Err(error) if error.is(Errno::NOENT) => {}
+                outcome => outcome?,
+            }
         }
+        Ok(())
     }
 
     fn send(&mut self, kind: u16, flags: u16, family: u8, rest: &[u8]) -> Result<(), RequestError> {
+        let request = self.request(kind, flags, family, rest)?;
+        self.socket.send(&request, 0)?;
+        Ok(())
+    }
+
+    fn request(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        family: u8,
+        rest: &[u8],
+    ) -> Result<Vec<u8>, RequestError> {
         self.sequence = self.sequence.wrapping_add(1);
         let length =
             u32::try_from(20 + rest.len()).map_err(|_| RequestError::custom("too long"))?;
@@ -235,8 +270,7 @@ impl Connections {
         // `struct nfgenmsg`: family, version 0, resource 0.
         message.extend([family, 0, 0, 0]);
         message.extend(rest);
-        self.socket.send(&message, 0)?;
-        Ok(())
+        Ok(message)
     }
 
     /// Passes messages to `handle` until the end of a dump or an answer.
@@ -294,6 +328,7 @@ impl Connection {
         Some(Flow {
             protocol: original.protocol,
             source: original.source?,
+            source_port: original.source_port,
             destination: (original.destination?, original.destination_port).into(),
             answered_by: (reply.source?, reply.source_port).into(),
             is_answered: self.is_answered,

@@ -8,8 +8,7 @@
 //! `proxy` answers or drops solicitations itself, but not those with a VLAN tag. Receivers treat VLAN 0 as no VLAN. The
 //! sender has an address of its own, because solicitations from `::` are answered to a multicast address.
 
-use std::net::Ipv6Addr;
-
+use crate::checksum::checksum;
 use crate::mac::{Mac, link_local};
 
 /// Size of the received part of an advertisement: Ethernet header, IPv6 header, and message without options.
@@ -28,7 +27,7 @@ pub(crate) fn solicitation(to: Mac, from: Mac) -> Vec<u8> {
     // Option 1, of 8 bytes: link-layer address of the sender.
     message.extend([1, 1]);
     message.extend(from.bytes());
-    let sum = checksum(source, target, &message);
+    let sum = checksum([source.into(), target.into()], ICMPV6, &message);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
 
     let mut frame = Vec::new();
@@ -57,25 +56,10 @@ pub(crate) fn advertiser(frame: &[u8]) -> Option<Mac> {
     (is_answer && is_own).then(|| Mac::new(sender).ok())?
 }
 
-/// Returns the checksum of an ICMPv6 message (RFC 4443, section 2.3).
-fn checksum(source: Ipv6Addr, target: Ipv6Addr, message: &[u8]) -> u16 {
-    let addresses = source.segments().into_iter().chain(target.segments());
-    let words = message.chunks(2).map(|word| match *word {
-        [high, low] => u16::from_be_bytes([high, low]),
-        [high, ..] => u16::from_be_bytes([high, 0]),
-        [] => 0,
-    });
-    let length = u32::try_from(message.len()).expect("a short message");
-    let mut sum: u32 = addresses.chain(words).map(u32::from).sum();
-    sum += length + u32::from(ICMPV6);
-    while let carry @ 1.. = sum >> 16 {
-        sum = (sum & 0xffff) + carry;
-    }
-    !u16::try_from(sum).expect("folded above")
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -95,7 +79,7 @@ mod tests {
         assert_eq!(message[26..], from.bytes());
         // The sum of a message with its checksum is 0xffff, whose complement is 0.
         let source = "fe80::ff:fe00:1".parse().unwrap();
-        assert_eq!(checksum(source, target, message), 0);
+        assert_eq!(checksum([source.into(), target.into()], ICMPV6, message), 0);
     }
 
     #[test]

@@ -65,7 +65,7 @@ impl Network {
     ) {
         if let Some(sync) = &mut self.service_sync {
             let defined = defined.cloned().unwrap_or_default();
-            sync.change(now, |services| services.define(defined, now));
+            sync.define(defined, now);
             self.schedule_address_selection(now);
         }
     }

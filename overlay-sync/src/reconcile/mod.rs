@@ -80,7 +80,7 @@ pub struct Timing {
     pub detection: Duration,
     /// Longest wait for all records after a start. Default 60 s.
     pub hold: Duration,
-    /// Longest time for which connections to a draining endpoint are kept. Default 60 s.
+    /// Longest time for which connections to a draining endpoint are kept. By default there is no limit.
     pub drain: Duration,
 }
 
@@ -92,7 +92,7 @@ impl Default for Timing {
             full_sync_interval_min: Duration::from_millis(50),
             detection: Duration::from_secs(4),
             hold: Duration::from_secs(60),
-            drain: Duration::from_secs(60),
+            drain: crate::service::table::ENDLESS,
         }
     }
 }

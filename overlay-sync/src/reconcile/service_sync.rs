@@ -22,7 +22,7 @@ use crate::kernel::{KernelError, OpFailure};
 use crate::network::NetworkConfig;
 use crate::service::plan::{ServiceOp, plan};
 use crate::service::table::{ServiceClaim, Services};
-use crate::service::{BalancerConfig, Frontend, ReturnPaths, Target};
+use crate::service::{BalancerConfig, DefinedService, Frontend, PortScopes, ReturnPaths, Target};
 
 /// Interval at which connections to draining backends are counted.
 const DRAIN_PERIOD: Duration = Duration::from_secs(1);
@@ -53,6 +53,10 @@ pub(super) struct ServiceSync {
     pub(super) adopted: BTreeSet<IpAddr>,
     /// Frontends whose last operation has failed, with the reason.
     pub(super) failed: BTreeMap<Frontend, String>,
+    /// The scopes that the balancer has.
+    scopes: PortScopes,
+    /// False if the services may have others.
+    has_scopes: bool,
     paths: Option<ReturnPaths>,
     /// False if the kernel may have other paths.
     has_paths: bool,
@@ -91,6 +95,8 @@ impl ServiceSync {
             inherited: None,
             adopted: BTreeSet::new(),
             failed: BTreeMap::new(),
+            scopes: PortScopes::default(),
+            has_scopes: false,
             paths: None,
             has_paths: false,
             removed_targets: BTreeSet::new(),
@@ -111,7 +117,7 @@ impl ServiceSync {
     pub(super) fn reconfigure(&mut self, config: NetworkConfig, now: Instant) {
         self.services.reconfigure(config, now);
         // The next full sync applies our own changes, which are no drift.
-        self.has_synced = false;
+        (self.has_synced, self.has_scopes) = (false, false);
         self.full_due = now;
     }
 
@@ -137,6 +143,31 @@ impl ServiceSync {
     pub(super) fn change(&mut self, now: Instant, change: impl FnOnce(&mut Services) -> bool) {
         let is_changed = change(&mut self.services);
         self.schedule_changes(is_changed, now);
+    }
+
+    /// Replaces the defined services.
+    pub(super) fn define(&mut self, all: BTreeMap<String, DefinedService>, now: Instant) {
+        self.services.define(all, now);
+        self.has_scopes = false;
+        self.schedule_changes(true, now);
+    }
+
+    /// Passes the scopes of ports to the balancer, and returns the frontends that it has to set again.
+    fn pass_scopes(&mut self, balancer: &mut dyn Balancer) -> Vec<Frontend> {
+        if std::mem::replace(&mut self.has_scopes, true) {
+            return Vec::new();
+        }
+        let before = std::mem::replace(&mut self.scopes, self.services.port_scopes());
+        balancer.set_port_scopes(&self.network, &self.scopes);
+        let has_changed = |frontend: &Frontend| match frontend {
+            Frontend::Address(_) => false,
+            Frontend::Published(it) => {
+                let port = (it.protocol, it.port);
+                before.defined.get(&port) != self.scopes.defined.get(&port)
+            }
+        };
+        let held = self.last_known.config.services.keys();
+        held.copied().filter(has_changed).collect()
     }
 
     /// Sets the ways of replies to the clients of published ports.
@@ -209,7 +240,7 @@ impl ServiceSync {
             self.schedule_changes(is_changed, now);
         }
         if self.drain_due.is_some_and(|due| now >= due) {
-            self.check_drains(balancer, now);
+            self.check_drains(balancer, clock, now);
         }
         if self.check_due.is_some_and(|due| now >= due) {
             self.find_unreported_changes(balancer, clock, now);
@@ -238,11 +269,13 @@ impl ServiceSync {
         }
     }
 
-    fn check_drains(&mut self, balancer: &mut dyn Balancer, now: Instant) {
+    /// Ends the drains without connections. They can last for days, so this takes at most two percent of the time.
+    fn check_drains(&mut self, balancer: &mut dyn Balancer, clock: &Clock, now: Instant) {
         self.drain_due = None;
         match balancer.connections(&self.network) {
             Ok(counts) => {
                 let is_changed = self.services.end_idle_drains(&counts, now);
+                self.drain_due = Some(now + DRAIN_PERIOD.max(50 * (clock.now() - now)));
                 self.schedule_changes(is_changed, now);
             }
             Err(error) => {
@@ -257,6 +290,10 @@ impl ServiceSync {
         self.due = None;
         let mut changed = self.services.take_changed();
         changed.extend(self.failed.keys());
+        for frontend in self.pass_scopes(balancer) {
+            self.last_known.unreachable.insert(frontend);
+            changed.insert(frontend);
+        }
         let some = Some(&changed).filter(|_| self.unsupported.is_none());
         let ops = self.plan_changes(balancer, some, is_settling);
         let failures = self.apply(balancer, &ops, is_settling);
@@ -276,6 +313,8 @@ impl ServiceSync {
     ) -> Result<Vec<ServiceOp>, KernelError> {
         let began = clock.now();
         let was_pending = self.due.take().is_some() || !self.removed_targets.is_empty();
+        self.has_scopes = false;
+        self.pass_scopes(balancer);
         self.last_known = match balancer.read(&self.network) {
             Ok(held) => held,
             Err(error) => {

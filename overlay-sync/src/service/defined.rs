@@ -6,8 +6,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use networkdb::NetworkId;
 
+use super::Scheduler;
 use crate::mac::Mac;
-use crate::record::PortConfig;
+use crate::record::{PortConfig, Protocol};
 use crate::vni::Vni;
 
 /// Defined services by network and id.
@@ -27,6 +28,43 @@ pub struct DefinedService {
     pub ports: Vec<PortConfig>,
     /// Its additional names.
     pub aliases: Vec<String>,
+    /// Scopes of the ports that differ from the default.
+    pub scopes: BTreeMap<(Protocol, u16), PortScope>,
+    /// Replaces the scheduler of the network.
+    pub scheduler: Option<Scheduler>,
+    /// Backends that do not answer on some ports, or with `None` on any. They get connections there only if no other one can.
+    pub failing: BTreeMap<IpAddr, Option<BTreeSet<(Protocol, u16)>>>,
+}
+
+/// The addresses of this host that have a published port. By default all do.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct PortScope {
+    /// Only the addresses in these subnets, if there are any.
+    pub subnets: BTreeSet<IpNet>,
+    /// Addresses at which another program keeps the port. With an unspecified one it keeps all of that IP version.
+    pub spared: BTreeSet<IpAddr>,
+    /// The port is one of so many that no socket reserves it.
+    pub is_unreserved: bool,
+}
+
+/// All that the host has to know about the published ports of a network.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct PortScopes {
+    pub(crate) defined: BTreeMap<(Protocol, u16), PortScope>,
+    /// Ports without a definition are opened on all addresses. Otherwise they stay as they are, because their scope is unknown.
+    pub(crate) opens_others: bool,
+    /// Subnets of the network. A reply to a client in these would not leave it.
+    pub(crate) subnets: Vec<IpNet>,
+}
+
+impl PortScope {
+    /// Returns true if it has addresses of an IP version.
+    pub(crate) fn has_version(&self, is_v6: bool) -> bool {
+        self.subnets.is_empty() || self.subnets.iter().any(|it| it.addr().is_ipv6() == is_v6)
+    }
 }
 
 /// The hosts through which replies to the clients of published ports return.

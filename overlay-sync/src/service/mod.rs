@@ -21,7 +21,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-pub use self::defined::{DefinedService, DefinedServices, ReturnPaths};
+pub use self::defined::{DefinedService, DefinedServices, PortScope, PortScopes, ReturnPaths};
 use crate::record::Protocol;
 use crate::vni::Vni;
 

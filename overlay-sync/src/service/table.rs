@@ -74,6 +74,9 @@ pub enum FrontendRejection {
     Taken(Frontend, String),
 }
 
+/// A drain time that stands for no limit.
+pub(crate) const ENDLESS: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+
 /// Decides conflicts between records: first by version, then by key.
 type Rank = (Version, Key);
 
@@ -411,7 +414,7 @@ impl Services {
         self.draining
             .retain(|(service, ip), _| service != id || is_ending(ip));
         for ip in ending.keys().filter(|ip| is_ending(ip)) {
-            let until = Some(now + self.drain);
+            let until = Some(now + self.drain.min(ENDLESS));
             let member = (id.to_owned(), *ip);
             self.draining.entry(member).or_insert(until);
         }

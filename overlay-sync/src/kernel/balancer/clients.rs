@@ -5,19 +5,23 @@
 //! that host in the tracked connection. The backend replies to its gateway, and the mark selects a route to the balancer
 //! of the first host.
 //!
+//! A client can use one port for connections through several hosts. So each of those hosts has a zone of connection tracking, and the
+//! backend sees another port if two would be equal.
+//!
 //! Clients on the host itself and in the subnets of the network get the address of the balancer, as for a VIP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use crate::kernel::host::uplink::{NAMESPACE_END, UPLINK_RANGES};
-use crate::kernel::nft::netlink::{BRIDGE, INET};
+use crate::kernel::nft::netlink::{self, BRIDGE, INET};
 use crate::kernel::nft::table::{self, Table, header, set_of};
 use crate::kernel::overlay::devices::OpenNamespace;
 use crate::kernel::sys::links::{self, bridge_name, vxlan_name};
 use crate::kernel::sys::netns;
 use crate::kernel::sys::policy::{self, Rule, Selector};
 use crate::kernel::sys::socket::RequestError;
+use crate::kernel::{conntrack, nft};
 use crate::mac::Mac;
 use crate::service::ReturnPaths;
 
@@ -29,6 +33,14 @@ const PRIORITY: u32 = 100;
 
 /// Set in each mark, so that it is no slot, no mark of IPVS and no table of the kernel.
 const MARK_FLAG: u32 = 1 << 30;
+
+/// The connections that a release before 0.1.3 has tracked. They stay outside of the zones.
+const EARLIER: &str = "\
+set earlier-ip { type inet_proto . ipv4_addr . inet_service . ipv4_addr . inet_service; flags dynamic; size 1048576; }
+set earlier-ip6 { type inet_proto . ipv6_addr . inet_service . ipv6_addr . inet_service; flags dynamic; size 1048576; }";
+
+/// Chain that selects the zone.
+const ZONES: &str = "zones";
 
 /// Sets the rules and routes of a namespace, or removes them. If the paths are `partial`, none is removed.
 pub(super) fn set(
@@ -65,7 +77,11 @@ pub(super) fn set(
         Some(paths) => {
             accept_any_source(&bridge_name(paths.vni))?;
             bridge_table(paths).set()?;
-            routing_table(paths, &marks).set()
+            let chains = netlink::chains(INET, TABLE)?;
+            if !chains.is_empty() && !chains.iter().any(|it| it == ZONES) {
+                note_earlier_connections(paths, &marks)?;
+            }
+            with_zones(routing_table(paths, &marks), paths, &marks).set()
         }
         None => table::remove(INET, TABLE).and(table::remove(BRIDGE, TABLE)),
     };
@@ -149,7 +165,7 @@ fn routing_table(paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
     let marking = marking.chain([restoring]);
     // The mark would also select the route of the tunnel.
     let forward = ["meta mark set 0", &refusal];
-    Table::new(INET, TABLE, "")
+    Table::new(INET, TABLE, EARLIER)
         .chain(
             "prerouting",
             "filter hook prerouting priority mangle",
@@ -157,4 +173,64 @@ fn routing_table(paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
         )
         .chain("forward", "filter hook forward priority filter", forward)
         .chain("postrouting", "nat hook postrouting priority 99", keeping)
+}
+
+/// Returns the key of a packet in the sets of [`EARLIER`].
+fn connection(ip: &str) -> String {
+    format!("meta l4proto . {ip} saddr . th sport . {ip} daddr . th dport")
+}
+
+/// Adds the chain that gives the connections through each other host a zone. Replies have none, so the translation of sources keeps them
+/// apart.
+fn with_zones(table: Table, paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> Table {
+    let bridge = bridge_name(paths.vni);
+    let zones = set_of(
+        marks
+            .iter()
+            .map(|(mac, mark)| format!("{mac} : {}", mark % u32::from(u16::MAX) + 1)),
+    );
+    let outside = from_outside(paths).filter(|_| !marks.is_empty());
+    let rules = outside.flat_map(|(ip, outside)| {
+        let from = format!("iifname \"{bridge}\" {outside}");
+        [
+            format!("{from} {} @earlier-{ip} return", connection(ip)),
+            format!("{from} ct original zone set ether saddr map {zones}"),
+        ]
+    });
+    table.chain(ZONES, "filter hook prerouting priority raw", rules)
+}
+
+/// Fills the sets of [`EARLIER`]. Rules add the connections that begin in the meantime.
+fn note_earlier_connections(
+    paths: &ReturnPaths,
+    marks: &BTreeMap<Mac, u32>,
+) -> Result<(), RequestError> {
+    let bridge = bridge_name(paths.vni);
+    let rules = from_outside(paths).map(|(ip, outside)| {
+        format!(
+            "iifname \"{bridge}\" {outside} add @earlier-{ip} {{ {} }}",
+            connection(ip)
+        )
+    });
+    routing_table(paths, marks)
+        .chain("noting", "filter hook prerouting priority raw", rules)
+        .set()?;
+    let flows = conntrack::inside(&netns::current()?, |it| it.flows(None, |_| true))?;
+    let is_inside = |ip| paths.subnets.iter().any(|it| it.contains(&ip));
+    let outside = flows
+        .iter()
+        .filter(|it| !is_inside(it.source) && is_inside(it.destination.ip()));
+    let elements = outside.map(|it| {
+        let (ip, to) = (header(it.source), it.destination);
+        let key = format!(
+            "{} . {} . {} . {} . {}",
+            it.protocol,
+            it.source,
+            it.source_port,
+            to.ip(),
+            to.port()
+        );
+        format!("add element inet {TABLE} earlier-{ip} {{ {key} }}\n")
+    });
+    nft::apply(None, &elements.collect::<String>())
 }

@@ -10,12 +10,13 @@ mod ipvs;
 pub mod memory;
 pub(crate) mod mss;
 mod nftables;
+mod resets;
+mod selector;
 mod source_nat;
 mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::fs::File;
 use std::io;
 use std::path::Path;
 
@@ -24,6 +25,7 @@ use networkdb::NetworkId;
 use self::bridge_addresses::{addresses, change_addresses};
 use self::ipvs::Ipvs;
 use self::nftables::Nftables;
+use self::selector::{Place, TargetSelector};
 use self::source_nat::SourceNat;
 use self::uplink::Uplinks;
 use super::host::uplink::UplinkNumber;
@@ -34,7 +36,7 @@ use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, Socket};
 use super::{KernelError, OpFailure};
 use crate::service::plan::ServiceOp;
-use crate::service::{BalancerConfig, Frontend, ReturnPaths, Target, VirtualService};
+use crate::service::{BalancerConfig, Frontend, PortScopes, ReturnPaths, Target, VirtualService};
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::{Held, Kind};
@@ -117,6 +119,10 @@ pub trait Balancer: fmt::Debug + Send {
         None
     }
 
+    /// Sets the addresses on which [`Balancer::apply`] opens ports from now on. Without this call, it opens them on all.
+    #[doc(hidden)]
+    fn set_port_scopes(&mut self, _network: &NetworkId, _scopes: &PortScopes) {}
+
     /// Lets backends see the clients of published ports, or ends that. If the paths are `partial`, it removes none.
     #[doc(hidden)]
     fn set_return_paths(
@@ -127,61 +133,6 @@ pub trait Balancer: fmt::Debug + Send {
     ) -> Result<(), KernelError> {
         Ok(())
     }
-}
-
-/// The namespace of a network, and its uplink if it has published ports.
-type Place<'a> = (&'a File, UplinkNumber);
-
-/// Selects the target of each connection in a namespace. [`KernelBalancer`] does everything that is independent of the
-/// selector: addresses of bridges, source addresses and published ports.
-trait TargetSelector: fmt::Debug + Send {
-    /// Returns the name, see [`Balancer::name`].
-    fn name(&self) -> &'static str;
-
-    /// See [`Balancer::supports_zero_weight`].
-    fn supports_zero_weight(&self) -> bool;
-
-    /// See [`Balancer::unsupported_reason`].
-    fn unsupported_reason(&self, service: &VirtualService) -> Option<&'static str>;
-
-    /// Reads our services in a namespace, each with its number.
-    fn read(
-        &mut self,
-        place: Place<'_>,
-    ) -> Result<BTreeMap<Frontend, (u32, VirtualService)>, RequestError>;
-
-    /// Applies an nftables script, and then operations of the kinds [`ServiceOp::Set`], [`ServiceOp::Remove`] and
-    /// [`ServiceOp::EndConnections`], in a namespace. Returns the positions and errors of those that failed. If the
-    /// script fails, returns its error and changes nothing.
-    fn apply(
-        &mut self,
-        place: Place<'_>,
-        script: &str,
-        ops: &[ServiceOp],
-    ) -> Result<Vec<(usize, RequestError)>, RequestError>;
-
-    /// See [`Balancer::connections`].
-    fn connections(
-        &mut self,
-        place: Place<'_>,
-    ) -> Result<BTreeMap<(Frontend, Target), u64>, RequestError>;
-
-    /// Returns false if [`Self::read`] lists addresses although their rules differ. [`ServiceOp::Set`] repairs those.
-    fn are_rules_intact(&self, _namespace: &File) -> Result<bool, RequestError> {
-        Ok(true)
-    }
-
-    /// Returns a number that changes with each service and target in a namespace. Returns `None` if the kernel reports
-    /// changes.
-    fn fingerprint(&mut self, _namespace: &File) -> Option<u64> {
-        None
-    }
-
-    /// Returns the name of its nftables table in a namespace.
-    fn table(&self) -> &'static str;
-
-    /// Removes our state in a namespace, except for the nftables table, which the caller removes.
-    fn clear(&mut self, namespace: &File) -> Result<(), RequestError>;
 }
 
 /// Kernel facility that selects targets.
@@ -384,9 +335,12 @@ impl KernelBalancer {
             .collect();
         let sent: Vec<ServiceOp> = positions.iter().map(|at| ops[*at].clone()).collect();
         let uplink = self.uplink(network, namespace)?;
+        // IPVS forgets connections with their target, so they are listed before.
+        let cut = resets::list(namespace.file(), ops)?;
         let failed_ops = self
             .change_rules((namespace, uplink), ops, &sent)?
             .into_iter();
+        resets::provoke(namespace.file(), &cut);
         failures.extend(failed_ops.map(|(position, error)| (positions[position], error)));
         self.fingerprints.remove(&namespace.id);
         let withdrawn = ops.iter().enumerate();
@@ -549,7 +503,12 @@ impl Balancer for KernelBalancer {
         });
         // An open handle would keep the kernel from deleting the namespace.
         self.in_use.remove(network);
+        self.uplinks.scopes.remove(network);
         cleared
+    }
+
+    fn set_port_scopes(&mut self, network: &NetworkId, scopes: &PortScopes) {
+        self.uplinks.scopes.insert(network.clone(), scopes.clone());
     }
 
     fn set_return_paths(

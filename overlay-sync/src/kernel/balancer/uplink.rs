@@ -3,7 +3,6 @@
 //! that it would never receive packets for.
 //! The rules are in [`firewall::ingress`](crate::kernel::firewall::ingress).
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
@@ -13,14 +12,14 @@ use networkdb::NetworkId;
 use rustix::io::Errno;
 
 use crate::kernel::firewall::host::OUTSIDE;
-use crate::kernel::firewall::ingress::{Ingress, are_host_settings_right, localnet};
-use crate::kernel::host::reserved::ReservedPort;
+use crate::kernel::firewall::ingress::{Forward, Ingress, are_host_settings_right, localnet};
+use crate::kernel::host::reserved::{self, ReservedPort};
 use crate::kernel::host::uplink::{NAMESPACE_END, UplinkNumber, list_uplinks};
 use crate::kernel::overlay::devices::OpenNamespace;
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::{addresses, netns};
-use crate::service::Published;
+use crate::service::{PortScope, PortScopes, Published};
 
 /// A network with its namespace.
 type Place<'a> = (&'a NetworkId, &'a mut OpenNamespace);
@@ -29,7 +28,8 @@ type Place<'a> = (&'a NetworkId, &'a mut OpenNamespace);
 #[derive(Debug, Default)]
 pub(super) struct Uplinks {
     numbers: BTreeMap<NetworkId, UplinkNumber>,
-    reserved: BTreeMap<Published, (UplinkNumber, ReservedPort)>,
+    reserved: BTreeMap<Published, (Forward, Vec<ReservedPort>)>,
+    pub(super) scopes: BTreeMap<NetworkId, PortScopes>,
     pub(super) rules: Ingress,
 }
 
@@ -66,8 +66,13 @@ impl Uplinks {
         }
         let ports = self.rules.read_ports()?;
         // Ports that this process has not reserved count as missing, so that a restarted process publishes them again.
-        let own = self.ports_of(number);
-        Ok(own.filter(|it| ports.get(it) == Some(&number)).collect())
+        let is_held = |port: &Published| {
+            let wanted = self
+                .scope(network, *port)
+                .map(|it| Forward::new(*port, number, &it));
+            wanted.is_some_and(|it| ports.get(port) == Some(&it) && self.reserved[port].0 == it)
+        };
+        Ok(self.ports_of(number).filter(is_held).collect())
     }
 
     /// Forwards ports of the host into a namespace. Returns the positions and errors of those that failed.
@@ -82,27 +87,93 @@ impl Uplinks {
             Ok(number) => number,
             Err(error) => return all(error),
         };
-        let mut failures = Vec::new();
+        let (mut failures, mut closed) = (Vec::new(), BTreeMap::new());
         for (at, port) in ports.iter().enumerate() {
-            match self.reserved.entry(*port) {
-                Entry::Occupied(entry) if entry.get().0 == number => {}
-                Entry::Occupied(_) => {
-                    let (port, name) = (port.port, port.protocol.name());
-                    let text = format!("port {port}/{name} is published by another network");
-                    failures.push((at, RequestError::custom(&text)));
-                }
-                Entry::Vacant(entry) => match reserve(*port) {
-                    Ok(reserved) => drop(entry.insert((number, reserved))),
-                    Err(error) => failures.push((at, error)),
-                },
+            let Some(scope) = self.scope(network, *port) else {
+                continue;
+            };
+            let forward = Forward::new(*port, number, &scope);
+            if let Err(error) = self.reserve(*port, &forward, &scope) {
+                failures.push((at, error));
+                closed.insert(*port, forward);
             }
         }
-        let reserved = self.reserved.iter().map(|(port, (to, _))| (*port, *to));
+        if closed.is_empty() && self.ports_of(number).next().is_none() {
+            return failures;
+        }
+        let subnets = self.scopes.get(network).map(|it| it.subnets.clone());
+        self.rules
+            .subnets
+            .insert(number, subnets.unwrap_or_default());
+        let reserved = self
+            .reserved
+            .iter()
+            .map(|(port, (it, _))| (*port, it.clone()));
+        // A port that cannot be reserved keeps working, but not on addresses that it has lost.
+        let is_closed = |port: &_, held: &Forward| {
+            held.link == number && closed.get(port).is_some_and(|it| it != held)
+        };
         let done = create_link(host, namespace, number, self.has_v6(number)).and_then(|is_new| {
-            let renewed = is_new.then_some(number);
-            self.rules.publish(&reserved.collect(), renewed)
+            self.rules
+                .publish((reserved.collect(), is_closed), is_new.then_some(number))
         });
         done.map_or_else(all, |()| failures)
+    }
+
+    /// Returns the scope of a port, `None` if it is unknown.
+    fn scope(&self, network: &NetworkId, port: Published) -> Option<PortScope> {
+        let scopes = self.scopes.get(network);
+        let defined = scopes.and_then(|it| it.defined.get(&(port.protocol, port.port)));
+        defined.cloned().or_else(|| {
+            scopes
+                .is_none_or(|it| it.opens_others)
+                .then(PortScope::default)
+        })
+    }
+
+    /// Reserves a port on its addresses, unless that is done.
+    fn reserve(
+        &mut self,
+        port: Published,
+        forward: &Forward,
+        scope: &PortScope,
+    ) -> Result<(), RequestError> {
+        match self.reserved.get(&port).map(|(it, _)| it) {
+            Some(held) if held == forward => return Ok(()),
+            Some(held) if held.link != forward.link => {
+                let (port, name) = (port.port, port.protocol.name());
+                let text = format!("port {port}/{name} is published by another network");
+                return Err(RequestError::custom(&text));
+            }
+            Some(_) | None => drop(self.reserved.remove(&port)),
+        }
+        let any: IpAddr = match port.is_v6 {
+            false => Ipv4Addr::UNSPECIFIED.into(),
+            true => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        if scope.spared.contains(&any) {
+            return Err(reserved::in_use(port.protocol, port.port));
+        }
+        let addresses = match (scope.is_unreserved, forward.is_on_all()) {
+            (true, _) => BTreeSet::new(),
+            (false, true) => [any].into(),
+            (false, false) => {
+                let local = addresses::list(&mut Socket::open()?, None)?.into_iter();
+                // These addresses need an interface.
+                let is_link_local =
+                    |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+                let local = local.map(|(_, net)| net.addr());
+                local
+                    .filter(|ip| forward.has(*ip) && !is_link_local(ip))
+                    .collect()
+            }
+        };
+        let sockets = addresses
+            .into_iter()
+            .map(|ip| ReservedPort::for_service(port.protocol, (ip, port.port).into()));
+        self.reserved
+            .insert(port, (forward.clone(), sockets.collect::<Result<_, _>>()?));
+        Ok(())
     }
 
     /// Stops forwarding ports. The last one takes the link with it.
@@ -115,9 +186,10 @@ impl Uplinks {
         let Some(number) = self.number((network, namespace))? else {
             return Ok(());
         };
+        let ports = BTreeSet::from_iter(ports);
         let left = self.rules.withdraw(number, |port| ports.contains(port))?;
         self.reserved
-            .retain(|port, (to, _)| *to != number || !ports.contains(port));
+            .retain(|port, (it, _)| it.link != number || !ports.contains(port));
         match left == 0 && self.ports_of(number).next().is_none() {
             true => self.clear(host, (network, namespace)),
             false => Ok(()),
@@ -133,8 +205,9 @@ impl Uplinks {
         let Some(number) = self.number((network, namespace))? else {
             return Ok(());
         };
+        self.rules.subnets.remove(&number);
         self.rules.withdraw(number, |_| true)?;
-        self.reserved.retain(|_, (to, _)| *to != number);
+        self.reserved.retain(|_, (it, _)| it.link != number);
         if let Some(link) = links::get_named(host, &number.name())? {
             host.request(links::remove(link.index))?;
         }
@@ -180,7 +253,10 @@ impl Uplinks {
     }
 
     fn ports_of(&self, number: UplinkNumber) -> impl Iterator<Item = Published> {
-        let own = self.reserved.iter().filter(move |(_, it)| it.0 == number);
+        let own = self
+            .reserved
+            .iter()
+            .filter(move |(_, it)| it.0.link == number);
         own.map(|(port, _)| *port)
     }
 
@@ -291,13 +367,4 @@ fn configure_end(socket: &mut Socket, name: &str, ips: &[IpAddr]) -> Result<Link
         socket.request(add)?;
     }
     Ok(link)
-}
-
-/// Reserves a port on all addresses of the host with one version.
-fn reserve(published: Published) -> Result<ReservedPort, RequestError> {
-    let any: IpAddr = match published.is_v6 {
-        false => Ipv4Addr::UNSPECIFIED.into(),
-        true => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    ReservedPort::new(published.protocol, (any, published.port).into())
 }

@@ -1,9 +1,12 @@
 //! Prepares a container as a backend of a service: routes its replies, and finds the ports on which it listens.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::time::Duration;
+use std::{fs, io};
 
+use ipnet::IpNet;
+use netlink_packet_route::link::InfoKind;
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
@@ -12,12 +15,13 @@ use socket2::{Domain, Type};
 
 use super::namespace::Namespace;
 use crate::kernel::KernelError;
-use crate::kernel::nft::netlink::INET;
+use crate::kernel::host::reserved::SERVICE_MARK;
+use crate::kernel::nft::netlink::{INET, elements};
 use crate::kernel::nft::table::{Table, header};
 use crate::kernel::sys::links::{self, parse_ip};
-use crate::kernel::sys::netns;
 use crate::kernel::sys::policy::{self, MAIN, Rule, Selector};
-use crate::kernel::sys::socket::{Attributes, RequestError, Socket, kernel_error};
+use crate::kernel::sys::socket::{Attributes, Request, RequestError, Socket, kernel_error};
+use crate::kernel::sys::{addresses, netns};
 use crate::record::Protocol;
 
 /// Priority of the first routing rule for replies.
@@ -26,16 +30,21 @@ const PRIORITY: u32 = 32_000;
 /// Number of the routing table of an interface, without its index.
 const TABLE_BASE: u32 = 0x6e64_0000;
 
-/// Metric of a default route that applies only if the container has no other.
-const LAST_RESORT: u32 = 1 << 30;
+/// Priority of a rule that applies only if the container has no route.
+const LAST_RESORT: u32 = 40_000;
 
 /// Attribute of an IPv6 socket: its option `IPV6_V6ONLY`.
 const INET_DIAG_SKV6ONLY: u16 = 11;
 
-/// Clients of UDP that wait for a reply, with both ports.
+/// Attribute of a socket: its mark.
+const INET_DIAG_MARK: u16 = 15;
+
+/// Clients of UDP that wait for a reply, with both ports. They stay as long as connection tracking keeps a stream, and a set holds
+/// more of them than a host tracks. Sets grow as needed. `full` has the ports at which a client found no room.
 const ASKED: &str = "\
-set asked-ip { type ipv4_addr . inet_service . inet_service; flags dynamic,timeout; timeout 3m; size 65535; }
-set asked-ip6 { type ipv6_addr . inet_service . inet_service; flags dynamic,timeout; timeout 3m; size 65535; }";
+set clients-ip { type ipv4_addr . inet_service . inet_service; flags dynamic,timeout; timeout 2m; size 2097152; }
+set clients-ip6 { type ipv6_addr . inet_service . inet_service; flags dynamic,timeout; timeout 2m; size 2097152; }
+set full { type inet_service; flags dynamic,timeout; timeout 2m; size 65536; }";
 
 impl Namespace {
     /// Sends the replies to clients outside a network back through its interface, whatever the default route is.
@@ -46,7 +55,7 @@ impl Namespace {
     pub fn reply_through(
         &mut self,
         interface: &str,
-        addresses: &[(ipnet::IpNet, IpAddr)],
+        addresses: &[(IpNet, IpAddr)],
         has_udp: bool,
     ) -> Result<(), KernelError> {
         let mut set = || {
@@ -54,11 +63,16 @@ impl Namespace {
             let link = link.ok_or_else(|| RequestError::custom("the interface does not exist"))?;
             let (table, mut requests) = (TABLE_BASE + link.index, Vec::new());
             for (net, gateway) in addresses {
-                let route =
-                    |to, metric| policy::set_default_route(link.index, *gateway, to, metric);
-                requests.push(route(table, 1));
-                // A reply needs some route before a rule can change it.
-                requests.extend(has_udp.then(|| route(MAIN, LAST_RESORT)));
+                requests.push(policy::set_default_route(link.index, *gateway, table, 1));
+                // A reply needs some route before a rule can change it. IPv6 keeps the MTU of a path with the route, so it is the same.
+                let last_resort = Rule {
+                    priority: LAST_RESORT,
+                    selector: Selector::All {
+                        is_v6: gateway.is_ipv6(),
+                    },
+                    table,
+                };
+                requests.extend(has_udp.then(|| last_resort.add()));
                 let selector = Selector::From(net.addr());
                 let rules = [(PRIORITY, MAIN), (PRIORITY + 1, table)];
                 requests.extend(rules.map(|(priority, table)| {
@@ -70,9 +84,14 @@ impl Namespace {
                     rule.add()
                 }));
             }
+            requests.extend(past_other_networks(
+                &mut self.socket,
+                link.index,
+                addresses,
+            )?);
             policy::send(&mut self.socket, requests)?;
             match has_udp {
-                true => netns::inside(self.file(), || Ok(udp_table(link.index, addresses).set()))?,
+                true => netns::inside(self.file(), || Ok(set_udp_table(link.index, addresses)))?,
                 false => Ok(()),
             }
         };
@@ -87,7 +106,8 @@ impl Namespace {
         Ok(outer.map(|(kind, addr)| (kind, addr.port())).collect())
     }
 
-    /// Returns the addresses at which programs wait for TCP connections or UDP packets. Same as `ss -ltun`.
+    /// Returns the addresses at which programs wait for TCP connections or UDP packets. Same as `ss -ltun`, without the
+    /// sockets that reserve the ports of services.
     #[doc(hidden)]
     pub fn listeners(&self) -> Result<BTreeSet<(Protocol, SocketAddr)>, KernelError> {
         let list = || {
@@ -112,8 +132,13 @@ impl Namespace {
                         Ok(addrs) => {
                             found.extend(addrs.into_iter().flatten().map(|addr| (protocol, addr)))
                         }
-                        // The kernel lacks the module for UDP, or IPv6.
-                        Err(_) if (protocol, family) != (Protocol::Tcp, AF_INET) => {}
+                        // The kernel lacks the module for UDP.
+                        Err(_) if protocol == Protocol::Udp => {
+                            let addrs = netns::inside(self.file(), || udp_listeners(family))?;
+                            found.extend(addrs.into_iter().map(|addr| (protocol, addr)));
+                        }
+                        // It lacks IPv6.
+                        Err(_) if family == AF_INET6 => {}
                         Err(error) => return Err(error),
                     }
                 }
@@ -133,14 +158,28 @@ impl Namespace {
         socket.set_nonblocking(true)?;
         Ok(socket.into())
     }
+
+    /// Does the same for a connection from an address that no program should notice. The socket holds back the last packet of the
+    /// handshake for a moment, and sends a reset when it is dropped.
+    #[doc(hidden)]
+    pub fn probing_socket(&self, from: IpAddr) -> io::Result<TcpStream> {
+        let socket = socket2::Socket::from(self.tcp_socket(from.is_ipv6())?);
+        socket.set_tcp_quickack(false)?;
+        socket.set_linger(Some(Duration::ZERO))?;
+        socket.bind(&SocketAddr::new(from, 0).into())?;
+        Ok(socket.into())
+    }
 }
 
 /// Returns the address of a socket (`struct inet_diag_msg`). One at `::` that receives IPv4, too, also has `0.0.0.0`.
 fn local_addrs(answer: &[u8]) -> Option<Vec<SocketAddr>> {
     let [family, _, _, _, high, low] = *answer.first_chunk()?;
     let ip = parse_ip(answer.get(8..if family == AF_INET { 12 } else { 24 })?)?;
-    let mut attributes = Attributes(answer.get(72..)?);
-    let is_dual = attributes.any(|(kind, value)| kind == INET_DIAG_SKV6ONLY && value == [0]);
+    let has = |wanted: (u16, &[u8])| Some(Attributes(answer.get(72..)?).any(|it| it == wanted));
+    if has((INET_DIAG_MARK, &SERVICE_MARK.to_ne_bytes()))? {
+        return None;
+    }
+    let is_dual = has((INET_DIAG_SKV6ONLY, &[0]))?;
     let ipv4 = (is_dual && ip.is_unspecified()).then(|| IpAddr::from([0; 4]));
     let all = [ip.to_canonical()].into_iter().chain(ipv4);
     Some(
@@ -149,21 +188,103 @@ fn local_addrs(answer: &[u8]) -> Option<Vec<SocketAddr>> {
     )
 }
 
-/// Returns the table that gives UDP replies the address at which their clients have asked.
-fn udp_table(link: u32, addresses: &[(ipnet::IpNet, IpAddr)]) -> Table {
-    let rules = addresses.iter().map(|(net, _)| {
-        let (ip, own, subnet) = (header(net.addr()), net.addr(), net.trunc());
-        (
-            format!(
-                "iif {link} {ip} daddr {own} {ip} saddr != {subnet} update @asked-{ip} {{ {ip} saddr . udp sport . udp dport }}"
-            ),
-            format!(
-                "{ip} saddr != {own} {ip} daddr . udp dport . udp sport @asked-{ip} {ip} saddr set {own}"
-            ),
+/// Reads the UDP sockets of the calling thread's namespace from `/proc`. One at `::` counts for IPv4, too.
+fn udp_listeners(family: u8) -> io::Result<Vec<SocketAddr>> {
+    let name = if family == AF_INET { "udp" } else { "udp6" };
+    let text = match fs::read_to_string(format!("/proc/thread-self/net/{name}")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && family == AF_INET6 => {
+            String::new()
+        }
+        text => text?,
+    };
+    let parse = |line: &str| {
+        let mut words = line.split_whitespace().skip(1);
+        let ((ip, port), _) = (
+            words.next()?.split_once(':')?,
+            words.next().filter(|it| it.ends_with(":0000"))?,
+        );
+        let words = (0..ip.len())
+            .step_by(8)
+            .map(|at| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok());
+        let bytes: Vec<u8> = words
+            .collect::<Option<Vec<_>>>()?
+            .into_iter()
+            .flat_map(u32::to_ne_bytes)
+            .collect();
+        let (ip, port) = (
+            parse_ip(&bytes)?.to_canonical(),
+            u16::from_str_radix(port, 16).ok()?,
+        );
+        let ipv4 = ip.is_unspecified().then(|| IpAddr::from([0; 4]));
+        Some(
+            [ip].into_iter()
+                .chain(ipv4)
+                .map(move |ip| (ip, port).into()),
         )
+    };
+    Ok(text.lines().filter_map(parse).flatten().collect())
+}
+
+/// Returns the rules for clients whose addresses lie in the container's other networks. Routes that it has added itself, such as those
+/// of a VPN, stay in effect.
+fn past_other_networks(
+    socket: &mut Socket,
+    link: u32,
+    own: &[(IpNet, IpAddr)],
+) -> Result<Vec<Request>, RequestError> {
+    let others = links::list(socket, InfoKind::Veth)?;
+    let mut subnets = addresses::list(socket, None)?;
+    subnets.retain(|(of, _)| *of != link && others.iter().any(|it| it.index == *of));
+    let pairs = own
+        .iter()
+        .flat_map(|(own, _)| subnets.iter().map(move |(_, other)| (own, other.trunc())));
+    let pairs = pairs.filter(|(own, other)| {
+        own.addr().is_ipv6() == other.addr().is_ipv6()
+            && !own.contains(other)
+            && !other.contains(*own)
     });
-    let (asking, replying): (Vec<_>, Vec<_>) = rules.unzip();
-    Table::new(INET, &format!("networkdb-replies-{link}"), ASKED)
+    let rule = |(own, other): (&IpNet, IpNet)| Rule {
+        priority: PRIORITY - 1,
+        selector: Selector::Between(own.addr(), other),
+        table: TABLE_BASE + link,
+    };
+    Ok(pairs.map(|it| rule(it).add()).collect())
+}
+
+/// Sets the table that gives UDP replies the address at which their clients have asked. Fails if it has had no room for one.
+fn set_udp_table(link: u32, addresses: &[(IpNet, IpAddr)]) -> Result<(), RequestError> {
+    let (mut asking, mut replying) = (Vec::new(), Vec::new());
+    for (net, _) in addresses {
+        let (ip, own, subnet) = (header(net.addr()), net.addr(), net.trunc());
+        let [client, server] = [
+            "saddr . udp sport . udp dport",
+            "daddr . udp dport . udp sport",
+        ]
+        .map(|it| format!("{ip} {it}"));
+        let outside = format!("iif {link} {ip} daddr {own} {ip} saddr != {subnet}");
+        asking.extend([
+            format!("{outside} update @clients-{ip} {{ {client} }} accept"),
+            format!("{outside} update @full {{ udp dport }}"),
+            // The same client now asks at another address, such as that of `docker run -p`.
+            format!(
+                "{ip} daddr != {own} {client} @clients-{ip} delete @clients-{ip} {{ {client} }}"
+            ),
+        ]);
+        replying.push(format!("{ip} saddr != {own} {server} @clients-{ip} update @clients-{ip} {{ {server} }} {ip} saddr set {own}"));
+    }
+    let name = format!("networkdb-replies-{link}");
+    Table::new(INET, &name, ASKED)
         .chain("prerouting", "filter hook prerouting priority raw", asking)
         .chain("output", "route hook output priority raw", replying)
+        .set()?;
+    match elements((&name, "full"), |key, _| {
+        key.first_chunk().copied().map(u16::from_be_bytes)
+    })?
+    .first()
+    {
+        Some(port) => Err(RequestError::custom(&format!(
+            "port {port}/udp has over two million clients in two minutes, and further ones get no reply"
+        ))),
+        None => Ok(()),
+    }
 }

@@ -91,6 +91,7 @@ mod tests {
             let flow = Flow {
                 protocol,
                 source: "192.0.2.7".parse().unwrap(),
+                source_port: 40_000,
                 destination: destination.parse().unwrap(),
                 answered_by: answered_by.parse().unwrap(),
                 is_answered,

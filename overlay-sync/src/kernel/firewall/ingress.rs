@@ -1,28 +1,29 @@
 //! The table `inet networkdb-ingress`, which forwards the published ports of services into the namespaces of their networks.
 
+mod elements;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 
+pub(in crate::kernel) use self::elements::{Forward, Ports};
 use super::{flows, forwarding, host};
 use crate::kernel::host::ports::ForwardedPort;
 use crate::kernel::host::uplink::{UPLINK_PREFIX, UPLINK_RANGES, UplinkNumber};
 use crate::kernel::nft;
-use crate::kernel::nft::netlink::{INET, held_elements};
-use crate::kernel::nft::table::{Table, element_changes, set_for};
-use crate::kernel::sys::links::parse_ip;
-use crate::kernel::sys::settings;
-use crate::kernel::sys::socket::RequestError;
-use crate::record::Protocol;
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{Table, header, set_for};
+use crate::kernel::sys::socket::{RequestError, Socket};
+use crate::kernel::sys::{addresses, settings};
 use crate::service::Published;
 
 const TABLE: &str = "networkdb-ingress";
 
-const MAPS: &str = "map ports4 { type inet_proto . inet_service : ipv4_addr; }
-map ports6 { type inet_proto . inet_service : ipv6_addr; }";
+/// The kernel drops packets from outside to a loopback address only if they keep that destination.
+const LOOPBACK_FROM_OUTSIDE: &str = "ip daddr 127.0.0.0/8 return";
 
-/// Published ports, with the links that they lead to.
-type Ports = BTreeMap<Published, UplinkNumber>;
+/// The first word of a VXLAN header (RFC 7348, section 5).
+const VXLAN_FLAGS: u32 = 0x0800_0000;
 
 /// Settings of the table.
 #[derive(Debug, Default)]
@@ -30,26 +31,23 @@ pub(in crate::kernel) struct Ingress {
     /// UDP port of the tunnels. The rules exclude its packets from connection tracking, which would otherwise follow
     /// every packet of the host and fill its table.
     pub(in crate::kernel) tunnel_port: Option<u16>,
+    /// Subnets of the network behind each link.
+    pub(in crate::kernel) subnets: BTreeMap<UplinkNumber, Vec<IpNet>>,
 }
 
 impl Ingress {
-    /// Adds the ports that the table lacks, in one transaction. Their links must exist. Other ports that lead to the link
-    /// `renewed` are those of its predecessor, and are removed.
+    /// Sets some ports in one transaction, and removes those for which `is_closed` returns true. Their links must exist. Other
+    /// ports that lead to the link `renewed` are those of its predecessor, and are removed as well.
     pub(in crate::kernel) fn publish(
         &self,
-        ports: &Ports,
+        (ports, is_closed): (Ports, impl Fn(&Published, &Forward) -> bool),
         renewed: Option<UplinkNumber>,
     ) -> Result<(), RequestError> {
-        let known = held_ports()?;
+        let known = elements::held()?;
         let mut wanted = known.clone();
-        wanted.retain(|_, to| Some(*to) != renewed);
+        wanted.retain(|port, it| Some(it.link) != renewed && !is_closed(port, it));
         wanted.extend(ports);
-        let [changes, all] = [&known, &Ports::new()].map(|held| script(held, &wanted));
-        let is_new = self.table().update(&changes, &all)?;
-        if is_new || known != wanted {
-            follow(&known, &wanted)?;
-        }
-        match is_new || renewed.is_some() {
+        match self.write(&known, &wanted)? || renewed.is_some() {
             true => host::reconcile(),
             false => host::reconcile_forwarding(),
         }
@@ -61,14 +59,25 @@ impl Ingress {
         link: UplinkNumber,
         is_withdrawn: impl Fn(&Published) -> bool,
     ) -> Result<usize, RequestError> {
-        let known = held_ports()?;
+        let known = elements::held()?;
         let mut wanted = known.clone();
-        wanted.retain(|port, to| *to != link || !is_withdrawn(port));
+        wanted.retain(|port, it| it.link != link || !is_withdrawn(port));
         if known != wanted {
-            nft::apply(None, &script(&known, &wanted))?;
-            follow(&known, &wanted)?;
+            self.write(&known, &wanted)?;
         }
-        Ok(wanted.values().filter(|to| **to == link).count())
+        Ok(wanted.values().filter(|it| it.link == link).count())
+    }
+
+    /// Returns true if the rules were not intact.
+    fn write(&self, known: &Ports, wanted: &Ports) -> Result<bool, RequestError> {
+        let inside = elements::inside(&self.subnets);
+        let [changes, all] =
+            [known, &Ports::new()].map(|held| elements::script(held, wanted) + &inside);
+        let is_new = self.table(wanted).update(&changes, &all)?;
+        if is_new || known != wanted {
+            follow(known, wanted)?;
+        }
+        Ok(is_new)
     }
 
     /// Removes what a link has needed besides its ports.
@@ -85,19 +94,22 @@ impl Ingress {
 
     /// Reads the ports that are forwarded. There are none if the rules differ.
     pub(in crate::kernel) fn read_ports(&self) -> Result<Ports, RequestError> {
-        match self.table().is_intact()? {
-            true => held_ports(),
-            false => Ok(Ports::new()),
-        }
+        let held = elements::held()?;
+        Ok(if self.table(&held).is_intact()? {
+            held
+        } else {
+            Ports::new()
+        })
     }
 
     /// Returns the table.
     ///
-    /// Packets with a local source address, and packets from the namespace that return to it, get the address of the
-    /// link. Otherwise the replies would bypass the host. Containers cannot open connections to the host or beyond it,
+    /// Packets with a source address of the host or of the network, and packets from the namespace that return to it, get the
+    /// address of the link. Otherwise the replies would bypass the host. Containers cannot open connections to the host or beyond it,
     /// except to published ports. Neighbour discovery on the link is allowed, because IPv6 uses packets for it.
-    fn table(&self) -> Table {
-        let mut table = Table::new(INET, TABLE, MAPS);
+    fn table(&self, ports: &Ports) -> Table {
+        let subnets = elements::subnets(ports);
+        let mut table = Table::new(INET, TABLE, &elements::definitions(&subnets));
         for (port, hook) in self
             .tunnel_port
             .iter()
@@ -106,17 +118,33 @@ impl Ingress {
             // After a downgrade, release 9e4c7d8 looks for these names.
             let (name, rule) = (
                 format!("tunnels-{hook}-{port}"),
-                format!("udp dport {port} notrack"),
+                // The header tells them from replies to a client with that port.
+                format!("udp dport {port} @th,64,32 {VXLAN_FLAGS} notrack"),
             );
             table = table.chain(&name, &format!("filter hook {hook} priority raw"), [rule]);
         }
         let choose = [
+            "meta l4proto . th dport . ip daddr @spared4 return",
+            "meta l4proto . th dport . ip6 daddr @spared6 return",
             "meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @ports4",
             "meta nfproto ipv6 ip6 daddr != ::1 fib daddr type local dnat ip6 to meta l4proto . th dport map @ports6",
         ];
+        let mut choose = choose.map(str::to_owned).to_vec();
+        for subnet in subnets {
+            let (name, ip) = (elements::map_of(subnet), header(subnet.addr()));
+            choose.push(format!("{ip} daddr {subnet} jump {name}"));
+            let rule = format!(
+                "meta nfproto ipv{} fib daddr type local dnat {ip} to meta l4proto . th dport map @{name}",
+                set_for("", subnet.addr())
+            );
+            table = table.chain(&name, "", [rule]);
+        }
+        let link = format!("\"{UPLINK_PREFIX}*\"");
         let sources = [
-            format!("oifname \"{UPLINK_PREFIX}*\" fib saddr type local masquerade"),
-            format!("oifname \"{UPLINK_PREFIX}*\" iifname \"{UPLINK_PREFIX}*\" masquerade"),
+            format!("oifname {link} fib saddr type local masquerade"),
+            format!("oifname {link} iifname {link} masquerade"),
+            "ip daddr . ip saddr @inside4 masquerade".to_owned(),
+            "ip6 daddr . ip6 saddr @inside6 masquerade".to_owned(),
         ];
         let begin = [
             "ct state established,related accept",
@@ -124,13 +152,21 @@ impl Ingress {
             "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
             "drop",
         ];
-        let (all, inner) = (
-            ["jump choose"],
-            [format!("iifname \"{UPLINK_PREFIX}*\" jump begin")],
-        );
+        let (all, inner) = (["jump choose"], format!("iifname {link} jump begin"));
+        // No rule can forward from `::1`, and the socket that reserves the port would not answer.
+        let input = [
+            &inner,
+            "ip6 daddr ::1 meta l4proto . th dport @refused6 reject",
+        ];
+        // A neighbour could otherwise send to the link directly, past the addresses of a port.
+        let forward = [&inner, &format!("oifname {link} jump begin")];
         table
             .chain("choose", "", choose)
-            .chain("prerouting", "nat hook prerouting priority dstnat", all)
+            .chain(
+                "prerouting",
+                "nat hook prerouting priority dstnat",
+                [LOOPBACK_FROM_OUTSIDE, "jump choose"],
+            )
             .chain("output", "nat hook output priority -100", all)
             .chain(
                 "postrouting",
@@ -138,42 +174,39 @@ impl Ingress {
                 sources,
             )
             .chain("begin", "", begin)
-            .chain("input", "filter hook input priority filter", &inner)
-            .chain("forward", "filter hook forward priority filter", &inner)
+            .chain("input", "filter hook input priority filter", input)
+            .chain("forward", "filter hook forward priority filter", forward)
     }
-}
-
-/// Reads the ports in the maps. Each part of a key takes four bytes.
-fn held_ports() -> Result<Ports, RequestError> {
-    held_elements(TABLE, "ports", |key, to| {
-        let ([protocol, _, _, _, high, low], to) = (*key.first_chunk()?, parse_ip(to)?);
-        let port = Published {
-            is_v6: to.is_ipv6(),
-            protocol: Protocol::from_number(protocol)?,
-            port: u16::from_be_bytes([high, low]),
-        };
-        Some((port, UplinkNumber::of_inner(to)?))
-    })
-}
-
-/// Returns commands that turn the `known` ports into the `wanted` ones.
-fn script(known: &Ports, wanted: &Ports) -> String {
-    element_changes(TABLE, known, wanted, |port, link| {
-        let to = link.inner(port.is_v6);
-        let key = format!("{} . {}", port.protocol.name(), port.port);
-        [set_for("ports", to), key, to.to_string()]
-    })
 }
 
 /// Makes the tracked flows through the links of these ports follow the `wanted` ones.
 fn follow(known: &Ports, wanted: &Ports) -> Result<(), RequestError> {
     // A new table lacks the ports of networks that have not been synced yet. Their flows stay.
-    let links: BTreeSet<_> = known.values().chain(wanted.values()).collect();
-    let ports = wanted.iter().map(|(port, to)| ForwardedPort {
-        protocol: port.protocol,
-        host_ip: None,
-        host_port: port.port,
-        to: (to.inner(port.is_v6), port.port).into(),
+    let links: BTreeSet<_> = known
+        .values()
+        .chain(wanted.values())
+        .map(|it| it.link)
+        .collect();
+    let local = addresses::list(&mut Socket::open()?, None)?;
+    let ports = wanted.iter().flat_map(|(port, it)| {
+        let own = local
+            .iter()
+            .map(|(_, net)| net.addr())
+            .filter(|ip| it.has(*ip));
+        let single = it
+            .subnets
+            .iter()
+            .filter(|it| it.prefix_len() == it.max_prefix_len());
+        let addresses: Vec<_> = match it.is_on_all() {
+            true => vec![None],
+            false => own.chain(single.map(IpNet::addr)).map(Some).collect(),
+        };
+        addresses.into_iter().map(move |host_ip| ForwardedPort {
+            protocol: port.protocol,
+            host_ip,
+            host_port: port.port,
+            to: (it.link.inner(port.is_v6), port.port).into(),
+        })
     });
     let targets = links.into_iter();
     let targets = targets.flat_map(|link| [false, true].map(|it| IpNet::from(link.inner(it))));

@@ -43,7 +43,7 @@ impl Relay {
     ) -> Result<Self, RequestError> {
         let runtime = Handle::try_current().map_err(io::Error::other)?;
         let _entered = runtime.enter();
-        let socket = bind(protocol, from, &[])?;
+        let socket = bind(protocol, from, |_| Ok(()))?;
         socket.set_nonblocking(true)?;
         let task = match protocol {
             Protocol::Tcp => runtime.spawn(streams(TcpListener::from_std(socket.into())?, to)),

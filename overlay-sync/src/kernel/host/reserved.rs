@@ -12,6 +12,9 @@ use crate::record::Protocol;
 /// BPF instruction that drops a packet (`BPF_RET | BPF_K` in linux/bpf_common.h).
 const DROP: u16 = 0x06;
 
+/// Mark of the sockets that reserve the ports of services.
+pub(in crate::kernel) const SERVICE_MARK: u32 = 0x6e64_6200;
+
 /// Connections that wait for a relay.
 const BACKLOG: i32 = 128;
 
@@ -27,9 +30,30 @@ impl ReservedPort {
         protocol: Protocol,
         addr: SocketAddr,
     ) -> Result<Self, RequestError> {
+        Self::with(protocol, addr, |_| Ok(()))
+    }
+
+    /// Does the same for a service. The host need not be able to use the address yet.
+    pub(in crate::kernel) fn for_service(
+        protocol: Protocol,
+        addr: SocketAddr,
+    ) -> Result<Self, RequestError> {
+        Self::with(protocol, addr, |socket| {
+            socket.set_mark(SERVICE_MARK)?;
+            socket.set_freebind_v4(true)
+        })
+    }
+
+    fn with(
+        protocol: Protocol,
+        addr: SocketAddr,
+        prepare: impl FnOnce(&Socket) -> io::Result<()>,
+    ) -> Result<Self, RequestError> {
         // Drops packets that arrive before the rules exist. Clients send them again instead of getting an error.
         let filter = [SockFilter::new(DROP, 0, 0, 0)];
-        match bind(protocol, addr, &filter) {
+        match bind(protocol, addr, |it| {
+            it.attach_filter(&filter).and(prepare(it))
+        }) {
             Ok(socket) => Ok(Self(Some(socket))),
             Err(error) if error.is(Errno::PROTONOSUPPORT) || error.is(Errno::AFNOSUPPORT) => {
                 Ok(Self(None))
@@ -50,14 +74,12 @@ impl ReservedPort {
 pub(in crate::kernel) fn bind(
     protocol: Protocol,
     addr: SocketAddr,
-    filter: &[SockFilter],
+    prepare: impl FnOnce(&Socket) -> io::Result<()>,
 ) -> Result<Socket, RequestError> {
-    let (ip, port, name) = (addr.ip(), addr.port(), protocol.name());
-    open(protocol, addr, filter).map_err(|error| {
+    let (ip, port) = (addr.ip(), addr.port());
+    open(protocol, addr, prepare).map_err(|error| {
         RequestError::custom(&match Errno::from_io_error(&error) {
-            Some(Errno::ADDRINUSE) => {
-                format!("port {port}/{name} of this host is in use by another program")
-            }
+            Some(Errno::ADDRINUSE) => return in_use(protocol, port),
             Some(Errno::ADDRNOTAVAIL) => format!("this host does not have the address {ip}"),
             Some(Errno::ACCESS) => {
                 format!("the agent needs the capability CAP_NET_BIND_SERVICE for port {port}")
@@ -67,7 +89,19 @@ pub(in crate::kernel) fn bind(
     })
 }
 
-fn open(protocol: Protocol, addr: SocketAddr, filter: &[SockFilter]) -> io::Result<Socket> {
+/// Returns the error for a port that another program has.
+pub(in crate::kernel) fn in_use(protocol: Protocol, port: u16) -> RequestError {
+    let name = protocol.name();
+    RequestError::custom(&format!(
+        "port {port}/{name} of this host is in use by another program"
+    ))
+}
+
+fn open(
+    protocol: Protocol,
+    addr: SocketAddr,
+    prepare: impl FnOnce(&Socket) -> io::Result<()>,
+) -> io::Result<Socket> {
     let kind = match protocol {
         Protocol::Udp => Type::DGRAM,
         Protocol::Tcp | Protocol::Sctp => Type::STREAM,
@@ -80,9 +114,7 @@ fn open(protocol: Protocol, addr: SocketAddr, filter: &[SockFilter]) -> io::Resu
     let is_stream = protocol != Protocol::Udp;
     // Connections of a program that used the port before may still exist.
     socket.set_reuse_address(is_stream)?;
-    if !filter.is_empty() {
-        socket.attach_filter(filter)?;
-    }
+    prepare(&socket)?;
     socket.bind(&addr.into())?;
     if is_stream {
         // With `SO_REUSEADDR`, only a listening socket keeps other programs from binding the port.

@@ -143,8 +143,13 @@ pub(in crate::kernel) fn elements<T>(
     parse: impl Fn(&[u8], &[u8]) -> Option<T>,
 ) -> Result<Vec<T>, RequestError> {
     let element = |element: &[u8]| {
-        let data = part(element, DATA)?;
-        let value = part(data, VALUE).or_else(|| part(part(data, VERDICT)?, VERDICT_CHAIN))?;
+        let value = match part(element, DATA) {
+            Some(data) => {
+                part(data, VALUE).or_else(|| part(part(data, VERDICT)?, VERDICT_CHAIN))?
+            }
+            // It is the element of a set.
+            None => &[],
+        };
         parse(part(part(element, KEY)?, VALUE)?, value)
     };
     let request = Request::new(GET_ELEMENTS, INET, &[(TABLE, table), (MAP, map)]);

@@ -153,8 +153,11 @@ pub(in crate::kernel) fn remove(family: u8, table: &str) -> Result<(), RequestEr
     }
 }
 
+/// Limit on the elements of one command. A command for each element would make `nft` slow.
+pub(in crate::kernel) const ELEMENTS_MAX: usize = 1_000;
+
 /// Returns commands that turn the `held` elements into the `wanted` ones, in a table of the family `inet`. `describe` returns the
-/// map, the key and the value of an element.
+/// map, the key and the value of an element. The value is empty in a set.
 pub(in crate::kernel) fn element_changes<K: Ord, V: PartialEq>(
     table: &str,
     held: &BTreeMap<K, V>,
@@ -162,19 +165,19 @@ pub(in crate::kernel) fn element_changes<K: Ord, V: PartialEq>(
     describe: impl Fn(&K, &V) -> [String; 3],
 ) -> String {
     let mut script = String::new();
-    for (key, value) in held
-        .iter()
-        .filter(|(key, value)| wanted.get(key) != Some(value))
-    {
-        let [map, key, _] = describe(key, value);
-        script += &format!("delete element inet {table} {map} {{ {key} }}\n");
-    }
-    for (key, value) in wanted
-        .iter()
-        .filter(|(key, value)| held.get(key) != Some(value))
-    {
-        let [map, key, value] = describe(key, value);
-        script += &format!("add element inet {table} {map} {{ {key} : {value} }}\n");
+    for (verb, some, others) in [("delete", held, wanted), ("add", wanted, held)] {
+        let mut by_map = BTreeMap::<_, Vec<_>>::new();
+        for (key, value) in some.iter().filter(|(key, it)| others.get(key) != Some(it)) {
+            let [map, key, value] = describe(key, value);
+            let is_key = verb == "delete" || value.is_empty();
+            let element = if is_key { key } else { format!("{key} : {value}") };
+            by_map.entry(map).or_default().push(element);
+        }
+        for (map, elements) in by_map {
+            for some in elements.chunks(ELEMENTS_MAX).map(set_of) {
+                script += &format!("{verb} element inet {table} {map} {some}\n");
+            }
+        }
     }
     script
 }

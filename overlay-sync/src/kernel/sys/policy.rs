@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::route::RouteAttribute;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
@@ -34,8 +35,16 @@ pub(crate) struct Rule {
 /// The packets that a rule applies to.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Selector {
+    All {
+        is_v6: bool,
+    },
     From(IpAddr),
-    Mark { mark: u32, is_v6: bool },
+    /// From an address to a subnet. [`rules`] lists it without the subnet.
+    Between(IpAddr, IpNet),
+    Mark {
+        mark: u32,
+        is_v6: bool,
+    },
 }
 
 impl Rule {
@@ -59,11 +68,12 @@ impl Rule {
     fn message(self) -> RuleMessage {
         let mut message = RuleMessage::default();
         let (is_v6, selector) = match self.selector {
-            Selector::From(ip) => {
+            Selector::From(ip) | Selector::Between(ip, _) => {
                 message.header.src_len = if ip.is_ipv6() { 128 } else { 32 };
-                (ip.is_ipv6(), RuleAttribute::Source(ip))
+                (ip.is_ipv6(), Some(RuleAttribute::Source(ip)))
             }
-            Selector::Mark { mark, is_v6 } => (is_v6, RuleAttribute::FwMark(mark)),
+            Selector::Mark { mark, is_v6 } => (is_v6, Some(RuleAttribute::FwMark(mark))),
+            Selector::All { is_v6 } => (is_v6, None),
         };
         message.header.family = match is_v6 {
             false => AddressFamily::Inet,
@@ -71,10 +81,16 @@ impl Rule {
         };
         message.header.action = RuleAction::ToTable;
         message.attributes = vec![
-            selector,
             RuleAttribute::Priority(self.priority),
             RuleAttribute::Table(self.table),
         ];
+        message.attributes.extend(selector);
+        if let Selector::Between(_, to) = self.selector {
+            message.header.dst_len = to.prefix_len();
+            message
+                .attributes
+                .push(RuleAttribute::Destination(to.addr()));
+        }
         let skips_default = (self.table == MAIN).then_some(RuleAttribute::SuppressPrefixLen(0));
         message.attributes.extend(skips_default);
         message

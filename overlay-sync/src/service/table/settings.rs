@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use ipnet::IpNet;
 use networkdb::{Key, NodeId};
 
 use super::{ServiceClaim, Services};
-use crate::service::{DefinedService, Frontend};
+use crate::service::{DefinedService, Frontend, PortScopes};
 
 impl Services {
     /// Adds or replaces many records, and computes each service once. Returns true if the desired state changed.
@@ -32,6 +33,22 @@ impl Services {
         let ids = before.keys().chain(self.defined.keys());
         let touched = ids.filter(|id| before.get(*id) != self.defined.get(*id));
         self.update_services(&touched.cloned().collect(), now)
+    }
+
+    /// Returns the scopes of all published ports.
+    pub(crate) fn port_scopes(&self) -> PortScopes {
+        let defined = self.defined.values().flat_map(|service| {
+            let ports = service
+                .ports
+                .iter()
+                .map(|it| (it.protocol, it.published_port));
+            ports.map(|port| (port, service.scopes.get(&port).cloned().unwrap_or_default()))
+        });
+        PortScopes {
+            defined: defined.collect(),
+            opens_others: self.config.ingress,
+            subnets: self.config.subnets().map(IpNet::trunc).collect(),
+        }
     }
 
     /// Returns true if a defined service has published ports.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use networkdb::Key;
 
-use super::{FrontendRejection, Rank, ServiceClaim, Services, Standing};
-use crate::record::PortConfig;
+use super::{ENDLESS, FrontendRejection, Rank, ServiceClaim, Services, Standing};
+use crate::record::{PortConfig, first_key};
 use crate::service::{DefinedService, Forwarding, Frontend, Published, Target, VirtualService};
 
 /// State of a backend.
@@ -33,8 +34,6 @@ pub struct Backend {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ServiceView {
     pub(super) rank: Standing,
-    /// Active backends that this host does not reach, if it reaches others.
-    avoided: BTreeSet<IpAddr>,
     /// Name of the service.
     pub name: String,
     /// Virtual IP.
@@ -73,23 +72,9 @@ impl Services {
             vip: newest.virtual_ip,
             ports: newest.ingress_ports.clone(),
             aliases: newest.aliases.clone(),
+            ..DefinedService::default()
         };
         Some((Standing::Recorded(rank), settings))
-    }
-
-    /// Returns the active backends on unreachable hosts, or none if there are no others.
-    fn avoided(&self, backends: &BTreeMap<IpAddr, Backend>) -> BTreeSet<IpAddr> {
-        if self.unreachable.is_empty() {
-            return BTreeSet::new();
-        }
-        let active = backends.iter();
-        let active = active.filter(|(_, backend)| backend.state == BackendState::Active);
-        let (avoided, others): (Vec<_>, Vec<_>) = active.partition(|(_, backend)| {
-            let claim = self.claims.get(&backend.key);
-            claim.is_some_and(|claim| self.unreachable.contains(&claim.owner))
-        });
-        let avoided = avoided.into_iter().filter(|_| !others.is_empty());
-        avoided.map(|(ip, _)| *ip).collect()
     }
 
     /// Combines the definition and the records of a service; returns `None` without both.
@@ -103,13 +88,13 @@ impl Services {
             vip: settings.vip,
             ports: settings.ports,
             aliases: settings.aliases,
-            avoided: self.avoided(&backends),
             rank,
             backends,
             lost_addresses,
             frontends: BTreeMap::new(),
             rejected_frontends: BTreeMap::new(),
         };
+        let defined = self.defined.get(id);
         if let Some(vip) = view.vip {
             let frontend = Frontend::Address(vip);
             match self.check_vip(vip) {
@@ -118,9 +103,37 @@ impl Services {
             }
         }
         if self.publishes(&view) {
-            self.add_ports(&mut view);
+            self.add_ports(&mut view, defined);
+        }
+        for (frontend, service) in &mut view.frontends {
+            service.scheduler = defined
+                .and_then(|it| it.scheduler)
+                .unwrap_or(service.scheduler);
+            let is_failing =
+                |target: &Target| self.is_failing((defined, &view.backends), frontend, target);
+            avoid(service, is_failing);
         }
         Some(view)
+    }
+
+    /// Returns true if this host does not reach a target, or if that is known not to answer.
+    fn is_failing(
+        &self,
+        (defined, backends): (Option<&DefinedService>, &BTreeMap<IpAddr, Backend>),
+        frontend: &Frontend,
+        target: &Target,
+    ) -> bool {
+        let is_closed = match (defined.and_then(|it| it.failing.get(&target.ip)), frontend) {
+            (None, _) | (Some(Some(_)), Frontend::Address(_)) => false,
+            (Some(None), _) => true,
+            (Some(Some(ports)), Frontend::Published(port)) => {
+                ports.contains(&(port.protocol, target.port))
+            }
+        };
+        let claim = || self.claims.get(&backends.get(&target.ip)?.key);
+        is_closed
+            || !self.unreachable.is_empty()
+                && claim().is_some_and(|it| self.unreachable.contains(&it.owner))
     }
 
     /// Returns the backends of a service, and the addresses that belong to other services.
@@ -148,7 +161,7 @@ impl Services {
         let mut backends = BTreeMap::new();
         let mut lost_addresses = BTreeSet::new();
         for (ip, (is_enabled, (_, key))) in best {
-            if self.contested_owner(ip).is_some_and(|owner| owner != id) {
+            if self.is_lost(ip, id) {
                 lost_addresses.insert(ip);
                 continue;
             }
@@ -163,11 +176,21 @@ impl Services {
         (backends, lost_addresses)
     }
 
-    /// Returns the id of the service that has an address of several records, which is that of the newest one.
-    fn contested_owner(&self, ip: IpAddr) -> Option<&str> {
-        let keys = self.by_ip.get(&ip).filter(|keys| keys.len() > 1)?.iter();
-        let newest = keys.filter_map(|key| self.rank(key)).max()?;
-        Some(self.record(&newest.1)?.service_id.as_str())
+    /// Returns true if the newest record with an address is that of an endpoint outside a service.
+    fn is_lost(&self, ip: IpAddr, id: &str) -> bool {
+        let Some(keys) = self.by_ip.get(&ip).filter(|keys| keys.len() > 1) else {
+            return false;
+        };
+        let endpoint = |key: &Key| {
+            Some((
+                &self.claims.get(key)?.owner,
+                first_key(key.as_str()).to_owned(),
+            ))
+        };
+        let newest = keys.iter().filter_map(|key| self.rank(key)).max();
+        let newest = newest.and_then(|(_, key)| endpoint(&key));
+        let mut own = keys.iter().filter(|key| endpoint(key) == newest);
+        !own.any(|key| self.record(key).is_some_and(|it| it.service_id == id))
     }
 
     fn check_vip(&self, vip: IpAddr) -> Option<FrontendRejection> {
@@ -200,9 +223,10 @@ impl Services {
             return None;
         }
         match view.backends.get(&ip)?.state {
-            BackendState::Active => Some((!view.avoided.contains(&ip)).into()),
+            BackendState::Active => Some(1),
             BackendState::Draining => Some(0),
-            BackendState::Drained => None,
+            // IPVS does not count a connection that one side has closed.
+            BackendState::Drained => (self.drain >= ENDLESS).then_some(0),
         }
     }
 
@@ -222,7 +246,7 @@ impl Services {
         }
     }
 
-    fn add_ports(&self, view: &mut ServiceView) {
+    fn add_ports(&self, view: &mut ServiceView, defined: Option<&DefinedService>) {
         let mut found: BTreeMap<Frontend, BTreeMap<Target, u32>> = BTreeMap::new();
         for port in view.ports.iter().filter(|port| port.published_port != 0) {
             let frontend = |ip: IpAddr| {
@@ -232,10 +256,17 @@ impl Services {
                     port: port.published_port,
                 })
             };
-            for subnet in self.config.subnets().filter(|_| view.is_defined()) {
-                found.entry(frontend(subnet.addr())).or_default();
+            let scope = defined.and_then(|it| it.scopes.get(&(port.protocol, port.published_port)));
+            let has_version = |ip: &IpAddr| scope.is_none_or(|it| it.has_version(ip.is_ipv6()));
+            for ip in self
+                .config
+                .subnets()
+                .map(IpNet::addr)
+                .filter(|it| view.is_defined() && has_version(it))
+            {
+                found.entry(frontend(ip)).or_default();
             }
-            for (ip, backend) in &view.backends {
+            for (ip, backend) in view.backends.iter().filter(|(ip, _)| has_version(ip)) {
                 let Some(weight) = self.weight(view, *ip, Forwarding::Nat) else {
                     continue;
                 };
@@ -268,5 +299,14 @@ impl Services {
             0 => port.published_port,
             target => target,
         }
+    }
+}
+
+/// Gives the weight 0 to the targets that fail, unless no other one gets connections.
+fn avoid(service: &mut VirtualService, is_failing: impl Fn(&Target) -> bool) {
+    let mut targets = service.targets.iter();
+    if targets.any(|(target, weight)| *weight > 0 && !is_failing(target)) {
+        let failing = service.targets.iter_mut().filter(|(it, _)| is_failing(it));
+        failing.for_each(|(_, weight)| *weight = 0);
     }
 }

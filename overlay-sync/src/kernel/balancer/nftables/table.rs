@@ -12,6 +12,7 @@ use std::fmt::Write as _;
 
 use super::super::INDEX_MIN;
 use crate::kernel::host::uplink::UPLINK_RANGES;
+use crate::kernel::nft::table::ELEMENTS_MAX;
 use crate::service::plan::ServiceOp;
 use crate::service::{Frontend, Scheduler, Target, VirtualService};
 
@@ -26,9 +27,6 @@ pub(super) const OWN_CHAINS: u32 = 256;
 
 /// Seed of the hash over client addresses. It is constant, so that clients keep their target after a restart.
 const SEED: u32 = 0x6e_6462;
-
-/// Limit on the elements of one command.
-const ELEMENTS_MAX: usize = 1_000;
 
 /// Number of rules in each fixed chain. Release 86a5d80 has fewer in `choose`, so it replaces this table.
 pub(super) const RULES: [(&str, usize); 8] = [
