@@ -40,6 +40,9 @@ const SEQUENTIAL_MAX: usize = 256;
 /// Limit on the free addresses among which a host chooses by a hash.
 const CANDIDATES_MAX: usize = 4_096;
 
+/// Attempts in which a service requests its former VIP. Hosts that define it at the same time reject each other.
+const FORMER_ATTEMPTS: u32 = 3;
+
 /// Earlier uses of this host's addresses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
@@ -69,6 +72,8 @@ pub(crate) struct Allocation<'a> {
     pub(crate) layout: &'a Layout,
     /// VIPs, with the names of their services.
     pub(crate) vips: &'a BTreeMap<u32, String>,
+    /// The VIPs of ended services with their names, the oldest first. No automatic choice has them, except for those services.
+    pub(crate) freed: &'a [(u32, String)],
     pub(crate) history: &'a History,
 }
 
@@ -107,7 +112,7 @@ impl Allocation<'_> {
         reach: &Reach,
         tried: &BTreeSet<Block>,
     ) -> Option<FixedAddress> {
-        let (free, can_request) = (self.free(), self.requestable(reach));
+        let (free, can_request) = (self.free_automatic(), self.requestable(reach));
         let is_open = |offset: &u32| {
             let is_allowed = reach.is_upgraded || !self.layout.needs_upgrade(*offset);
             let is_new = !tried.contains(&Block::single(*offset));
@@ -193,7 +198,14 @@ impl Allocation<'_> {
 
     /// Returns a lease that the host deletes, `None` if it needs all.
     pub(crate) fn next_release(&self) -> Option<Block> {
-        let (free, released) = (self.free_automatic(), &self.history.released);
+        let (free, released) = (
+            Self {
+                freed: &[],
+                ..*self
+            }
+            .free_automatic(),
+            &self.history.released,
+        );
         self.pool.unneeded_lease(&free, released)
     }
 
@@ -210,6 +222,25 @@ impl Allocation<'_> {
             offsets.filter(|offset| layout.is_usable(*offset) && is_untaken(*offset))
         };
         let in_last = || last().find(|offset| layout.is_automatic(*offset));
+        let failed = || self.pool.indices(|lease| !reach.live.contains(&lease.host));
+        let mut former = self
+            .freed
+            .iter()
+            .rev()
+            .filter(|(_, of)| of.eq_ignore_ascii_case(name.as_str()));
+        if let Some((offset, _)) = former.next()
+            && attempt <= FORMER_ATTEMPTS
+            && (reach.is_upgraded || vips.contains(offset))
+            && layout.is_usable(*offset)
+            && (Self {
+                freed: &[],
+                ..*self
+            })
+            .untaken()(*offset)
+            && !failed().contains(&self.pool.index(*offset))
+        {
+            return Some(*offset);
+        }
         if !reach.is_upgraded {
             return in_last().or_else(|| last().next());
         }
@@ -226,7 +257,6 @@ impl Allocation<'_> {
             (true, false) => outside_blocks(SEQUENTIAL_MAX),
             (false, _) => in_last().or_else(|| outside_blocks(CANDIDATES_MAX)),
         };
-        let failed = || self.pool.indices(|lease| !reach.live.contains(&lease.host));
         // Each attempt chooses another one.
         let count = 2_usize.saturating_pow(attempt - 1).min(CANDIDATES_MAX);
         usual.or_else(|| among_lowest(count, failed()))
@@ -248,6 +278,9 @@ impl Allocation<'_> {
     fn free_automatic(&self) -> BTreeSet<u32> {
         let mut free = self.free();
         free.retain(|offset| self.layout.is_automatic(*offset));
+        for (offset, _) in self.freed {
+            free.remove(offset);
+        }
         free
     }
 
@@ -268,8 +301,10 @@ impl Allocation<'_> {
     fn untaken(&self) -> impl Fn(u32) -> bool {
         let leases = self.pool.leases_of_others().map(|lease| lease.block);
         let singles: BTreeSet<Block> = leases.filter(|block| block.is_single()).collect();
+        let freed: BTreeSet<u32> = self.freed.iter().map(|(offset, _)| *offset).collect();
         move |offset| {
-            !singles.contains(&Block::single(offset))
+            !freed.contains(&offset)
+                && !singles.contains(&Block::single(offset))
                 && !self.pool.endpoints.contains_key(&offset)
                 && !self.pool.others.contains_key(&offset)
                 && !self.vips.contains_key(&offset)

@@ -71,6 +71,7 @@ impl Pool<'_> {
             pool: *self,
             layout: &Layout::plain(self.subnets),
             vips: &BTreeMap::new(),
+            freed: &[],
             history: &History::default(),
         })
     }

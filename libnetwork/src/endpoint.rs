@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::controller::PublishedPort;
 use crate::definitions::Name;
+use crate::services::Labels;
 use crate::services::Member;
 
 /// The engine of an endpoint that names none.
@@ -160,8 +161,8 @@ impl Endpoint {
     #[doc(hidden)]
     #[must_use]
     pub fn has_check(&self) -> bool {
-        let labels = self.member.as_ref().and_then(|it| it.labels.as_ref());
-        labels.is_some_and(|it| it.check.is_some())
+        self.services()
+            .any(|(_, labels)| labels.is_some_and(|it| it.check.is_some()))
     }
 
     /// Opens the network namespace of its container. Returns `None` if that has ended.
@@ -172,13 +173,9 @@ impl Endpoint {
         self.is_in(&namespace.id().ok()?).then_some(namespace)
     }
 
-    /// Returns the key of its service.
-    pub(crate) fn service_key(&self) -> Option<String> {
-        Some(format!(
-            "{}/{}",
-            self.network,
-            self.member.as_ref()?.service
-        ))
+    /// Returns its services, each with its labels.
+    pub(crate) fn services(&self) -> impl Iterator<Item = (&Name, Option<&Labels>)> {
+        self.member.iter().flat_map(Member::services)
     }
 
     /// Returns its phase. `found` is the namespace that is now at its path.

@@ -41,6 +41,8 @@ pub enum Capability {
     Swarm,
     /// The host encrypts the packets of encrypted networks, or does not send them. It takes part in changes of the gossip key.
     Encryption,
+    /// The host follows the [port rules](crate::services::PortRule) and the scheduler of a service, and lets a container be in several.
+    ServiceOptions,
 }
 
 /// Value of the record of a host.
@@ -101,11 +103,12 @@ pub struct UpgradeNeeded {
 
 impl Capability {
     /// Capabilities of this version.
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 5] = [
         Self::Addresses,
         Self::Services,
         Self::Swarm,
         Self::Encryption,
+        Self::ServiceOptions,
     ];
 
     /// Returns the name that records have.
@@ -116,6 +119,7 @@ impl Capability {
             Self::Services => "services",
             Self::Swarm => "swarm",
             Self::Encryption => "encryption",
+            Self::ServiceOptions => "service-options",
         }
     }
 
@@ -128,6 +132,9 @@ impl Capability {
             Self::Services => "older agents do not open the ports of services",
             Self::Swarm => "older agents give the name of the network in swarm to a local one",
             Self::Encryption => "older agents cannot encrypt",
+            Self::ServiceOptions => {
+                "older agents open neither ports with an address nor long ranges"
+            }
         }
     }
 }

@@ -3,6 +3,7 @@
 mod check;
 mod member;
 mod ports;
+mod rules;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,20 +11,27 @@ use std::net::IpAddr;
 
 use networkdb::{Key, NetworkId};
 use overlay_sync::record::PortConfig;
+use overlay_sync::service::Scheduler;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 pub use self::check::{Check, CheckError};
 #[doc(hidden)]
-pub use self::member::LABEL_PREFIX;
+pub use self::member::{LABEL_PREFIX, is_for_containers};
 pub(crate) use self::member::{Labels, Member, read_labels};
 pub(crate) use self::ports::{HostPort, host_port, host_port_text, port_owners};
 pub use self::ports::{PortsError, checked_ports, parse_ports, ports_text};
+pub use self::rules::PortRule;
+#[doc(hidden)]
+pub use self::rules::{Port, Ports};
 use crate::addresses::Subnets;
 use crate::definitions::{DefinitionError, Name};
 
 /// Limit on the characters of a user's text in an error.
 const EXCERPT_MAX: usize = 100;
+
+/// Field of a record with the [`PortRule`]s.
+const PORT_RULES: &str = "port_rules";
 
 /// Definition of a service.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -54,6 +62,10 @@ pub struct ServiceOptions {
     pub check: Option<Check>,
     /// The labels of a container have defined the service. It ends with its last container.
     pub is_from_labels: bool,
+    /// Further published ports. All hosts need release 0.1.3 for them.
+    pub port_rules: Vec<PortRule>,
+    /// Selects the container of a connection. By default they take turns.
+    pub scheduler: Option<Scheduler>,
 }
 
 /// Why a service cannot be created.
@@ -82,6 +94,9 @@ pub enum ServiceConflict {
         /// The port with its protocol.
         port: String,
     },
+    /// Its own ports do not fit each other, or its network.
+    #[error(transparent)]
+    Ports(#[from] PortsError),
 }
 
 impl ServiceDefinition {
@@ -113,6 +128,12 @@ impl ServiceDefinition {
         ServiceOptions {
             check: check.and_then(|text| text.parse().ok()),
             is_from_labels: self.unknown.get("from_labels") == Some(&Value::Bool(true)),
+            port_rules: self.port_rules(),
+            scheduler: self
+                .unknown
+                .get("scheduler")
+                .and_then(Value::as_str)
+                .and_then(|it| parse_scheduler(it).ok()),
         }
     }
 
@@ -120,16 +141,57 @@ impl ServiceDefinition {
     pub(crate) fn with_options(mut self, options: &ServiceOptions) -> Self {
         let check = options.check.as_ref().map(|it| Value::from(it.to_string()));
         let from_labels = options.is_from_labels.then_some(Value::Bool(true));
-        for (name, value) in [("check", check), ("from_labels", from_labels)] {
+        let rules = (!options.port_rules.is_empty()).then(|| json!(options.port_rules));
+        let scheduler = options.scheduler.map(|it| Value::from(it.name()));
+        for (name, value) in [
+            ("check", check),
+            ("from_labels", from_labels),
+            (PORT_RULES, rules),
+            ("scheduler", scheduler),
+        ] {
             self.unknown.remove(name);
             self.unknown.extend(value.map(|it| (name.to_owned(), it)));
         }
         self
     }
 
+    fn port_rules(&self) -> Vec<PortRule> {
+        let all = self
+            .unknown
+            .get(PORT_RULES)
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
+        all.filter_map(|it| it.as_str()?.parse().ok()).collect()
+    }
+
+    /// Returns its ports of both sorts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_ports(&self) -> Ports {
+        let (plain, rules) = (self.ports.clone(), self.port_rules());
+        Ports { plain, rules }
+    }
+
+    pub(crate) fn with_ports(mut self, ports: Ports) -> Self {
+        self.unknown.remove(PORT_RULES);
+        let rules = (!ports.rules.is_empty()).then(|| (PORT_RULES.to_owned(), json!(ports.rules)));
+        self.unknown.extend(rules);
+        self.ports = ports.plain;
+        self
+    }
+
+    /// Returns true if hosts open ports for it.
+    pub(crate) fn has_ports(&self) -> bool {
+        self.ports.iter().any(|it| it.published_port != 0) || self.unknown.contains_key(PORT_RULES)
+    }
+
     /// Returns the ports that hosts open.
-    pub(crate) fn published(&self) -> impl Iterator<Item = &PortConfig> {
-        self.ports.iter().filter(|port| port.published_port != 0)
+    pub(crate) fn host_ports(&self) -> BTreeSet<HostPort> {
+        self.all_ports()
+            .published()
+            .map(|it| host_port(&it.config))
+            .collect()
     }
 
     /// Returns a port that another service of the cluster publishes.
@@ -137,14 +199,10 @@ impl ServiceDefinition {
         &self,
         services: impl IntoIterator<Item = Self>,
     ) -> Option<ServiceConflict> {
-        self.published().next()?;
-        let own: BTreeSet<HostPort> = self.published().map(host_port).collect();
+        let own = Some(self.host_ports()).filter(|it| !it.is_empty())?;
         let mut others = services.into_iter().filter(|it| it.key() != self.key());
         others.find_map(|other| {
-            let port = other
-                .published()
-                .map(host_port)
-                .find(|it| own.contains(it))?;
+            let port = *other.host_ports().intersection(&own).next()?;
             let (name, port) = (other.name, host_port_text(port));
             Some(ServiceConflict::Port { name, port })
         })
@@ -168,6 +226,19 @@ impl ServiceDefinition {
             let vip = self.vip.filter(|vip| other.vip == Some(*vip))?;
             Some(ServiceConflict::Vip { name: name(), vip })
         })
+    }
+}
+
+/// Parses the name of a scheduler that both load balancers have.
+#[doc(hidden)]
+pub fn parse_scheduler(text: &str) -> Result<Scheduler, String> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "rr" | "round-robin" => Ok(Scheduler::RoundRobin),
+        "sh" | "source-hash" => Ok(Scheduler::SourceHash),
+        _ => Err(format!(
+            "{:?} is no scheduler; use rr for round robin, or sh to keep a client with one container",
+            excerpt(text)
+        )),
     }
 }
 

@@ -37,6 +37,7 @@ impl Rig {
             pool: self.pool.get(),
             layout: &self.layout,
             vips: &self.vips,
+            freed: &[],
             history: &self.history,
         }
     }

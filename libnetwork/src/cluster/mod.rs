@@ -4,6 +4,8 @@
 //! create a definition with the consent of all live hosts. `networks` and `services` have the calls, and `upkeep` what a
 //! host does by itself. The rules are in [`definitions`](crate::definitions) and [`services`](crate::services).
 
+mod backends;
+mod balancer;
 mod changes;
 mod decoded;
 mod encryption;
@@ -40,6 +42,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+pub(crate) use self::backends::{Replica, Trouble, Troubles, obstacle};
 use self::decoded::Decoded;
 pub use self::encryption::EncryptionError;
 use self::encryption_default::Knowledge;
@@ -103,6 +106,8 @@ pub struct Definitions {
     /// Time down after which the others remove this host.
     expiry: Option<Duration>,
     is_leaving: Arc<AtomicBool>,
+    /// The troubles that this host has found with the containers of hosts whose agents do not answer.
+    pub(crate) observed: watch::Sender<Vec<Trouble>>,
 }
 
 /// A definition that was created, or that existed.
@@ -189,6 +194,9 @@ pub enum ChangeError {
     /// Another service has a port.
     #[error(transparent)]
     Service(#[from] ServiceConflict),
+    /// Old hosts would not open a port.
+    #[error(transparent)]
+    Upgrade(UpgradeNeeded),
     /// The data path cannot use the changed network.
     #[error(transparent)]
     Config(#[from] NetworkConfigError),
@@ -258,6 +266,7 @@ impl Definitions {
             knowledge: Arc::new(Mutex::new(Knowledge::resume(node))),
             expiry: Some(node.protocol().node_reap_interval),
             is_leaving: Arc::default(),
+            observed: watch::Sender::default(),
         })
     }
 

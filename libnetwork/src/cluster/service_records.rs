@@ -1,14 +1,12 @@
-//! The containers of services, as their records show them, and the services that the data path gets.
+//! The containers of services, as their records show them.
 
 use std::collections::BTreeMap;
 
 use networkdb::{Closed, Mirror, NetworkId, NodeId, TableName};
-use overlay_sync::DataPath;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
-use overlay_sync::service::{DefinedService, DefinedServices};
 
 use super::{ChangeError, Definitions, service_in};
-use crate::services::{ServiceDefinition, host_port, port_owners};
+use crate::services::ServiceDefinition;
 
 /// The record of a container in a service.
 #[derive(Clone, Debug)]
@@ -67,10 +65,10 @@ impl Definitions {
             return Ok(());
         }
         let records = self.service_records(network).unwrap_or_default();
-        for service in services
-            .iter()
-            .filter(|it| !records.contains_key(&it.key()))
-        {
+        let held = self.held_services();
+        for service in services.iter().filter(|it| {
+            !records.contains_key(&it.key()) && !held.contains(&it.key().to_ascii_lowercase())
+        }) {
             self.replace_service(service, None).await?;
         }
         Ok(())
@@ -80,48 +78,10 @@ impl Definitions {
     pub(crate) async fn watch_services(&self) -> Result<Mirror<Vec<u8>>, Closed> {
         self.services.mirror("").await
     }
-
-    /// Returns the services that the data path gets.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn services_for_balancer(&self) -> DefinedServices {
-        for_balancer(&super::services(&self.node))
-    }
-
-    /// Passes the services of the cluster to the data path, now and after each change.
-    #[doc(hidden)]
-    pub async fn serve_balancer(self, path: DataPath) {
-        let Ok(mut mirror) = self.watch_services().await else {
-            return;
-        };
-        loop {
-            let defined = for_balancer(&services_of(&mirror));
-            if path.define_services(defined).await.is_err() || mirror.changed().await.is_err() {
-                return;
-            }
-        }
-    }
 }
 
 /// Decodes the definitions in a mirror.
 pub(crate) fn services_of(mirror: &Mirror<Vec<u8>>) -> Vec<ServiceDefinition> {
     let records = mirror.current();
     records.values().filter_map(|it| service_in(it)).collect()
-}
-
-/// Returns the services with the ports that belong to them.
-fn for_balancer(services: &[ServiceDefinition]) -> DefinedServices {
-    let (owners, mut all) = (port_owners(services), DefinedServices::new());
-    for service in services {
-        let mut defined = DefinedService::default();
-        defined.name = service.name.to_string();
-        defined.vip = service.vip;
-        defined.aliases = service.aliases.iter().map(ToString::to_string).collect();
-        let own = service.published();
-        let own = own.filter(|port| owners.get(&host_port(port)) == Some(&service));
-        defined.ports = own.cloned().collect();
-        let of_network = all.entry(service.network.clone()).or_default();
-        of_network.insert(service.key(), defined);
-    }
-    all
 }

@@ -1,8 +1,9 @@
 //! Calls that create, change and remove services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use networkdb::internal::engine::ConsentError;
 use networkdb::{NetworkError, NetworkId, WriteError};
 use overlay_sync::record::PortConfig;
@@ -17,7 +18,7 @@ use crate::changes::{Mergeable as _, Set};
 use crate::definitions::{Name, NetworkDefinition};
 use crate::hosts::Capability;
 use crate::pool::FixedAddressError;
-use crate::services::{ServiceConflict, ServiceDefinition, ServiceOptions};
+use crate::services::{Ports, PortsError, ServiceConflict, ServiceDefinition, ServiceOptions};
 
 /// A service to create.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -160,6 +161,9 @@ impl Definitions {
             }
             VipRequest::Fixed(_) | VipRequest::Any | VipRequest::None => Ok(()),
         };
+        if !options.port_rules.is_empty() {
+            self.require(Capability::ServiceOptions).await??;
+        }
         let reach = reach(&self.node).await?;
         let key = format!("{}/{}", network.id(), new.name);
         let held = self.held::<ServiceDefinition>(&key);
@@ -173,17 +177,22 @@ impl Definitions {
             let (_, network) = self.network_record(&new.network)?;
             let others = self.services_of(&network.id());
             let proposal = new.propose(&network, (&others, options), || {
-                let known = Known::of(&self.node, &network);
-                let vip = new
-                    .vip
-                    .choose(&new.name, known.allocation(), (attempt, &reach))?;
+                let mut known = Known::of(&self.node, &network);
+                let choose = |known: &Known<'_>| {
+                    new.vip
+                        .choose(&new.name, known.allocation(), (attempt, &reach))
+                };
+                let vip = choose(&known).or_else(|_| {
+                    known.freed.clear();
+                    choose(&known)
+                })?;
                 upgraded.clone()?;
                 Ok(vip)
             })?;
             let Proposal::New(service, key, _) = proposal else {
                 return Ok(proposal);
             };
-            self.check_ports(&service)?;
+            self.check_ports(&service, &Ports::default())?;
             let service = service.including(&included);
             let value = service.encode();
             Ok(Proposal::New(service, key, value))
@@ -277,18 +286,13 @@ impl Definitions {
             options.is_from_labels = false;
             edit(&mut settings, &mut options);
             let ServiceSettings { aliases, ports } = settings;
-            // It can keep a port that another service has got during a partition.
-            let mut added = ports.clone();
-            added.retain(|port| !service.ports.contains(port));
-            self.check_ports(&ServiceDefinition {
-                ports: added,
-                ..service.clone()
-            })?;
             let changed = ServiceDefinition {
                 aliases,
                 ports,
                 ..service.with_options(&options)
             };
+            self.check_ports(&changed, &before.all_ports())?;
+            self.require_rules(&before, &changed).await?;
             let named = held.named(&before, &changed);
             if self
                 .commit(&held, &self.new_change(&held, named, Some(changed)))
@@ -310,6 +314,7 @@ impl Definitions {
             if !has_record && held.disputes().is_empty() {
                 return Err(undefined(name).into());
             }
+            self.free_vip(held.merged().as_ref()).await?;
             if self
                 .commit(&held, &self.new_change(&held, Set::new(), None))
                 .await?
@@ -328,16 +333,57 @@ impl Definitions {
         let _changing = self.changing.lock().await;
         let held = self.held::<ServiceDefinition>(&old.key());
         if held.merged().as_ref() == Some(old) {
+            self.free_vip(new.is_none().then_some(old)).await?;
             self.write_definition(&self.services, &held, new.cloned(), &held.included)
                 .await?;
         }
         Ok(())
     }
 
-    /// Refuses a port that another service publishes.
-    fn check_ports(&self, service: &ServiceDefinition) -> Result<(), ServiceConflict> {
+    /// Refuses new rules for ports while a host would ignore them.
+    pub(crate) async fn require_rules(
+        &self,
+        before: &ServiceDefinition,
+        after: &ServiceDefinition,
+    ) -> Result<(), ChangeError> {
+        let held = before.all_ports().rules;
+        match after.all_ports().rules.iter().all(|it| held.contains(it)) {
+            true => Ok(()),
+            false => self
+                .require(Capability::ServiceOptions)
+                .await?
+                .map_err(ChangeError::Upgrade),
+        }
+    }
+
+    /// Refuses a port that another service publishes, or that cannot work. The service can keep one that it has `held`, although
+    /// another one has got it during a partition.
+    pub(crate) fn check_ports(
+        &self,
+        service: &ServiceDefinition,
+        held: &Ports,
+    ) -> Result<(), ServiceConflict> {
+        let (ports, held) = (service.all_ports(), BTreeSet::from_iter(held.iter()));
+        Ports::new(ports.iter())?;
+        let added: Vec<_> = ports.published().filter(|it| !held.contains(it)).collect();
+        if let Ok((_, network)) = self.network_record(service.network.as_str()) {
+            let mut subnets = added.iter().filter_map(|it| it.addresses);
+            let is_served = |it: &IpNet| {
+                network
+                    .subnets
+                    .iter()
+                    .any(|own| own.addr().is_ipv6() == it.addr().is_ipv6())
+            };
+            if let Some(subnet) = subnets.find(|it| !is_served(it)) {
+                return Err(PortsError::other_version(subnet, &network.name).into());
+            }
+        }
+        let added = ServiceDefinition {
+            ports: added.into_iter().map(|it| it.config).collect(),
+            ..service.clone().with_ports(Ports::default())
+        };
         let others = self.services.iter().filter_map(|it| service_in(&it));
-        service.port_conflict(others).map_or(Ok(()), Err)
+        added.port_conflict(others).map_or(Ok(()), Err)
     }
 
     /// Returns a service by its key, without waiting for the other hosts.
@@ -360,7 +406,9 @@ impl Definitions {
     }
 
     /// Returns the services that this host knows, in no particular order.
-    pub(super) fn known_services(&self) -> Vec<ServiceDefinition> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn known_services(&self) -> Vec<ServiceDefinition> {
         services_in(&self.services)
     }
 

@@ -1,19 +1,51 @@
-//! Moves services whose VIP was given out twice during a partition.
+//! Remembers the VIPs of services that have ended, and moves services whose VIP was given out twice during a partition.
 //!
 //! Of several services with one VIP, the live host with the lowest id moves all but one. If a service has the address of a
 //! container, the host of the container moves the service.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
+use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Digest;
-use networkdb::{NetworkId, WriteError};
+use networkdb::{Entry, NetworkId, WriteError};
 use tracing::info;
 
 use super::leases::{Known, container_addresses, reach};
-use super::{Definitions, service_in};
+use super::{Definitions, service_in, table};
+use crate::controller::delete;
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::services::{ServiceDefinition, with_shared_vip};
+
+/// Table with the names of ended services, under `NETWORK/VIP`.
+const FREED: &str = "freed-vips";
+
+/// Time for which clients may still use the VIP of an ended service.
+const FREED_TIME: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+/// Returns the freed VIPs of a network with the names of their services, the oldest first.
+pub(super) fn freed(db: &NetworkDb, network: &NetworkId) -> Vec<(IpAddr, String)> {
+    let mut entries: Vec<_> = table(db, FREED).prefix(&format!("{network}/")).collect();
+    entries.sort_by_key(|it| it.full_version().time);
+    let parse = |it: Entry<Vec<u8>>| {
+        Some((
+            it.key.as_str().rsplit_once('/')?.1.parse().ok()?,
+            String::from_utf8(it.value).ok()?,
+        ))
+    };
+    entries.into_iter().filter_map(parse).collect()
+}
+
+/// Makes the oldest freed VIP of a network an ordinary address. Returns false if there is none.
+pub(super) async fn forget_oldest(db: &NetworkDb, network: &NetworkId) -> Result<bool, WriteError> {
+    let Some((vip, _)) = freed(db, network).into_iter().next() else {
+        return Ok(false);
+    };
+    delete(&table(db, FREED), &format!("{network}/{vip}"))
+        .await
+        .map(|()| true)
+}
 
 /// Result of the last search for VIPs that were given out twice.
 #[derive(Debug, Default)]
@@ -25,6 +57,26 @@ pub(super) struct CheckedVips {
 }
 
 impl Definitions {
+    /// Keeps the VIP of a service that ends for its return.
+    pub(super) async fn free_vip(
+        &self,
+        service: Option<&ServiceDefinition>,
+    ) -> Result<(), WriteError> {
+        let Some((ServiceDefinition { network, name, .. }, vip)) =
+            service.and_then(|it| Some((it, it.vip?)))
+        else {
+            return Ok(());
+        };
+        let (table, value) = (
+            table(&self.node, FREED).unsynced(),
+            name.as_str().as_bytes().to_vec(),
+        );
+        table
+            .put_for(&format!("{network}/{vip}"), &value, FREED_TIME)
+            .await
+            .map(drop)
+    }
+
     /// Moves the services that the last call has found as well. A container that has just got the address gives way until then.
     pub(super) async fn separate_vips(
         &self,

@@ -159,6 +159,7 @@ impl Controller {
             let _lock = host.name_locks.lock(&key).await;
             host.publish_view(&current);
         }
+        host.reroute(&endpoint.id);
     }
 }
 

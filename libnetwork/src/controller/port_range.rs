@@ -59,6 +59,25 @@ impl PortRange {
         *self.host_ports.end() == 0 || self.host_ports.len() > self.ports.len()
     }
 
+    /// Parses a text whose ranges have up to a number of ports.
+    pub(crate) fn up_to(text: &str, most: usize) -> Result<Self, PortError> {
+        Self::parse(text.trim(), most).map_err(|reason| PortError {
+            text: text.to_owned(),
+            reason,
+        })
+    }
+
+    /// Returns the first port and the number of all, `None` if the text leaves a choice.
+    pub(crate) fn span(&self) -> Option<(PublishedPort, u16)> {
+        let first = PublishedPort {
+            protocol: self.protocol,
+            host_ip: self.host_ip,
+            host_port: *self.host_ports.start(),
+            port: *self.ports.start(),
+        };
+        (!self.leaves_choice()).then(|| (first, self.ports.end() - self.ports.start() + 1))
+    }
+
     /// Returns the port, unless there is a range.
     pub(super) fn single(self) -> Result<PublishedPort, PortError> {
         match (self.host_ports.len(), self.ports.len()) {
@@ -70,7 +89,7 @@ impl PortRange {
         }
     }
 
-    fn parse(text: &str) -> Result<Self, &'static str> {
+    fn parse(text: &str, most: usize) -> Result<Self, &'static str> {
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let protocol = Protocol::from_name(&protocol.to_ascii_lowercase());
         let (host, ports) = ports.rsplit_once(':').unwrap_or(("", ports));
@@ -86,7 +105,7 @@ impl PortRange {
             ports: parse_range(ports)?,
         };
         let (count, is_any) = (range.ports.len(), *range.host_ports.end() == 0);
-        if count > PORTS_MAX {
+        if count > most {
             return Err("a range has at most 1024 ports");
         }
         if count > 1 && !is_any && count != range.host_ports.len() {
@@ -100,10 +119,7 @@ impl FromStr for PortRange {
     type Err = PortError;
 
     fn from_str(text: &str) -> Result<Self, PortError> {
-        Self::parse(text.trim()).map_err(|reason| PortError {
-            text: text.to_owned(),
-            reason,
-        })
+        Self::up_to(text, PORTS_MAX)
     }
 }
 

@@ -29,6 +29,19 @@ pub(super) fn reply(
     Some(reply.unwrap_or_else(|| query.empty_reply(Code::ServerFailure)))
 }
 
+/// Returns the address whose name a query asks for.
+pub(super) fn reversed(query: &Query<'_>) -> Option<IpAddr> {
+    let (name, _) = query.subject().filter(|(_, kind)| *kind == PTR)?;
+    reversed_address(&name)
+}
+
+/// Returns true if an address has a temporary name, because Docker has not reported its container yet.
+pub(super) fn is_unnamed(address: IpAddr, networks: &Networks<'_>) -> bool {
+    let name = networks.zones().find_map(|it| it.name(address));
+    let digits = name.and_then(|it| it.strip_prefix("docker-"));
+    digits.is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
+}
+
 /// Returns the reply to a query that no other name server may get. A refusal would make some programs wait.
 pub(super) fn deny(query: &Query<'_>, networks: &Networks<'_>) -> Vec<u8> {
     let found = query.subject().and_then(|(name, _)| networks.find(&name));

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::lookup::Networks;
 use super::message::{Code, Query, Transport};
 use super::relay::Relay;
-use super::reply::{deny, reply};
+use super::reply::{deny, is_unnamed, reply, reversed};
 use super::upstream::Upstream;
 use super::{Scope, View, Zone};
 
@@ -114,9 +114,15 @@ impl Resolver {
         transport: Transport,
     ) -> Option<Vec<u8>> {
         let query = Query::parse(message)?;
+        let mut changes = self.changes.subscribe();
+        if let Some(address) = reversed(&query) {
+            let is_named =
+                |(): &()| !self.with_networks(client, |_, networks| is_unnamed(address, networks));
+            // After that time, the temporary name is all that is known.
+            drop(timeout(VIEW_WAIT, changes.wait_for(is_named)).await);
+        }
         // Another name server may need seconds to say that it does not know a name that appears here in the meantime.
         let local = async {
-            let mut changes = self.changes.subscribe();
             loop {
                 if let Some(answer) = self.answer(client, &query, transport) {
                     return answer;
@@ -143,15 +149,24 @@ impl Resolver {
 
     /// Returns the answer from the names of our networks.
     fn answer(&self, client: &Client, query: &Query<'_>, transport: Transport) -> Option<Vec<u8>> {
+        self.with_networks(client, |settings, networks| {
+            let is_closed =
+                settings.is_internal() && settings.relay.is_none() && !settings.view.is_pending;
+            reply(query, networks, transport).or_else(|| is_closed.then(|| deny(query, networks)))
+        })
+    }
+
+    fn with_networks<T>(
+        &self,
+        client: &Client,
+        read: impl FnOnce(&Settings, &Networks<'_>) -> T,
+    ) -> T {
         let (settings, zones) = (client.settings.read(), self.zones.read());
         let presence = settings.presence.as_ref();
         let networks = settings.scope.networks.iter();
         let networks = networks.filter(|id| presence.is_none_or(|it| it.is_in(id)));
         let zones: Vec<_> = networks.filter_map(|id| zones.get_key_value(id)).collect();
-        let networks = Networks::new(&settings.view, &zones);
-        let is_closed =
-            settings.is_internal() && settings.relay.is_none() && !settings.view.is_pending;
-        reply(query, &networks, transport).or_else(|| is_closed.then(|| deny(query, &networks)))
+        read(&settings, &Networks::new(&settings.view, &zones))
     }
 
     /// Returns the answer of the engine's name server, or of those of the host if there is none.

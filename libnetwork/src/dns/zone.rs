@@ -101,6 +101,9 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
         let aliases = endpoint.task_aliases.iter().filter(|it| !it.is_empty());
         own.extend(aliases.map(|name| format!("tasks.{name}")));
     }
+    if !service_name.is_empty() {
+        own.extend(names().map(|name| format!("all.{name}")));
+    }
     let mut lines = BTreeSet::new();
     if !service_name.is_empty() && !endpoint.is_service_disabled {
         own.extend(names().map(|name| format!("tasks.{name}")));
@@ -129,7 +132,9 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
 pub(crate) fn lines_of_service(service: ServiceDefinition) -> impl Iterator<Item = String> {
     let names = [service.name].into_iter().chain(service.aliases);
     let names: Vec<String> = names.map(String::from).collect();
-    let all = names.iter().map(|name| format!(" {name} tasks.{name}"));
+    let all = names
+        .iter()
+        .map(|name| format!(" {name} tasks.{name} all.{name}"));
     let known = format!("{NO_ADDRESS}{}", all.collect::<String>());
     let vip = service.vip.and_then(|vip| line_of(vip, names));
     vip.into_iter().chain([known])
@@ -208,6 +213,7 @@ mod tests {
         let zone = zone(&[record]);
         assert!(zone.addresses("web.5").is_some() && zone.addresses("backend").is_some());
         assert!(zone.addresses("web").is_none() && zone.addresses("tasks.web").is_none());
+        assert_eq!(zone.addresses("all.www"), zone.addresses("web.5"));
     }
 
     #[test]

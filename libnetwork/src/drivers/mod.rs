@@ -20,7 +20,7 @@ mod remote;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
@@ -218,11 +218,29 @@ pub trait Driver: fmt::Debug + Send + Sync {
         self.knows_all(network).await.then(BTreeSet::new)
     }
 
+    /// Begins a TCP connection from this host's balancer, which no program notices. Returns `None` if it cannot.
+    #[doc(hidden)]
+    async fn knock(&self, _network: &NetworkId, _to: SocketAddr) -> Option<Knock> {
+        None
+    }
+
     /// Waits until an interface was changed by another program, or an endpoint has lost its address. Returns false if that can no
     /// longer happen. By default the controller checks the endpoints every 30 s only.
     async fn changed(&self) -> bool {
         std::future::pending().await
     }
+}
+
+/// The answer of a container to the first packet of a connection.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Knock {
+    /// A program listens.
+    Accepted,
+    /// None does.
+    Refused,
+    /// There is no answer.
+    Unanswered,
 }
 
 /// Returns the name of an endpoint's port, the other end of its interface.

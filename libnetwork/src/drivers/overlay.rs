@@ -1,7 +1,9 @@
 //! Networks of the cluster. Containers of all hosts reach each other through the data path.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,18 +17,23 @@ use overlay_sync::kernel::bridge_name;
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::reconcile::QueryError;
+use overlay_sync::record::FURTHER;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
 use overlay_sync::service::source::is_balancer;
+use overlay_sync::service::source::record_key;
 use overlay_sync::{DataPath, PeerRecord};
+use tokio::net::TcpSocket;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
+use super::Knock;
 use super::{Driver, Gateway, Network, RefusedPorts, blocking, open, port_name};
 use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointRecords, delete};
 use crate::definitions::NetworkDefinition;
-use crate::services::ServiceDefinition;
+use crate::hosts::Capability;
+use crate::services::{Labels, ServiceDefinition};
 
 /// Longest wait for the bridge of a network that this host has just joined or left.
 const BRIDGE_WAIT: Duration = Duration::from_secs(5);
@@ -37,6 +44,9 @@ const BRIDGE_PAUSE: Duration = Duration::from_millis(5);
 /// Longest wait for the virtual IPs of a network that this host has just joined, and the pause between two looks.
 const BALANCER_WAIT: Duration = Duration::from_secs(1);
 const BALANCER_PAUSE: Duration = Duration::from_millis(20);
+
+/// Longest wait for the answer to a knock. It includes the first retransmission.
+const KNOCK_MAX: Duration = Duration::from_millis(1_500);
 
 /// Start of the names of interfaces for container engines.
 const ENGINE_PREFIX: &str = "dk";
@@ -312,6 +322,10 @@ impl Driver for Overlay {
             return Ok(());
         }
         for key in record_keys(endpoint) {
+            let names = self.names(network);
+            for key in further_keys(&names, &key) {
+                delete(&names, key.as_str()).await?;
+            }
             for table in [self.peers(network), self.names(network)] {
                 delete(&table, key.as_str()).await?;
             }
@@ -370,6 +384,31 @@ impl Driver for Overlay {
         self.path.adopted(network).await.ok().flatten()
     }
 
+    async fn knock(&self, network: &NetworkId, to: SocketAddr) -> Option<Knock> {
+        let subnet = self
+            .definition(network)
+            .ok()?
+            .subnets
+            .iter()
+            .find(|it| it.contains(&to.ip()))?;
+        let balancer = self
+            .peers(network)
+            .get(record_key(self.db.id().name(), &subnet).as_str())
+            .ok()??;
+        let from = PeerRecord::decode(&balancer.value).ok()?.endpoint.addr();
+        let path = self.path.namespace(network).await.ok()?;
+        let socket = blocking(move || Namespace::open(&path)?.probing_socket(from))
+            .await
+            .ok()?;
+        Some(
+            match timeout(KNOCK_MAX, TcpSocket::from_std_stream(socket).connect(to)).await {
+                Ok(Ok(_)) => Knock::Accepted,
+                Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Knock::Refused,
+                Ok(Err(_)) | Err(_) => Knock::Unanswered,
+            },
+        )
+    }
+
     async fn changed(&self) -> bool {
         let (interfaces, lost) = &mut *self.changes.lock().await;
         tokio::select! {
@@ -386,16 +425,52 @@ pub async fn publish_names(
     definitions: &Definitions,
     endpoint: &Endpoint,
 ) -> Result<(), WriteError> {
-    let member = endpoint.member.as_ref();
-    let service = member.and_then(|it| definitions.service_like(&endpoint.network, &it.service));
+    let mut services: Vec<_> = endpoint
+        .services()
+        .map(|(name, labels)| (definitions.service_like(&endpoint.network, name), labels))
+        .collect();
+    // An older agent would take the container out of all but one.
+    if services.len() > 1
+        && definitions
+            .require(Capability::ServiceOptions)
+            .await
+            .map_err(|_| WriteError::Closed)?
+            .is_err()
+    {
+        services.truncate(1);
+    }
+    services.resize(services.len().max(1), (None, None));
     for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
-        let names_of = record_of(endpoint, address.addr(), service.as_ref());
-        let (value, known) = (names_of.encode(), names.get(key.as_str()));
-        if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
-            names.put(key.as_str(), &value).await?;
+        let mut stale = further_keys(names, key);
+        for (number, (service, labels)) in services.iter().enumerate() {
+            let mut record = record_of(endpoint, address.addr(), service.as_ref(), *labels);
+            let key = match number {
+                0 => key.to_string(),
+                _ if service.is_none() => continue,
+                _ => {
+                    record.task_aliases.clear();
+                    format!("{key}{FURTHER}{number}")
+                }
+            };
+            let (value, known) = (record.encode(), names.get(&key));
+            if !known.is_ok_and(|known| known.is_some_and(|it| it.value == value)) {
+                names.put(&key, &value).await?;
+            }
+            stale.retain(|it| it.as_str() != key);
+        }
+        for key in stale {
+            delete(names, key.as_str()).await?;
         }
     }
     Ok(())
+}
+
+/// Returns the keys of the records for the further services of an endpoint's address.
+fn further_keys(names: &Table<Raw>, first: &Key) -> Vec<Key> {
+    names
+        .prefix(&format!("{first}{FURTHER}"))
+        .map(|it| it.key)
+        .collect()
 }
 
 /// Returns the record with the names of an endpoint's address, and with its service if that is defined.
@@ -403,6 +478,7 @@ fn record_of(
     endpoint: &Endpoint,
     ip: IpAddr,
     service: Option<&ServiceDefinition>,
+    labels: Option<&Labels>,
 ) -> EndpointRecord {
     let mut record = EndpointRecord {
         name: endpoint.name.to_string(),
@@ -418,13 +494,16 @@ fn record_of(
     let Some(member) = &endpoint.member else {
         return record;
     };
-    let is_of_service = |name: &String| name.eq_ignore_ascii_case(member.service.as_str());
+    let is_of_service = |name: &String| {
+        member
+            .services()
+            .any(|(it, _)| name.eq_ignore_ascii_case(it.as_str()))
+    };
     record.task_aliases.retain(|name| !is_of_service(name));
     if let Some(service) = service {
         // The ports of such a service follow those in the records.
-        let labels = member.labels.as_ref();
         let labels = labels.filter(|_| service.options().is_from_labels);
-        record.ingress_ports = labels.map_or(&service.ports, |it| &it.ports).clone();
+        record.ingress_ports = labels.map_or_else(|| service.ports.clone(), Labels::for_record);
         (record.service_name, record.service_id) = (service.name.to_string(), service.key());
         record.virtual_ip = service.vip;
         record.aliases = service.aliases.iter().map(ToString::to_string).collect();

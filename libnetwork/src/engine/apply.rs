@@ -43,6 +43,9 @@ impl Reconciler {
             Action::ForgetRequest(id) => delete(&self.0.requested, &id).await?,
             Action::Hold(network) => controller.hold(name, &network).await?,
             Action::Unhold(network) => controller.unhold(name, &network).await?,
+            Action::HoldService(key, is_held) => {
+                self.0.definitions.hold_service(name, &key, is_held).await?
+            }
             Action::Reclaim(network, (address, mac), namespace) => {
                 controller.check_path(&namespace)?;
                 controller
@@ -222,6 +225,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
         Action::RemoveNetwork(_) | Action::RemoveConfig(_) => {
             codes::engine_network_not_removed(name, engine, error)
         }
+        Action::HoldService(..) => codes::labels_not_applied(name, error),
         Action::Undefine(..) => codes::network_not_removed(name, error),
         Action::ForgetRequest(_) | Action::Hold(_) | Action::Unhold(_) | Action::ShareId(..) => {
             codes::network_not_updated(name, error)

@@ -194,6 +194,19 @@ impl Reconciler {
         let endpoints: Vec<_> = controller.endpoints().into_iter().map(with_phase).collect();
         state.memory.observe(&snapshot, now);
         let requested = shared.requested.iter();
+        // Only a container in several networks has a choice.
+        let has_choice = snapshot
+            .containers
+            .iter()
+            .any(|it| it.attachments.len() > 1 && !it.labels.is_empty());
+        let services = has_choice
+            .then(|| shared.definitions.known_services())
+            .into_iter()
+            .flatten();
+        let published = services
+            .filter(|it| it.has_ports())
+            .map(|it| it.key().to_ascii_lowercase())
+            .collect();
         let mut plan = plan(Facts {
             engine,
             snapshot: &snapshot,
@@ -202,6 +215,8 @@ impl Reconciler {
             held: &controller.held(engine),
             attached: &controller.attached(),
             requested: &requested.map(|it| (it.key.to_string(), it.value)).collect(),
+            held_services: &shared.definitions.services_held_by(engine),
+            published: &published,
             memory: &state.memory,
         });
         let ids: BTreeSet<_> = endpoints.into_iter().map(|(it, _)| it.id).collect();
@@ -287,6 +302,10 @@ impl Reconciler {
         }
         if snapshot.swarm.plugin.is_some() {
             engine.change_swarm(&SwarmChange::RemovePlugin).await?;
+        }
+        let definitions = &self.0.definitions;
+        for key in definitions.services_held_by(engine.name()) {
+            definitions.hold_service(engine.name(), &key, false).await?;
         }
         for network in controller.held(engine.name()) {
             controller.unhold(engine.name(), &network).await?;

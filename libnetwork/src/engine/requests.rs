@@ -139,11 +139,14 @@ impl Reconciler {
         request: &NetworkRequest,
         subnets: Subnets,
     ) -> Result<(), RequestError> {
-        let mut state = self.state();
-        let of_engine = state
-            .networks
-            .iter()
-            .filter(|it| it.is_ours || it.is_gateway && !request.settings.internal);
+        let (mut state, known) = (self.state(), self.0.definitions.known_networks());
+        // The copy of a network must exist although a bridge of this host overlaps it.
+        let is_new = !known.iter().any(|it| it.subnets == subnets);
+        let of_engine = state.networks.iter().filter(|it| {
+            it.is_ours
+                || it.is_gateway && !request.settings.internal
+                || is_new && !it.is_global && !it.is_config
+        });
         let of_engine = of_engine.map(|it| (format!("network {}", it.name), &it.settings.subnets));
         let accepted = state.memory.creations.values().filter(|it| it.is_accepted);
         let accepted =
@@ -156,7 +159,6 @@ impl Reconciler {
             }
         }
         // With equal subnets it can be the same network, which two hosts create at the same time.
-        let known = self.0.definitions.known_networks();
         for other in known.iter().filter(|other| other.subnets != subnets) {
             if let Some((subnet, theirs)) = subnets.overlap(other.subnets) {
                 let name = other.name.clone();

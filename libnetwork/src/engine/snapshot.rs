@@ -48,6 +48,8 @@ pub struct Swarm {
     pub is_plugin_silent: bool,
     /// The running nodes that have not reported the plugin, each with its role. Only a manager knows them.
     pub without_plugin: Vec<(String, Role)>,
+    /// Services that have a label for containers themselves, each with that label. Only a manager knows them.
+    pub misplaced_labels: Vec<(String, String)>,
     /// Why the role is unknown.
     pub error: Option<String>,
 }

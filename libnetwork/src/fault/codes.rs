@@ -66,7 +66,7 @@ crate::codes! {
     label_port_taken(service: Text, network: Text, container: Text, port: Text, owner: Text, owner_network: Text)
         in "service" after 1:
         "service {service} of network {network} lacks a port of container {container}: port {port} belongs to service {owner} of network {owner_network}",
-        "correct its label networkdb.publish, or remove the other service";
+        "correct its label networkdb.publish, or remove the other service with its containers, stopped ones included";
     label_ports_differ(service: Word, network: Word, container: Text, ports: Command, others: Text) in "service" after 1:
         "service {service} of network {network} lacks a port of container {container}: its label asks for {ports}, {others}",
         "correct the labels, or run: networkdb service update --network {network} --publish-add {ports} {service}";
@@ -91,6 +91,25 @@ crate::codes! {
     service_without_containers(service: Text, network: Text, ports: Text) in "note":
         "service {service} of network {network} has no running container, so its ports refuse connections: {ports}",
         "start its containers, or remove the service";
+    port_serves_nobody(port: Text, service: Text, network: Text, cause: Text) in "service":
+        "port {port} of service {service} in network {network} serves nobody: {cause}",
+        "repair the container, or correct the target of the port or the check";
+    port_shared(service: Text, port: Text, address: Ip) in "note":
+        "another program of this host has port {port} at {address}, so service {service} does not",
+        "clients have to use another address";
+    port_users_unknown(error: Text) in "service" after 5:
+        "this host cannot keep track of the programs that have published ports: {error}", RETRIED;
+    label_scheduler_differs(container: Text, scheduler: Word, service: Word, network: Word) in "service" after 3:
+        "container {container} asks for the scheduler {scheduler}, and service {service} of network {network} has another one",
+        "correct the labels, or run: networkdb service update --network {network} --scheduler {scheduler} {service}";
+    label_on_network(label: Text, network: Word) in "service" after 1:
+        "label {label} of network {network} has no effect", "move it to the containers; `networkdb network update --label-rm` removes it";
+    label_on_swarm_service(label: Word, service: Word) in "service" after 1:
+        "label {label} of the swarm service {service} has no effect, because its containers do not have it",
+        "use --container-label, or in a stack file `labels` outside of `deploy`";
+    options_on_old_hosts(services: Text, hosts: Text) in "service" after 1:
+        "service {services} needs a newer version on some hosts for its addresses, ranges, scheduler or shared containers: {hosts}",
+        "upgrade networkdb on those hosts";
     ports_not_followed(network: Text, error: Text) in "service" after 1:
         "this host does not follow the published ports of network {network}: {error}", RETRIED;
     ports_on_old_hosts(services: Text, hosts: Text) in "service" after 1:

@@ -2,14 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use overlay_sync::record::PortConfig;
+use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::service::Scheduler;
 use serde::{Deserialize, Serialize};
 
-use super::{Check, excerpt, parse_ports};
+use super::{Check, PortRule, Ports, excerpt, parse_scheduler};
 use crate::definitions::Name;
 
 /// Start of the labels that containers have for us.
 pub const LABEL_PREFIX: &str = "networkdb.";
+
+/// Limit on the services of a container.
+const SERVICES_MAX: usize = 16;
+
+/// Start of the name of a port that stands for a setting. No name in DNS has it.
+const SETTING: char = '=';
 
 /// A container's place in a service.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -30,42 +37,187 @@ pub(crate) struct Labels {
     /// Further names of the service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) aliases: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) port_rules: Vec<PortRule>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) scheduler: Option<Scheduler>,
+    /// The container's other services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) further: Vec<(Name, Labels)>,
 }
 
-/// Reads the labels of a container. Returns its service if it has one, and an error for each label that has no effect.
+impl Member {
+    /// Returns all its services, each with its labels.
+    pub(crate) fn services(&self) -> impl Iterator<Item = (&Name, Option<&Labels>)> {
+        let further = self.labels.iter().flat_map(|it| &it.further);
+        [(&self.service, self.labels.as_ref())]
+            .into_iter()
+            .chain(further.map(|(name, it)| (name, Some(it))))
+    }
+}
+
+impl Labels {
+    pub(crate) fn all_ports(&self) -> Ports {
+        let (plain, rules) = (self.ports.clone(), self.port_rules.clone());
+        Ports { plain, rules }
+    }
+
+    pub(crate) fn set_ports(&mut self, ports: Ports) {
+        (self.ports, self.port_rules) = (ports.plain, ports.rules);
+    }
+
+    /// Returns ports and scheduler for the record of an endpoint. Docker's format has only ports, so the others are the names of
+    /// ports that are not published.
+    pub(crate) fn for_record(&self) -> Vec<PortConfig> {
+        let rules = self.port_rules.iter().map(|it| format!("{SETTING}{it}"));
+        let settings = rules.chain(self.scheduler.map(|it| format!("{SETTING}{}", it.name())));
+        let settings = settings.map(|name| PortConfig {
+            name,
+            protocol: Protocol::Tcp,
+            target_port: 0,
+            published_port: 0,
+        });
+        self.ports.iter().cloned().chain(settings).collect()
+    }
+
+    /// Reverses [`Labels::for_record`].
+    pub(crate) fn of_record(ports: Vec<PortConfig>) -> Self {
+        let mut labels = Self::default();
+        for port in ports {
+            let Some(setting) = port.name.strip_prefix(SETTING) else {
+                labels.ports.push(port);
+                continue;
+            };
+            labels.port_rules.extend(setting.parse().ok());
+            labels.scheduler = Scheduler::from_name(setting).or(labels.scheduler);
+        }
+        labels
+    }
+}
+
+/// Reads the labels of a container. Returns its first service if it has one, and an error for each label that has no effect.
 pub(crate) fn read_labels(all: &BTreeMap<String, String>) -> (Option<(Name, Labels)>, Vec<String>) {
-    let (mut service, mut labels, mut errors) = (None, Labels::default(), Vec::new());
-    let has_service = all.contains_key(&format!("{LABEL_PREFIX}service"));
-    for (key, value) in all {
+    let own = all.iter().filter_map(|(key, value)| {
         // A list of labels in a Compose file leaves quotes in the value.
         let unquoted = |quote| value.trim().strip_prefix(quote)?.strip_suffix(quote);
-        let value = unquoted('"').or(unquoted('\'')).unwrap_or(value);
-        let error = match key.strip_prefix(LABEL_PREFIX) {
-            None => None,
-            Some("service") => Name::try_from(value.trim().to_owned())
-                .map(|name| service = Some(name))
-                .err()
-                .map(|error| format!("{:?}: {error}", excerpt(value))),
-            Some("publish" | "check") if !has_service => {
-                Some(format!("it needs the label {LABEL_PREFIX}service"))
-            }
-            Some("publish") => parse_ports(value)
-                .map(|ports| labels.ports = ports)
-                .err()
-                .map(|error| error.to_string()),
-            Some("check") => value
-                .parse()
-                .map(|check| labels.check = Some(check))
-                .err()
-                .map(|error| error.to_string()),
-            Some(_) => Some(format!(
-                "there are only {LABEL_PREFIX}service, {LABEL_PREFIX}publish and {LABEL_PREFIX}check"
-            )),
+        Some((
+            key.strip_prefix(LABEL_PREFIX)?,
+            unquoted('"').or(unquoted('\'')).unwrap_or(value),
+        ))
+    });
+    let names = own
+        .clone()
+        .find(|(key, _)| *key == "service")
+        .map(|(_, value)| parse_names(value));
+    let valid = names.iter().flatten().flatten();
+    let mut services: Vec<(Name, Labels)> =
+        valid.map(|it| (it.clone(), Labels::default())).collect();
+    let errors = own.filter_map(|(key, value)| {
+        let error = match (key, &names) {
+            ("service", Some(Err(error))) => error.clone(),
+            ("service", _) => return None,
+            _ => read_label((key, value), names.is_some(), &mut services).err()?,
         };
-        errors
-            .extend(error.map(|error| format!("label {:?} has no effect: {error}", excerpt(key))));
+        Some(format!(
+            "label {:?} has no effect: {error}",
+            excerpt(&format!("{LABEL_PREFIX}{key}"))
+        ))
+    });
+    let errors = errors.collect();
+    let mut services = services.into_iter();
+    let first = services.next().map(|(name, labels)| {
+        (
+            name,
+            Labels {
+                further: services.collect(),
+                ..labels
+            },
+        )
+    });
+    (first, errors)
+}
+
+/// Returns true if a label has an effect only on a container.
+#[must_use]
+pub fn is_for_containers(key: &str) -> bool {
+    let setting = key
+        .strip_prefix(LABEL_PREFIX)
+        .and_then(|it| it.split('.').next());
+    matches!(setting, Some("service" | "publish" | "check" | "scheduler"))
+}
+
+/// Parses names with commas between them.
+fn parse_names(text: &str) -> Result<Vec<Name>, String> {
+    let mut names: Vec<Name> = Vec::new();
+    for part in text.split(',').map(str::trim) {
+        let name = Name::try_from(part.to_owned())
+            .map_err(|error| format!("{:?}: {error}", excerpt(part)))?;
+        if !names
+            .iter()
+            .any(|it| it.as_str().eq_ignore_ascii_case(part))
+        {
+            names.push(name);
+        }
+        if names.len() > SERVICES_MAX {
+            return Err(format!("a container has at most {SERVICES_MAX} services"));
+        }
     }
-    (service.map(|name| (name, labels)), errors)
+    Ok(names)
+}
+
+/// Applies a label to the service whose name follows its key. Without a name, ports are those of the first service, and other
+/// settings those of all.
+fn read_label(
+    (key, value): (&str, &str),
+    has_service: bool,
+    services: &mut [(Name, Labels)],
+) -> Result<(), String> {
+    let (setting, name) = key
+        .split_once('.')
+        .map_or((key, None), |(it, name)| (it, Some(name)));
+    let mut new = Labels::default();
+    match setting {
+        "publish" | "check" | "scheduler" if !has_service => {
+            return Err(format!("it needs the label {LABEL_PREFIX}service"));
+        }
+        "publish" => new.set_ports(
+            value
+                .parse()
+                .map_err(|it: super::PortsError| it.to_string())?,
+        ),
+        "check" => {
+            new.check = Some(
+                value
+                    .parse()
+                    .map_err(|it: super::CheckError| it.to_string())?,
+            )
+        }
+        "scheduler" => new.scheduler = Some(parse_scheduler(value)?),
+        _ => {
+            return Err(format!(
+                "there are only {LABEL_PREFIX}service, {LABEL_PREFIX}publish, {LABEL_PREFIX}check and {LABEL_PREFIX}scheduler"
+            ));
+        }
+    }
+    let is_meant = |at: usize, own: &Name| {
+        name.map_or(at == 0 || setting != "publish", |it| {
+            it.eq_ignore_ascii_case(own.as_str())
+        })
+    };
+    if name.is_some() && !services.iter().any(|(own, _)| is_meant(0, own)) {
+        return Err(format!("{LABEL_PREFIX}service does not list that service"));
+    }
+    for (_, (_, labels)) in services
+        .iter_mut()
+        .enumerate()
+        .filter(|(at, it)| is_meant(*at, &it.0))
+    {
+        let (held, added) = (labels.all_ports(), new.all_ports());
+        labels.set_ports(Ports::new(held.iter().chain(added.iter())).map_err(|it| it.to_string())?);
+        labels.check = new.check.clone().or(labels.check.take());
+        labels.scheduler = new.scheduler.or(labels.scheduler);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -78,6 +230,32 @@ mod tests {
             .map(|(key, value)| (key.to_string(), value.to_string()));
         let (member, errors) = read_labels(&labels.collect());
         (member, errors.join("; "))
+    }
+
+    #[test]
+    fn each_service_of_a_list_has_its_own_labels() {
+        let (member, errors) = read(&[
+            ("networkdb.service", "web, API,api"),
+            ("networkdb.publish", "80:80"),
+            ("networkdb.publish.api", "127.0.0.1:81:81"),
+            ("networkdb.scheduler", "SH"),
+            ("networkdb.check.db", "80"),
+        ]);
+        assert!(errors.ends_with("does not list that service"), "{errors}");
+        let (_, web) = member.unwrap();
+        let [(name, api)] = &web.further[..] else {
+            panic!("{web:?}")
+        };
+        let ports = [&web, api].map(|it| it.all_ports().to_string());
+        assert_eq!(
+            (name.as_str(), ports),
+            (
+                "API",
+                ["80:80/tcp", "127.0.0.1:81:81/tcp"].map(String::from)
+            )
+        );
+        assert_eq!(api.scheduler, Some(Scheduler::SourceHash));
+        assert_eq!(Labels::of_record(api.for_record()), *api);
     }
 
     #[test]

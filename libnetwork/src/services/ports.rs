@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use overlay_sync::record::{PortConfig, Protocol};
 
-use super::{ServiceDefinition, excerpt};
-use crate::controller::PortRange;
+use super::{Ports, ServiceDefinition, excerpt};
+use crate::definitions::Name;
 
 /// Limit on the published ports of a service.
-const PORTS_MAX: usize = 256;
+pub(super) const PORTS_MAX: usize = 256;
 
 /// A port of every host.
 pub(crate) type HostPort = (Protocol, u16);
@@ -16,48 +17,31 @@ pub(crate) type HostPort = (Protocol, u16);
 /// Ports cannot be published.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("{0}")]
-pub struct PortsError(String);
+pub struct PortsError(pub(super) String);
 
-/// Parses ports as `docker run -p` or `docker service create -p` takes them. Commas or spaces separate several.
-pub fn parse_ports(text: &str) -> Result<Vec<PortConfig>, PortsError> {
-    let refusal = |reason: &str| PortsError(format!("{:?} {reason}", excerpt(text)));
-    let short = match text.contains('=') {
-        true => shorten(text).map_err(refusal)?,
-        false => text.to_owned(),
-    };
-    let mut ports = Vec::new();
-    for part in short
-        .split([',', ' ', '\t', '\n'])
-        .filter(|it| !it.is_empty())
-    {
-        let range = excerpt(part).parse::<PortRange>();
-        let range = range.map_err(|error| PortsError(error.to_string()))?;
-        if range.leaves_choice() {
-            return Err(refusal("needs one port of the hosts, as in 8080:80"));
-        }
-        for port in range.ports() {
-            if port.host_ip.is_some_and(|ip| !ip.is_unspecified()) {
-                return Err(refusal(
-                    "has an address, but a service takes its ports on all",
-                ));
-            }
-            ports.push(PortConfig {
-                name: String::new(),
-                protocol: port.protocol,
-                target_port: port.port,
-                published_port: port.host_port,
-            });
-        }
-        ports = checked_ports(ports)?;
-    }
-    match ports.is_empty() {
-        true => Err(refusal("has no port; write for example 8080:80")),
-        false => Ok(ports),
+impl PortsError {
+    pub(crate) fn other_version(addresses: IpNet, network: &Name) -> Self {
+        Self(format!(
+            "network {network} has no subnet with the IP version of {addresses}"
+        ))
     }
 }
 
+/// Parses ports as `docker run -p` or `docker service create -p` takes them. Commas or spaces separate several. Refuses those that
+/// need a [`PortRule`](super::PortRule).
+pub fn parse_ports(text: &str) -> Result<Vec<PortConfig>, PortsError> {
+    let ports: Ports = text.parse()?;
+    if ports.iter().any(|it| it.addresses.is_some()) {
+        return Err(PortsError(format!(
+            "{:?} has an address, which only a port rule can have",
+            excerpt(text)
+        )));
+    }
+    checked_ports(ports.iter().map(|it| it.config).collect())
+}
+
 /// Converts `published=8080,target=80,protocol=udp` to `8080:80/udp`.
-fn shorten(text: &str) -> Result<String, &'static str> {
+pub(super) fn shorten(text: &str) -> Result<String, &'static str> {
     let (mut published, mut target, mut protocol) = ("", "", "tcp");
     for field in text.split(',') {
         match field.trim().split_once('=') {
@@ -113,13 +97,13 @@ pub(crate) fn host_port_text((protocol, port): HostPort) -> String {
 pub(crate) fn port_owners<'a>(
     services: impl IntoIterator<Item = &'a ServiceDefinition>,
 ) -> BTreeMap<HostPort, &'a ServiceDefinition> {
-    let services = services.into_iter().filter(|it| !it.ports.is_empty());
+    let services = services.into_iter().filter(|it| it.has_ports());
     let mut services: Vec<_> = services.collect();
     services.sort_by_cached_key(|it| (it.options().is_from_labels, it.key()));
     let mut owners = BTreeMap::new();
     for service in services {
-        for port in service.published() {
-            owners.entry(host_port(port)).or_insert(service);
+        for port in service.host_ports() {
+            owners.entry(port).or_insert(service);
         }
     }
     owners

@@ -5,12 +5,16 @@ use std::collections::BTreeMap;
 use overlay_sync::record::PortConfig;
 use serde_json::Value;
 
-use super::{ServiceDefinition, host_port, host_port_text};
+use super::{PortRule, ServiceDefinition, host_port, host_port_text};
 use crate::changes::Mergeable;
 use crate::definitions::Name;
 
 fn port_setting(port: &PortConfig) -> String {
     format!("port {}", host_port_text(host_port(port)))
+}
+
+fn rule_setting(rule: &PortRule) -> String {
+    format!("port {}", rule.host_ports())
 }
 
 fn alias_setting(alias: &Name) -> String {
@@ -28,11 +32,18 @@ impl Mergeable for ServiceDefinition {
             let targets = all.entry(port_setting(port)).or_insert("target".to_owned());
             targets.push_str(format!(" {} {}", port.target_port, port.name).trim_end());
         }
+        let options = self.options();
+        for rule in &options.port_rules {
+            all.entry(rule_setting(rule))
+                .or_insert("rule".to_owned())
+                .push_str(&format!(" {rule}"));
+        }
         all.extend(
-            self.options()
-                .check
-                .map(|it| ("check".to_owned(), it.to_string())),
+            options
+                .scheduler
+                .map(|it| ("scheduler".to_owned(), it.name().to_owned())),
         );
+        all.extend(options.check.map(|it| ("check".to_owned(), it.to_string())));
         all.extend(self.vip.map(|it| ("VIP".to_owned(), it.to_string())));
         all.extend(
             self.vip
@@ -42,13 +53,22 @@ impl Mergeable for ServiceDefinition {
     }
 
     fn copy_setting(&mut self, name: &str, from: &Self) {
-        self.ports.retain(|it| port_setting(it) != name);
-        self.ports.extend(
-            from.ports
-                .iter()
-                .filter(|it| port_setting(it) == name)
-                .cloned(),
+        let (mut ports, theirs) = (self.all_ports(), from.all_ports());
+        ports.plain.retain(|it| port_setting(it) != name);
+        ports.plain.extend(
+            theirs
+                .plain
+                .into_iter()
+                .filter(|it| port_setting(it) == name),
         );
+        ports.rules.retain(|it| rule_setting(it) != name);
+        ports.rules.extend(
+            theirs
+                .rules
+                .into_iter()
+                .filter(|it| rule_setting(it) == name),
+        );
+        *self = self.clone().with_ports(ports);
         self.aliases.retain(|it| alias_setting(it) != name);
         self.aliases.extend(
             from.aliases
@@ -57,7 +77,7 @@ impl Mergeable for ServiceDefinition {
                 .cloned(),
         );
         match name {
-            "check" => {
+            "check" | "scheduler" => {
                 self.unknown.remove(name);
                 self.unknown.extend(
                     from.unknown

@@ -35,6 +35,7 @@ pub(crate) struct Known<'a> {
     pub(super) endpoints: BTreeMap<u32, bool>,
     pub(super) others: BTreeMap<u32, BTreeSet<NodeId>>,
     pub(super) vips: BTreeMap<u32, String>,
+    pub(in crate::cluster) freed: Vec<(u32, String)>,
     pub(super) history: History,
 }
 
@@ -73,7 +74,11 @@ impl<'a> Known<'a> {
         let defined = defined.filter(|defined| defined.subnets == place.subnets);
         let mut vips = served_vips(db, place);
         vips.extend(defined_vips(db.store(), place.network, place.subnets));
+        let freed = crate::cluster::vips::freed(db, place.network).into_iter();
         Self {
+            freed: freed
+                .filter_map(|(vip, name)| Some((place.subnets.offset_of(vip)?, name)))
+                .collect(),
             now: db.unix_time(),
             me,
             layout: defined.map_or_else(|| Layout::plain(place.subnets), |it| Layout::of(&it)),
@@ -103,6 +108,7 @@ impl<'a> Known<'a> {
             pool: self.pool(),
             layout: &self.layout,
             vips: &self.vips,
+            freed: &self.freed,
             history: &self.history,
         }
     }

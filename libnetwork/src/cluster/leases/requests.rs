@@ -16,7 +16,7 @@ use super::known::{Known, held_by_down_hosts, leases_in, reach};
 use super::{Host, Place, end_leases_of, hosts};
 use crate::addresses::Block;
 use crate::allocation::{Allocation, Reach};
-use crate::cluster::life;
+use crate::cluster::{life, vips};
 use crate::hosts::{Capability, UpgradeNeeded};
 use crate::leases::{Lease, check_grant};
 use crate::pool::{FixedAddress, FixedAddressError, Grant};
@@ -134,7 +134,14 @@ impl Host {
             if self.next_own(place, endpoint).is_some() || self.request_block(place).await? {
                 continue;
             }
-            let offset = self.request_single(place).await?.offsets().start;
+            let offset = match self.request_single(place).await {
+                Err(AssignError::Exhausted | AssignError::Held { .. })
+                    if vips::forget_oldest(&self.db, place.network).await? =>
+                {
+                    continue;
+                }
+                single => single?.offsets().start,
+            };
             let disk = &self.disk;
             if disk.set_endpoint(place.network, offset, endpoint).await? {
                 return Ok(offset);

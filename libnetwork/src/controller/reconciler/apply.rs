@@ -1,5 +1,6 @@
 //! Performs the steps of a plan, and describes those that fail.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use networkdb::internal::tasks::named;
@@ -9,7 +10,9 @@ use tracing::info;
 
 use super::plan::{Action, Prepared};
 use crate::cluster::{self, Definitions, NewService, VipRequest};
-use crate::controller::services::{Backend, HOLDER, Step, network_name};
+use crate::controller::services::{
+    Backend, HOLDER, Step, Verdict, network_name, observe_unattended,
+};
 use crate::controller::{AttachError, Controller, GATEWAY, Host, Identity, Stored};
 use crate::fault::{Fault, Subject, codes};
 use crate::hosts::{Capability, Hosts};
@@ -54,6 +57,10 @@ impl Controller {
                 };
                 self.identify(&id, identity).await?;
             }
+            Action::SetTrouble(id, trouble) => {
+                definitions()?.set_trouble(&id, trouble.as_ref()).await?
+            }
+            Action::Observe => host.observe(&definitions()?).await,
             Action::Change(key, step, service) => {
                 let _lock = shared.service_lock.lock().await;
                 change_service(&definitions()?, &key, step, service).await?;
@@ -63,8 +70,9 @@ impl Controller {
             Action::FindOldHosts => {
                 let hosts = definitions()?.hosts().await?;
                 let up: Hosts = hosts.iter().filter(|it| it.is_up).cloned().collect();
-                let old = up.require(Capability::Services).err();
-                shared.memory.lock().old_hosts = Some((shared.now(), old.map(|it| it.host_list())));
+                let old = [Capability::Services, Capability::ServiceOptions]
+                    .map(|it| Some(up.require(it).err()?.host_list()));
+                shared.memory.lock().old_hosts = Some((shared.now(), old));
             }
             Action::Report(..) => {}
         }
@@ -73,9 +81,29 @@ impl Controller {
 }
 
 impl Host {
+    /// Finds the troubles of the containers whose agents do not answer.
+    async fn observe(&self, definitions: &Definitions) {
+        let (shared, mut found) = (&self.reconciler, Vec::new());
+        let Some((known, _)) = shared.services.lock().clone() else {
+            return;
+        };
+        let networks: BTreeSet<&NetworkId> = known.by_key.values().map(|it| &it.network).collect();
+        for network in networks.into_iter().filter(|it| self.db.is_attached(it)) {
+            // Without a driver there is no balancer either.
+            if let Ok(driver) = self.driver_of(network).await {
+                found.extend(observe_unattended((definitions, &known), (&*driver, network)).await);
+            }
+        }
+        definitions
+            .observed
+            .send_if_modified(|held| std::mem::replace(held, found.clone()) != found);
+        shared.memory.lock().observed = Some(shared.now());
+    }
+
     /// Sets the routes of a backend, and starts its check unless that runs.
     async fn prepare(self: &Arc<Self>, backend: Backend) -> Result<(), AttachError> {
         let (shared, id) = (&self.reconciler, backend.id.clone());
+        let driver = self.driver_of(&backend.network).await?;
         let inside = backend.prepare(&*self.namespaces).await?;
         let (mut memory, routed) = (shared.memory.lock(), Some(shared.now()));
         if let Some(known) = memory
@@ -95,18 +123,21 @@ impl Host {
         let is_serving = self.endpoints.any(|it| it.id == id && it.is_serving);
         let (host, own, mut task) = (Arc::downgrade(self), backend.clone(), JoinSet::new());
         task.spawn(named("backend-check", async move {
-            let report = |verdict| {
+            let report = |verdict: Verdict| {
                 let Some(host) = host.upgrade() else {
                     return;
                 };
-                host.reconciler.report(|memory| {
-                    let known = memory.backends.get_mut(&own.id);
-                    if let Some(known) = known.filter(|it| it.backend == own) {
-                        known.verdict = Some(verdict);
-                    }
-                });
+                let mut memory = host.reconciler.memory.lock();
+                let known = memory
+                    .backends
+                    .get_mut(&own.id)
+                    .filter(|it| it.backend == own);
+                if let Some(known) = known.filter(|it| it.verdict.as_ref() != Some(&verdict)) {
+                    known.verdict = Some(verdict);
+                    host.reconciler.wake.notify_one();
+                }
             };
-            own.watch(&*inside, is_serving, report).await;
+            own.watch((&*inside, &*driver), is_serving, report).await;
         }));
         shared.checks.lock().insert(id, (backend, task));
         Ok(())
@@ -147,14 +178,18 @@ impl Host {
                 let name = name_of(id)?;
                 codes::backend_not_prepared(&name, error).of(container(&name))
             }
+            Action::SetTrouble(id, _) => {
+                codes::backend_not_announced(name_of(&Key::new(id).ok()?)?, error)
+                    .of(Subject::Service(id.clone()))
+            }
             Action::Change(key, ..) => codes::labels_not_applied(key.rsplit('/').next()?, error)
                 .of(Subject::Service(key.clone())),
             Action::Hold(id) | Action::Unhold(id) => {
                 codes::ports_not_followed(self.network_name(id), error)
                     .of(Subject::Service(id.to_string()))
             }
-            // It fails only when the node has stopped.
-            Action::FindOldHosts => return None,
+            // These fail only when the node has stopped.
+            Action::FindOldHosts | Action::Observe => return None,
             Action::Report(fault, _) => fault.clone(),
         })
     }
@@ -198,10 +233,18 @@ async fn change_service(
             }
         }
         (Step::SetPorts(ports), Some(service)) => {
-            let changed = ServiceDefinition {
-                ports,
-                ..service.clone()
-            };
+            let changed = service.clone().with_ports(ports);
+            definitions.check_ports(&changed, &service.all_ports())?;
+            definitions.require_rules(&service, &changed).await?;
+            definitions
+                .replace_service(&service, Some(&changed))
+                .await?;
+        }
+        (Step::SetScheduler(scheduler), Some(service)) => {
+            let changed = service.clone().with_options(&ServiceOptions {
+                scheduler,
+                ..service.options()
+            });
             definitions
                 .replace_service(&service, Some(&changed))
                 .await?;
@@ -210,7 +253,7 @@ async fn change_service(
             definitions.replace_service(&service, None).await?;
             info!(service = key, "service has ended with its last container");
         }
-        (Step::SetPorts(_) | Step::End, None) => {}
+        (Step::SetPorts(_) | Step::SetScheduler(_) | Step::End, None) => {}
     }
     Ok(())
 }

@@ -106,6 +106,19 @@ impl Shared {
         self.wake.notify_one();
     }
 
+    /// Returns true if services exist while the agent of a host does not answer, or if troubles remain from then.
+    fn has_absent_hosts(&self) -> bool {
+        let has_services = self
+            .services
+            .lock()
+            .as_ref()
+            .is_some_and(|(it, _)| !it.by_key.is_empty());
+        let definitions = self.definitions.lock();
+        definitions.as_ref().is_some_and(|it| {
+            has_services && it.has_absent_hosts() || !it.observed.borrow().is_empty()
+        })
+    }
+
     fn now(&self) -> Duration {
         now() - self.start
     }
@@ -194,6 +207,8 @@ impl Reconciler {
                 census: self.counter.count((&host.db, definitions), known).await?,
                 held: controller.held(HOLDER),
                 attached: controller.attached(),
+                reported: definitions.own_troubles(),
+                has_absent_hosts: shared.has_absent_hosts(),
                 balances: *balances,
                 known,
             });
@@ -286,7 +301,8 @@ impl Reconciler {
             .collect();
         let services = host.reconciler.services.lock().clone();
         let has_services = services
-            .is_some_and(|(it, _)| !it.of_labels.is_empty() || is_slow && !it.published.is_empty());
+            .is_some_and(|(it, _)| !it.of_labels.is_empty() || is_slow && !it.published.is_empty())
+            || host.reconciler.has_absent_hosts();
         let mut memory = host.reconciler.memory.lock();
         memory
             .suspects
@@ -351,6 +367,14 @@ impl Controller {
 }
 
 impl Host {
+    /// Sets the routes of an endpoint's replies again, because its container may have joined another network.
+    pub(super) fn reroute(&self, id: &Key) {
+        if let Some(prepared) = self.reconciler.memory.lock().backends.get_mut(id) {
+            prepared.routed = None;
+            self.reconciler.wake.notify_one();
+        }
+    }
+
     fn has_left(&self) -> bool {
         !self.db.is_attached(&disk::network_of(self.db.id()))
     }

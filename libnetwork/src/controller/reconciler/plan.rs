@@ -7,7 +7,8 @@ use std::time::Duration;
 use networkdb::{Key, NetworkId};
 
 use super::mtu::{Fitted, Interface, Wanted};
-use crate::controller::services::{self, Backend, Census, Known};
+use crate::cluster::Trouble;
+use crate::controller::services::{self, Backend, Census, Known, Verdict};
 use crate::definitions::Networks;
 use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Subject, codes};
@@ -22,6 +23,9 @@ const ROUTES_PERIOD: Duration = Duration::from_secs(60);
 
 /// Shortest interval between two looks at the versions of the hosts. One that restarts looks like an old one for a moment.
 const HOSTS_PERIOD: Duration = Duration::from_secs(4);
+
+/// Interval between two looks at the containers of hosts whose agents do not answer.
+const OBSERVE_PERIOD: Duration = Duration::from_millis(1_500);
 
 /// All that a plan depends on, except the memory.
 #[derive(Debug)]
@@ -46,6 +50,10 @@ pub(super) struct Services<'a> {
     /// Networks that this host stays in for their published ports.
     pub(super) held: BTreeSet<NetworkId>,
     pub(super) attached: BTreeSet<NetworkId>,
+    /// The troubles that this host has reported, by endpoint.
+    pub(super) reported: BTreeMap<String, Option<Trouble>>,
+    /// The agent of a host does not answer, or did not at the last look.
+    pub(super) has_absent_hosts: bool,
 }
 
 /// Reports, and the results of steps. After a restart, all steps are repeated.
@@ -55,22 +63,24 @@ pub(super) struct Memory {
     pub(super) uninspected: BTreeSet<NetworkId>,
     /// Keys of the endpoints whose container has ended, or whose repair has failed.
     pub(super) suspects: BTreeSet<String>,
-    /// The service in the records of each member.
-    pub(super) announced: BTreeMap<Key, Option<ServiceDefinition>>,
+    /// The services in the records of each member.
+    pub(super) announced: BTreeMap<Key, Vec<Option<ServiceDefinition>>>,
     pub(super) backends: BTreeMap<Key, Prepared>,
     pub(super) mtus: BTreeMap<Interface, Fitted>,
-    /// The time of the last look at the hosts, and those whose version opens no ports.
-    pub(super) old_hosts: Option<(Duration, Option<String>)>,
+    /// The time of the last look at the hosts, those whose version opens no ports, and those that ignore options.
+    pub(super) old_hosts: Option<(Duration, [Option<String>; 2])>,
+    /// The time of the last look at the containers of hosts whose agents do not answer.
+    pub(super) observed: Option<Duration>,
 }
 
 /// A container that was prepared for the requests of its service.
 #[derive(Debug)]
 pub(super) struct Prepared {
     pub(super) backend: Backend,
-    /// The time at which the routes of its replies were set, `None` if its interface is newer.
+    /// The time at which the routes of its replies were set, `None` if an interface is newer.
     pub(super) routed: Option<Duration>,
-    /// True if it serves requests, `None` until its check has found out.
-    pub(super) verdict: Option<bool>,
+    /// `None` until its check has found out.
+    pub(super) verdict: Option<Verdict>,
 }
 
 /// A step.
@@ -82,12 +92,16 @@ pub(super) enum Action {
     Repair(String),
     /// Give an interface its MTU.
     Fit(Box<Wanted>),
-    /// Write the records of a member with its service.
-    Announce(Key, Option<ServiceDefinition>),
+    /// Write the records of a member with its services.
+    Announce(Key, Vec<Option<ServiceDefinition>>),
     /// Let a backend reply to clients, and check it from now on.
     Prepare(Backend),
     /// Store and announce the verdict of a check.
     SetServing(Key, bool),
+    /// Tell the other hosts that the endpoint with an id does not answer, or that it does again.
+    SetTrouble(String, Option<Trouble>),
+    /// Look at the containers of hosts whose agents do not answer.
+    Observe,
     /// Change the service with a key, which has this definition now.
     Change(String, services::Step, Option<ServiceDefinition>),
     /// Keep this host in a network with published ports.
@@ -107,7 +121,7 @@ impl Action {
     pub(super) fn is_periodic(&self) -> bool {
         matches!(
             self,
-            Self::Inspect(_) | Self::Repair(_) | Self::FindOldHosts
+            Self::Inspect(_) | Self::Repair(_) | Self::FindOldHosts | Self::Observe
         )
     }
 }
@@ -163,13 +177,12 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
             let service = services.known.by_key.get(&key).cloned();
             steps.insert(format!("service/{key}"), Action::Change(key, step, service));
         }
-        for (number, fault) in plan.faults.into_iter().enumerate() {
-            steps.insert(
-                format!("labels/{number}"),
-                Action::Report(fault, Duration::ZERO),
-            );
+        for (key, (fault, after)) in plan.faults {
+            steps.insert(format!("labels/{key}"), Action::Report(fault, after));
         }
-        plan_ports(facts, services, memory, &mut steps);
+        plan_troubles(facts, services, &members, memory, &mut steps);
+        plan_ports(facts, services, &mut steps);
+        plan_old_hosts(facts, services.known, &members, memory, &mut steps);
     }
     steps
 }
@@ -186,23 +199,26 @@ fn plan_members(
     for endpoint in members {
         let id = &endpoint.id;
         ids.insert(id);
-        let service = known
-            .key_of(endpoint)
-            .and_then(|key| known.by_key.get(&key));
-        if memory.announced.get(id).map(Option::as_ref) != Some(service) {
+        let services = known.of(endpoint);
+        if memory
+            .announced
+            .get(id)
+            .is_none_or(|it| !it.iter().map(Option::as_ref).eq(services.iter().copied()))
+        {
+            let services = services.iter().map(|it| it.cloned()).collect();
             steps.insert(
                 format!("records/{id}"),
-                Action::Announce(id.clone(), service.cloned()),
+                Action::Announce(id.clone(), services),
             );
         }
-        let defined = service.zip(facts.networks.find(endpoint.network.as_str()));
-        let Some(backend) = defined.and_then(|(it, of)| Backend::new(endpoint, it, of)) else {
+        let network = facts.networks.find(endpoint.network.as_str());
+        let Some(backend) = network.and_then(|it| Backend::new(endpoint, &services, it)) else {
             continue;
         };
         let prepared = memory.backends.get(id).filter(|it| it.backend == backend);
         backends.extend(prepared.map(|_| id));
         if let Some(verdict) = prepared
-            .and_then(|it| it.verdict)
+            .and_then(|it| Some(it.verdict.as_ref()?.is_serving))
             .filter(|it| *it != endpoint.is_serving)
         {
             steps.insert(
@@ -219,11 +235,46 @@ fn plan_members(
     memory.backends.retain(|id, _| backends.contains(id));
 }
 
-/// Keeps this host in exactly the networks with published ports, and reports the hosts whose version opens none.
-fn plan_ports(facts: &Facts<'_>, services: &Services<'_>, memory: &Memory, steps: &mut Steps) {
+/// Keeps the reported troubles in line with the verdicts, and looks after the containers that no agent watches.
+fn plan_troubles(
+    facts: &Facts<'_>,
+    services: &Services<'_>,
+    members: &[Endpoint],
+    memory: &Memory,
+    steps: &mut Steps,
+) {
+    let mut ended: BTreeSet<&str> = services.reported.keys().map(String::as_str).collect();
+    for id in members.iter().map(|it| &it.id) {
+        ended.remove(id.as_str());
+        let verdict = memory.backends.get(id).and_then(|it| it.verdict.as_ref());
+        let reported = services.reported.get(id.as_str()).and_then(Option::as_ref);
+        if let Some(verdict) = verdict.filter(|it| it.trouble.as_ref() != reported) {
+            steps.insert(
+                format!("trouble/{id}"),
+                Action::SetTrouble(id.to_string(), verdict.trouble.clone()),
+            );
+        }
+    }
+    steps.extend(ended.into_iter().map(|id| {
+        (
+            format!("trouble/{id}"),
+            Action::SetTrouble(id.to_owned(), None),
+        )
+    }));
+    if services.has_absent_hosts
+        && memory
+            .observed
+            .is_none_or(|time| facts.now >= time + OBSERVE_PERIOD)
+    {
+        steps.insert("observe".to_owned(), Action::Observe);
+    }
+}
+
+/// Keeps this host in exactly the networks with published ports.
+fn plan_ports(facts: &Facts<'_>, services: &Services<'_>, steps: &mut Steps) {
     let Services { known, held, .. } = services;
     let published = known.published.iter().map(|key| &known.by_key[key]);
-    let wanted = published.clone().map(|it| it.network.clone());
+    let wanted = published.map(|it| it.network.clone());
     let wanted =
         wanted.filter(|id| services.balances && facts.networks.find(id.as_str()).is_some());
     let wanted: BTreeSet<NetworkId> = wanted.collect();
@@ -235,22 +286,46 @@ fn plan_ports(facts: &Facts<'_>, services: &Services<'_>, memory: &Memory, steps
         };
         steps.insert(format!("hold/{id}"), action);
     }
-    let Some(first) = published.clone().next() else {
-        return;
-    };
+}
+
+/// Reports the hosts whose version opens no ports, or ignores an option of a service.
+fn plan_old_hosts(
+    facts: &Facts<'_>,
+    known: &Known,
+    members: &[Endpoint],
+    memory: &Memory,
+    steps: &mut Steps,
+) {
+    let name = |key: &String| &known.by_key[key].name;
+    let further = members
+        .iter()
+        .flat_map(|it| it.services().skip(1).map(|(name, _)| name));
+    let concerned: [Vec<_>; 2] = [
+        known.published.iter().map(name).collect(),
+        known.with_options.iter().map(name).chain(further).collect(),
+    ];
     let looked = memory.old_hosts.as_ref();
-    if looked.is_none_or(|(time, _)| facts.now >= *time + HOSTS_PERIOD) {
+    if concerned.iter().any(|it| !it.is_empty())
+        && looked.is_none_or(|(time, _)| facts.now >= *time + HOSTS_PERIOD)
+    {
         steps.insert("hosts".to_owned(), Action::FindOldHosts);
     }
-    if let Some((_, Some(hosts))) = looked {
-        let names = match published.len() - 1 {
-            0 => first.name.to_string(),
-            more => format!("{} and {more} more", first.name),
-        };
-        let fault = codes::ports_on_old_hosts(names, hosts).of(Subject::Service(String::new()));
-        steps.insert(
-            "old-hosts".to_owned(),
-            Action::Report(fault, HOSTS_PERIOD + super::TICK * 2),
-        );
+    let causes = [codes::ports_on_old_hosts, codes::options_on_old_hosts];
+    for ((services, cause), hosts) in concerned
+        .iter()
+        .zip(causes)
+        .zip(looked.iter().flat_map(|(_, it)| it))
+    {
+        if let Some((first, hosts)) = services.first().zip(hosts.as_ref()) {
+            let names = match services.len() - 1 {
+                0 => first.to_string(),
+                more => format!("{first} and {more} more"),
+            };
+            let fault = cause(names, hosts).of(Subject::Service(String::new()));
+            steps.insert(
+                fault.code(),
+                Action::Report(fault, HOSTS_PERIOD + super::TICK * 2),
+            );
+        }
     }
 }

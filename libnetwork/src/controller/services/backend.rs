@@ -5,14 +5,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures_util::future::{join, join_all};
 use ipnet::IpNet;
-use networkdb::{BoxError, Key};
+use networkdb::{BoxError, Key, NetworkId};
 use overlay_sync::record::Protocol;
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
+use super::health::{Failure, Seen, targets};
+use crate::cluster::Trouble;
 use crate::controller::{AttachError, Endpoint, Inside, Namespaces};
 use crate::definitions::{Name, NetworkDefinition};
+use crate::drivers::Driver;
 use crate::services::{Check, ServiceDefinition};
 
 /// Interval between two checks, and the time that one may take.
@@ -21,6 +26,12 @@ const CHECK_MAX: Duration = Duration::from_secs(2);
 
 /// Failed checks in a row after which a container gets no new connections.
 const FAILURES_MAX: u32 = 2;
+
+/// Failed checks in a row after which the other hosts learn the cause.
+const FAILURES_REPORTED: u32 = 10;
+
+/// Interval between two observations of a container that serves.
+const OBSERVE_PERIOD: Duration = Duration::from_secs(2);
 
 /// First and longest interval between two looks at a container that starts.
 const START_PERIODS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(250)];
@@ -38,42 +49,66 @@ pub(in crate::controller) struct Backend {
     interface: String,
     /// Its addresses, each with its gateway.
     addresses: Vec<(IpNet, IpAddr)>,
+    pub(in crate::controller) network: NetworkId,
+    /// Keys of its services.
+    services: Vec<String>,
+    /// The protocols of their published ports.
+    protocols: BTreeSet<Protocol>,
+    /// The ports on which it should listen.
     targets: BTreeSet<(Protocol, u16)>,
-    check: Option<Check>,
+    checks: Vec<Check>,
+}
+
+/// What the host knows about a container.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(in crate::controller) struct Verdict {
+    /// It gets requests.
+    pub(in crate::controller) is_serving: bool,
+    pub(in crate::controller) trouble: Option<Trouble>,
 }
 
 impl Backend {
-    /// Describes a member of a service. Returns `None` until its container has the interface.
+    /// Describes a member of some `services`. Returns `None` until its container has the interface, and one of those is defined.
     pub(in crate::controller) fn new(
         endpoint: &Endpoint,
-        service: &ServiceDefinition,
+        services: &[Option<&ServiceDefinition>],
         network: &NetworkDefinition,
     ) -> Option<Self> {
-        let labels = endpoint.member.as_ref()?.labels.as_ref();
         let gateways: Vec<IpNet> = network.options().gateways_of(network.subnets).collect();
         let addresses = endpoint.addresses.iter().filter_map(|net| {
             let gateway = gateways.iter().find(|it| it.contains(&net.addr()))?;
             Some((*net, gateway.addr()))
         });
-        let targets = service.published().map(|port| match port.target_port {
-            0 => (port.protocol, port.published_port),
-            target => (port.protocol, target),
-        });
-        let check = labels.and_then(|labels| labels.check.clone());
-        (!endpoint.is_starting && !endpoint.interface.is_empty()).then(|| Self {
+        let mut checks = Vec::new();
+        for ((_, labels), service) in endpoint.services().zip(services) {
+            let check = labels
+                .and_then(|it| it.check.clone())
+                .or_else(|| service.and_then(|it| it.options().check));
+            checks.extend(check.filter(|it| !checks.contains(it)));
+        }
+        let services = services.iter().flatten().copied();
+        let is_there = !endpoint.is_starting && !endpoint.interface.is_empty();
+        (is_there && services.clone().next().is_some()).then(|| Self {
             id: endpoint.id.clone(),
             name: endpoint.name.clone(),
             namespace: endpoint.namespace.clone(),
             interface: endpoint.interface.clone(),
             addresses: addresses.collect(),
-            targets: targets.collect(),
-            check: check.or(service.options().check),
+            network: endpoint.network.clone(),
+            services: services.clone().map(ServiceDefinition::key).collect(),
+            protocols: services
+                .clone()
+                .flat_map(ServiceDefinition::host_ports)
+                .map(|it| it.0)
+                .collect(),
+            targets: services.flat_map(targets).collect(),
+            checks,
         })
     }
 
     /// Returns true if its service has published ports.
     pub(in crate::controller) fn has_ports(&self) -> bool {
-        !self.targets.is_empty()
+        !self.protocols.is_empty()
     }
 
     /// Enters the container, and lets it reply to the clients of published ports.
@@ -83,7 +118,7 @@ impl Backend {
     ) -> Result<Box<dyn Inside>, AttachError> {
         let inside = namespaces.enter(&self.namespace).await?;
         if self.has_ports() {
-            let has_udp = self.targets.iter().any(|it| it.0 == Protocol::Udp);
+            let has_udp = self.protocols.contains(&Protocol::Udp);
             inside
                 .reply_through(self.interface.clone(), self.addresses.clone(), has_udp)
                 .await?;
@@ -91,33 +126,116 @@ impl Backend {
         Ok(inside)
     }
 
-    /// Calls `report` each time that the container begins or ceases to serve. `is_serving` is the last verdict.
+    /// Calls `report` with each new verdict. `is_serving` is the last one.
     pub(in crate::controller) async fn watch(
+        &self,
+        (inside, driver): (&dyn Inside, &dyn Driver),
+        is_serving: bool,
+        report: impl Fn(Verdict),
+    ) {
+        // Whether it passes its checks, why it has long failed one, and where it does not answer.
+        let state = Mutex::new((is_serving, None, None));
+        let publish = |change: &dyn Fn(&mut (bool, Option<String>, Option<Failure>))| {
+            let mut state = state.lock();
+            change(&mut state);
+            let (is_serving, unhealthy, failure) = state.clone();
+            let trouble = unhealthy
+                .map(|it| (None, it))
+                .or(failure.filter(|_| is_serving))
+                .map(|(ports, cause)| Trouble {
+                    services: self.services.clone(),
+                    addresses: self.addresses.iter().map(|(net, _)| net.addr()).collect(),
+                    ports,
+                    cause,
+                });
+            report(Verdict {
+                is_serving,
+                trouble,
+            });
+        };
+        let observing = async {
+            if self.checks.is_empty() && !is_serving {
+                self.await_port(inside).await;
+            }
+            let report = |failure: Option<Failure>| {
+                publish(&|it| (it.0, it.2) = (it.0 || self.checks.is_empty(), failure.clone()))
+            };
+            self.observe((inside, driver), !is_serving, report).await;
+        };
+        let report = |is_serving, cause: Option<String>| {
+            publish(&|it| (it.0, it.1) = (is_serving, cause.clone()))
+        };
+        join(observing, self.run_checks(inside, is_serving, report)).await;
+    }
+
+    /// Calls `report` after each observation. A failure counts the second time, unless the container `is_new`.
+    async fn observe(
+        &self,
+        (inside, driver): (&dyn Inside, &dyn Driver),
+        is_new: bool,
+        report: impl Fn(Option<Failure>),
+    ) {
+        let (mut seen, mut has_failed) = (Seen::default(), is_new);
+        seen.targets.clone_from(&self.targets);
+        let Some((net, _)) = self.addresses.first() else {
+            return report(None);
+        };
+        let mut pause = START_PERIODS[1];
+        loop {
+            seen.knock((driver, &self.network), net.addr()).await;
+            if !seen.is_conclusive() {
+                seen.open = inside.open_ports().await.ok().map(BTreeSet::from_iter);
+            }
+            let failure = seen.failure();
+            let is_certain = failure.is_none() || has_failed;
+            has_failed = failure.is_some();
+            if is_certain {
+                report(failure);
+            }
+            // A container that has begun to fail may only be starting.
+            pause = match (has_failed, is_certain) {
+                (true, false) => START_PERIODS[1],
+                (true, true) => (pause + pause / 4).min(OBSERVE_PERIOD),
+                (false, _) => OBSERVE_PERIOD,
+            };
+            sleep(pause).await;
+        }
+    }
+
+    /// Calls `report` after each round of checks: with true if the container serves, and with the cause of a lasting failure.
+    async fn run_checks(
         &self,
         inside: &dyn Inside,
         mut is_serving: bool,
-        report: impl Fn(bool),
+        report: impl Fn(bool, Option<String>),
     ) {
-        let Some(check) = &self.check else {
-            if !is_serving {
-                self.await_port(inside).await;
-            }
-            return report(true);
-        };
+        if self.checks.is_empty() {
+            return;
+        }
         // A step for an earlier verdict may still run.
-        report(is_serving);
-        let (mut failures, mut pause) = (0_u32, START_PERIODS[1]);
+        report(is_serving, None);
+        let (mut failures, mut pause, mut cause) = (0_u32, START_PERIODS[1], None);
         loop {
-            let checked = timeout(CHECK_MAX, self.check(check, inside)).await;
-            let checked = checked.unwrap_or_else(|_| Err("no answer in time".into()));
-            failures = checked.as_ref().map_or(failures.saturating_add(1), |()| 0);
+            let each = self.checks.iter().map(async |check| {
+                let checked = timeout(CHECK_MAX, self.check(check, inside)).await;
+                let error = checked
+                    .unwrap_or_else(|_| Err("no answer in time".into()))
+                    .err()?;
+                Some(format!("fails its check {check}: {error}"))
+            });
+            let failed = join_all(each).await.into_iter().flatten().next();
+            failures = failed.as_ref().map_or(0, |_| failures.saturating_add(1));
             if is_serving != (failures == 0 || is_serving && failures < FAILURES_MAX) {
-                if let Err(error) = checked {
-                    info!(container = %self.name, %check, %error, "container fails its check");
+                if let Some(cause) = &failed {
+                    info!(container = %self.name, "container {cause}");
                 }
                 is_serving = !is_serving;
-                report(is_serving);
             }
+            // Errors that alternate must not cause a write each second.
+            if failures.is_multiple_of(FAILURES_REPORTED) {
+                cause = failed;
+            }
+            report(is_serving, cause.clone());
             sleep(pause).await;
             pause = (pause + pause / 4).min(CHECK_PERIOD);
         }

@@ -1,8 +1,10 @@
 //! The services of this host's containers, for the reconciler.
 //!
-//! `plan` decides about the services that labels define. A `backend` is a container in a service.
+//! `plan` decides about the services that labels define. A `backend` is a container in a service, and `health` finds
+//! out whether one answers.
 
 mod backend;
+mod health;
 mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +15,11 @@ use networkdb::internal::engine::Digest;
 use networkdb::{Closed, NetworkId};
 use tokio::time::Instant;
 
-pub(super) use self::backend::Backend;
+pub(super) use self::backend::{Backend, Verdict};
+pub(super) use self::health::observe_unattended;
 pub(super) use self::plan::{Census, Known, Step, network_name, plan};
 use super::{AttachError, Controller, Endpoint, Identity};
-use crate::cluster::{Definitions, ServiceRecord};
+use crate::cluster::{Definitions, Replica};
 use crate::definitions::Name;
 use crate::services::Member;
 
@@ -67,30 +70,31 @@ impl Counter {
             .iter()
             .chain(&known.published)
             .map(|key| &known.by_key[key].network);
-        let Self {
-            mut census,
-            digests,
-        } = std::mem::take(self);
+        let Self { census, digests } = std::mem::take(self);
+        let mut census = census.replicas;
+        if !known.of_labels.is_empty() {
+            self.census.held = definitions.held_services();
+        }
+        self.census.troubles = definitions.troubles();
         for network in networks.collect::<BTreeSet<_>>() {
             let digest = db.digest(network);
             let read = digests.get(network).filter(|(at, old)| {
                 digest.is_some() && *old == digest && at.elapsed() < READ_EVERY
             });
-            let ports = match read.and(census.remove(network)) {
-                Some(ports) => ports,
+            let replicas = match read.and(census.remove(network)) {
+                Some(replicas) => replicas,
                 None if definitions.knows_containers(network).await? => {
-                    let ports = |all: Vec<ServiceRecord>| {
-                        all.into_iter().map(|it| it.record.ingress_ports).collect()
-                    };
-                    let records = definitions.service_records(network).unwrap_or_default();
+                    let records = definitions
+                        .service_records(network)
+                        .unwrap_or_default()
+                        .into_iter();
                     records
-                        .into_iter()
-                        .map(|(key, all)| (key, ports(all)))
+                        .map(|(key, all)| (key, all.into_iter().map(Replica::from).collect()))
                         .collect()
                 }
                 None => continue,
             };
-            self.census.insert(network.clone(), ports);
+            self.census.replicas.insert(network.clone(), replicas);
             let read = read.copied().unwrap_or((Instant::now(), digest));
             self.digests.insert(network.clone(), read);
         }

@@ -1,17 +1,21 @@
-//! Decides which services the labels of this host's containers define, and when those end.
+//! Decides which services the labels of this host's containers define, when those end, and which ports serve nobody.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use networkdb::NetworkId;
-use overlay_sync::record::PortConfig;
+use overlay_sync::service::Scheduler;
 
-use crate::cluster::ServiceSettings;
+use crate::cluster::{Replica, ServiceSettings, Troubles, obstacle};
 use crate::definitions::{Name, Networks};
 use crate::endpoint::Endpoint;
 use crate::fault::{Coded, Fault, Subject, codes};
 use crate::services::{
-    HostPort, ServiceDefinition, host_port, host_port_text, port_owners, ports_text,
+    HostPort, Labels, Port, Ports, ServiceDefinition, host_port, host_port_text, port_owners,
 };
+
+/// Time for which running containers may not answer on a published port.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The services of the cluster.
 #[derive(Debug, Default)]
@@ -21,19 +25,33 @@ pub(in crate::controller) struct Known {
     pub(in crate::controller) of_labels: Vec<String>,
     /// Keys of the services with published ports.
     pub(in crate::controller) published: BTreeSet<String>,
+    /// Keys of the services with options that older hosts ignore.
+    pub(in crate::controller) with_options: Vec<String>,
+    /// The ports on which each published service always listens.
+    permanent: BTreeMap<String, Vec<Port>>,
+    /// A port of a service that belongs to another one.
+    lost: BTreeMap<String, HostPort>,
     owners: BTreeMap<HostPort, String>,
     /// The lowest key for each one in lower case.
     spellings: BTreeMap<String, String>,
 }
 
-/// The ports in the records of all containers, by the key of their service. A network is missing unless all are known.
-pub(in crate::controller) type Census = BTreeMap<NetworkId, BTreeMap<String, Vec<Vec<PortConfig>>>>;
+/// The containers of the services of labels, and of those with published ports.
+#[derive(Debug, Default)]
+pub(in crate::controller) struct Census {
+    /// The running ones by the key of their service. A network is missing unless all are known.
+    pub(super) replicas: BTreeMap<NetworkId, BTreeMap<String, Vec<Replica>>>,
+    /// The keys of the services that have any, in lower case. Only those of engines count.
+    pub(super) held: BTreeSet<String>,
+    pub(super) troubles: Troubles,
+}
 
 /// A change of a service that labels define.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(in crate::controller) enum Step {
     Define(NetworkId, Name, ServiceSettings),
-    SetPorts(Vec<PortConfig>),
+    SetPorts(Ports),
+    SetScheduler(Option<Scheduler>),
     /// It has no containers.
     End,
 }
@@ -42,7 +60,19 @@ pub(in crate::controller) enum Step {
 pub(in crate::controller) struct Plan {
     /// At most one step for each key of a service.
     pub(in crate::controller) steps: BTreeMap<String, Step>,
-    pub(in crate::controller) faults: Vec<Fault>,
+    /// Faults by a key that lasts as long as they do, each with the time after which it counts.
+    pub(in crate::controller) faults: BTreeMap<String, (Fault, Duration)>,
+}
+
+/// All that the plan for one container in one service depends on.
+#[derive(Clone, Copy, Debug)]
+struct Asking<'a> {
+    known: &'a Known,
+    networks: &'a Networks,
+    census: &'a Census,
+    endpoint: &'a Endpoint,
+    name: &'a Name,
+    labels: &'a Labels,
 }
 
 impl Known {
@@ -51,43 +81,80 @@ impl Known {
             let wanted = services.iter().filter(move |it| is_wanted(it));
             wanted.map(ServiceDefinition::key)
         };
-        let owners = port_owners(&services).into_iter();
-        let all: BTreeSet<String> = keys(|_| true).collect();
+        let (owners, all) = (port_owners(&services), BTreeSet::from_iter(keys(|_| true)));
+        let published = services.iter().filter(|it| it.has_ports());
+        let lost = |service: &ServiceDefinition| {
+            let port = service
+                .host_ports()
+                .into_iter()
+                .find(|it| !std::ptr::eq(owners[it], service))?;
+            Some((service.key(), port))
+        };
         Self {
             spellings: all
                 .into_iter()
                 .rev()
                 .map(|it| (it.to_ascii_lowercase(), it))
                 .collect(),
-            owners: owners.map(|(port, it)| (port, it.key())).collect(),
+            lost: published.clone().filter_map(lost).collect(),
+            permanent: published
+                .map(|it| (it.key(), it.all_ports().permanent().collect()))
+                .collect(),
+            owners: owners.iter().map(|(port, it)| (*port, it.key())).collect(),
             of_labels: keys(|it| it.options().is_from_labels).collect(),
-            published: keys(|it| it.published().next().is_some()).collect(),
+            published: keys(ServiceDefinition::has_ports).collect(),
+            with_options: keys(|it| {
+                it.options().scheduler.is_some() || !it.options().port_rules.is_empty()
+            })
+            .collect(),
             by_key: services.into_iter().map(|it| (it.key(), it)).collect(),
         }
     }
 
-    /// Returns the key of an endpoint's service. Names are equal regardless of case.
-    pub(in crate::controller) fn key_of(&self, endpoint: &Endpoint) -> Option<String> {
-        let key = endpoint.service_key()?;
+    /// Returns the key of a service. Names are equal regardless of case.
+    fn key_of(&self, network: &NetworkId, name: &Name) -> String {
+        let key = format!("{network}/{name}");
         let other = self.spellings.get(&key.to_ascii_lowercase());
-        Some(
-            other
-                .filter(|_| !self.by_key.contains_key(&key))
-                .cloned()
-                .unwrap_or(key),
-        )
+        other
+            .filter(|_| !self.by_key.contains_key(&key))
+            .cloned()
+            .unwrap_or(key)
     }
 
-    /// Returns the ports that no other service has.
-    fn free(&self, key: &str, ports: &[PortConfig]) -> Vec<PortConfig> {
-        let free = ports.iter().filter(|it| self.rival(key, it).is_none());
-        free.cloned().collect()
+    /// Returns the services of an endpoint, as far as they are defined.
+    pub(in crate::controller) fn of(&self, endpoint: &Endpoint) -> Vec<Option<&ServiceDefinition>> {
+        endpoint
+            .services()
+            .map(|(name, _)| self.by_key.get(&self.key_of(&endpoint.network, name)))
+            .collect()
+    }
+
+    /// Returns the ports that no other service has. Of ranges with too many gaps, that is none.
+    fn free(&self, key: &str, ports: &Ports) -> Ports {
+        match ports.iter().any(|it| self.rival(key, &it).is_some()) {
+            true => ports
+                .filter(|it| self.rival(key, it).is_none())
+                .unwrap_or_default(),
+            false => ports.clone(),
+        }
     }
 
     /// Returns the other service that has a port.
-    fn rival(&self, key: &str, port: &PortConfig) -> Option<&ServiceDefinition> {
-        let owner = self.owners.get(&host_port(port))?;
+    fn rival(&self, key: &str, port: &Port) -> Option<&ServiceDefinition> {
+        let owner = self.owners.get(&host_port(&port.config))?;
         self.by_key.get(owner).filter(|_| owner != key)
+    }
+}
+
+impl Census {
+    /// Returns the running containers of a service, `None` if they are not known.
+    fn of(&self, service: &ServiceDefinition) -> Option<&[Replica]> {
+        Some(
+            self.replicas
+                .get(&service.network)?
+                .get(&service.key())
+                .map_or(&[], Vec::as_slice),
+        )
     }
 }
 
@@ -104,127 +171,219 @@ pub(in crate::controller) fn plan(
     members: &[Endpoint],
     census: &Census,
 ) -> Plan {
-    let mut plan = Plan::default();
+    let (mut plan, mut local) = (Plan::default(), BTreeSet::new());
     for endpoint in members {
-        plan.follow_labels(known, networks, endpoint, census);
+        for (name, labels) in endpoint.services() {
+            local.insert(known.key_of(&endpoint.network, name));
+            if let Some(labels) = labels {
+                Asking {
+                    known,
+                    networks,
+                    census,
+                    endpoint,
+                    name,
+                    labels,
+                }
+                .follow(&mut plan);
+            }
+        }
     }
-    let local: BTreeSet<String> = members.iter().filter_map(|it| known.key_of(it)).collect();
-    for key in known.of_labels.iter().filter(|key| !local.contains(*key)) {
-        let records = census.get(&known.by_key[key].network);
-        if records.is_some_and(|records| !records.contains_key(key)) {
-            plan.steps.insert(key.clone(), Step::End);
+    let is_deserted = |key: &String| {
+        !local.contains(key) && census.of(&known.by_key[key]).is_some_and(<[_]>::is_empty)
+    };
+    for key in &known.of_labels {
+        if is_deserted(key) && !census.held.contains(&key.to_ascii_lowercase()) {
+            plan.steps.entry(key.clone()).or_insert(Step::End);
         }
     }
     for (key, service) in known.published.iter().map(|key| (key, &known.by_key[key])) {
-        if census
-            .get(&service.network)
-            .is_some_and(|it| !it.contains_key(key))
-            && !local.contains(key)
-        {
-            let network = network_name(networks, &service.network);
-            let note = codes::service_without_containers(
-                &service.name,
-                network,
-                ports_text(&service.ports),
+        let (name, network) = (&service.name, network_name(networks, &service.network));
+        if is_deserted(key) {
+            plan.report(
+                key,
+                "",
+                codes::service_without_containers(name, &network, service.all_ports()),
+                Duration::ZERO,
             );
-            plan.faults.push(note.of(Subject::Service(key.clone())));
         }
-        let mut ports = service.published();
-        if let Some((port, rival)) = ports.find_map(|it| Some((it, known.rival(key, it)?))) {
-            let (name, network) = (&service.name, network_name(networks, &service.network));
+        if let Some(port) = known.lost.get(key) {
+            let rival = &known.by_key[&known.owners[port]];
             let (port, of) = (
-                host_port_text(host_port(port)),
+                host_port_text(*port),
                 network_name(networks, &rival.network),
             );
-            let cause = codes::service_port_taken(name, network, port, &rival.name, of);
-            plan.faults.push(cause.of(Subject::Service(key.clone())));
+            plan.report(
+                key,
+                "",
+                codes::service_port_taken(name, &network, port, &rival.name, of),
+                Duration::ZERO,
+            );
+        }
+        let replicas = census.of(service).unwrap_or_default();
+        let mut ports = known.permanent[key].iter();
+        if let Some((port, cause)) =
+            ports.find_map(|it| Some((it, obstacle(key, it, replicas, &census.troubles)?)))
+        {
+            let port = host_port_text(host_port(&port.config));
+            plan.report(
+                key,
+                "",
+                codes::port_serves_nobody(port, name, &network, cause),
+                PATIENCE,
+            );
         }
     }
     plan
 }
 
 impl Plan {
-    fn follow_labels(
-        &mut self,
-        known: &Known,
-        networks: &Networks,
-        endpoint: &Endpoint,
-        census: &Census,
-    ) {
-        let Some((member, key)) = endpoint.member.as_ref().zip(known.key_of(endpoint)) else {
-            return;
-        };
-        let Some(labels) = &member.labels else {
-            return;
-        };
-        let (container, name) = (&endpoint.name, &member.service);
-        let network = network_name(networks, &endpoint.network);
-        let mut report = |cause: Coded| self.faults.push(cause.of(Subject::Service(key.clone())));
-        let mut ports = labels.ports.iter();
-        if let Some((port, rival)) = ports.find_map(|it| Some((it, known.rival(&key, it)?))) {
-            let (port, of) = (
-                host_port_text(host_port(port)),
-                network_name(networks, &rival.network),
-            );
-            report(codes::label_port_taken(
-                name,
-                &network,
-                container,
-                port,
-                &rival.name,
-                of,
-            ));
+    fn report(&mut self, key: &str, container: &str, cause: Coded, after: Duration) {
+        let id = format!("{key}/{container}/{}", cause.code.function);
+        self.faults
+            .insert(id, (cause.of(Subject::Service(key.to_owned())), after));
+    }
+}
+
+impl Asking<'_> {
+    fn follow(self, plan: &mut Plan) {
+        let Self {
+            known,
+            endpoint,
+            name,
+            labels,
+            ..
+        } = self;
+        let (key, asked) = (known.key_of(&endpoint.network, name), labels.all_ports());
+        if let Some((port, rival)) = asked
+            .iter()
+            .find_map(|it| Some((host_port(&it.config), known.rival(&key, &it)?)))
+        {
+            self.contend(&key, port, rival, plan);
         }
-        let free = |ports: &[PortConfig]| known.free(&key, ports);
-        let wanted = free(&labels.ports);
+        let wanted = known.free(&key, &asked);
         let Some(service) = known.by_key.get(&key) else {
+            // Rules follow in a step of their own, which can be refused.
             let settings = ServiceSettings {
                 aliases: labels.aliases.clone(),
-                ports: wanted,
+                ports: wanted.plain,
             };
             let define = Step::Define(endpoint.network.clone(), name.clone(), settings);
-            self.steps.entry(key).or_insert(define);
+            plan.steps.entry(key).or_insert(define);
             return;
         };
-        let (held, is_from_labels) = (numbers(&service.ports), service.options().is_from_labels);
-        let records = census.get(&endpoint.network).and_then(|it| it.get(&key));
-        // Only containers with a record have a say. Otherwise two of them would change the ports back and forth for ever.
-        let has_record = |records: &&Vec<Vec<PortConfig>>| {
-            records
-                .iter()
-                .any(|it| numbers(it) == numbers(&labels.ports))
+        // Only containers with a record have a say. Otherwise two of them would change the settings back and forth for ever.
+        let is_own = |it: &Replica| {
+            numbers(&it.labels.all_ports()) == numbers(&asked)
+                && it.labels.scheduler == labels.scheduler
         };
+        let replicas = self
+            .census
+            .of(service)
+            .filter(|it| service.options().is_from_labels && it.iter().any(is_own));
+        self.follow_ports(service, wanted, replicas, plan);
+        self.follow_scheduler(service, replicas, plan);
+    }
+
+    /// Reports a port of another service. If the container has left the network of that one, it takes the port along.
+    fn contend(self, key: &str, port: HostPort, rival: &ServiceDefinition, plan: &mut Plan) {
+        let is_former = rival.options().is_from_labels
+            && rival.name.as_str().eq_ignore_ascii_case(self.name.as_str());
+        if is_former && self.census.of(rival).is_some_and(<[_]>::is_empty) {
+            plan.steps
+                .insert(rival.key(), Step::SetPorts(Ports::default()));
+            return;
+        }
+        let [network, of] =
+            [&self.endpoint.network, &rival.network].map(|it| network_name(self.networks, it));
+        let container = &self.endpoint.name;
+        let cause = codes::label_port_taken(
+            self.name,
+            network,
+            container,
+            host_port_text(port),
+            &rival.name,
+            of,
+        );
+        plan.report(key, container.as_str(), cause, Duration::ZERO);
+    }
+
+    /// The ports follow the labels as soon as no container asks for the old ones.
+    fn follow_ports(
+        self,
+        service: &ServiceDefinition,
+        wanted: Ports,
+        replicas: Option<&[Replica]>,
+        plan: &mut Plan,
+    ) {
+        let (key, ports) = (service.key(), service.all_ports());
+        let (held, own) = (numbers(&ports), numbers(&wanted));
         let asks_for_held =
-            |ports: &Vec<PortConfig>| numbers(ports) == held || numbers(&free(ports)) == held;
-        // The ports follow the labels as soon as no container asks for the old ones.
-        let is_outdated =
-            records
-                .filter(has_record)
-                .is_some_and(|records| match wanted.is_empty() {
-                    true => records.iter().all(Vec::is_empty),
-                    false => held.is_empty() || !records.iter().any(asks_for_held),
-                });
-        if is_from_labels && is_outdated && numbers(&wanted) != held {
-            self.steps.entry(key).or_insert(Step::SetPorts(wanted));
-        } else if !numbers(&wanted).is_subset(&held) {
-            let (own, others) = (ports_text(&wanted), ports_text(&service.ports));
-            let others = if held.is_empty() { "none" } else { &others };
-            let by = if is_from_labels {
+            |it: Ports| numbers(&it) == held || numbers(&self.known.free(&key, &it)) == held;
+        let is_outdated = |all: &[Replica]| {
+            let mut asked = all.iter().map(|it| it.labels.all_ports());
+            match wanted.is_empty() {
+                true => asked.all(|it| it.is_empty()),
+                false => held.is_empty() || !asked.any(asks_for_held),
+            }
+        };
+        if own != held && replicas.is_some_and(is_outdated) {
+            plan.steps.entry(key).or_insert(Step::SetPorts(wanted));
+        } else if !own.is_subset(&held) {
+            let by = if service.options().is_from_labels {
                 "other containers"
             } else {
                 "the service"
             };
-            let others = format!("{by} for {others}");
-            report(codes::label_ports_differ(
-                name, network, container, own, others,
-            ));
+            let others = match held.is_empty() {
+                true => format!("{by} for none"),
+                false => format!("{by} for {ports}"),
+            };
+            let (network, container) = (
+                network_name(self.networks, &service.network),
+                &self.endpoint.name,
+            );
+            plan.report(
+                &key,
+                container.as_str(),
+                codes::label_ports_differ(self.name, network, container, wanted, others),
+                Duration::ZERO,
+            );
+        }
+    }
+
+    /// A client stays with one container while any of them asks for that.
+    fn follow_scheduler(
+        self,
+        service: &ServiceDefinition,
+        replicas: Option<&[Replica]>,
+        plan: &mut Plan,
+    ) {
+        let options = service.options();
+        let wanted = replicas.map(|all| all.iter().filter_map(|it| it.labels.scheduler).max());
+        if let Some(wanted) = wanted.filter(|it| *it != options.scheduler) {
+            plan.steps
+                .entry(service.key())
+                .or_insert(Step::SetScheduler(wanted));
+        } else if let Some(own) = self
+            .labels
+            .scheduler
+            .filter(|it| *it != options.scheduler.unwrap_or_default())
+        {
+            let (network, container) = (
+                network_name(self.networks, &service.network),
+                &self.endpoint.name,
+            );
+            let cause = codes::label_scheduler_differs(container, own.name(), self.name, network);
+            plan.report(&service.key(), container.as_str(), cause, Duration::ZERO);
         }
     }
 }
 
 /// Returns ports without their names and order.
-fn numbers(ports: &[PortConfig]) -> BTreeSet<(HostPort, u16)> {
-    let numbers = ports.iter().map(|it| (host_port(it), it.target_port));
+fn numbers(ports: &Ports) -> BTreeSet<(HostPort, u16, Option<ipnet::IpNet>)> {
+    let numbers = ports
+        .iter()
+        .map(|it| (host_port(&it.config), it.config.target_port, it.addresses));
     numbers.collect()
 }
 

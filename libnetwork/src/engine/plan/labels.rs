@@ -1,27 +1,95 @@
 //! Decides the service of a container by its labels. A task of swarm needs none.
 
-use super::{Facts, Plan, SHORTLY};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use networkdb::NetworkId;
+
+use super::{Action, Facts, Plan, SHORTLY};
 use crate::definitions::Name;
 use crate::engine::{Attachment, Container};
 use crate::fault::{Subject, codes};
-use crate::services::{LABEL_PREFIX, Labels, Member, read_labels};
+use crate::services::{LABEL_PREFIX, Labels, Member, Ports, is_for_containers, read_labels};
 
-/// Returns the place of a container in a service of one of its networks. It has one in each, but publishes ports only in the
-/// first: a port belongs to one service.
+/// Returns the place of a container in the services of one of its networks. It has one in each, but publishes ports only in one: a
+/// port belongs to one service.
 pub(super) fn member(
     facts: Facts<'_>,
     container: &Container,
     attachment: &Attachment,
 ) -> Option<Member> {
     let (service, mut labels) = read(container).0?;
-    if first_network(facts, container) != Some(attachment) {
-        labels.ports.clear();
-    }
+    let keep_ports = |name: &Name, labels: &mut Labels| {
+        if publishing_network(facts, container, Some(name)) != Some(attachment) {
+            labels.set_ports(Ports::default());
+        }
+    };
+    keep_ports(&service, &mut labels);
+    labels
+        .further
+        .iter_mut()
+        .for_each(|(name, it)| keep_ports(name, it));
     Some(Member {
         service,
         is_ready: container.is_ready,
         labels: Some(labels),
     })
+}
+
+/// Makes the services of labels last while a container has them, also a stopped one. Reports labels that are on no container.
+pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
+    let mut wanted = BTreeSet::new();
+    // Swarm keeps the containers of ended tasks, also on a node that it no longer uses.
+    for container in facts
+        .snapshot
+        .containers
+        .iter()
+        .filter(|it| it.is_running || it.task.is_none())
+    {
+        let Some((first, labels)) = read(container).0 else {
+            continue;
+        };
+        let networks = container
+            .attachments
+            .iter()
+            .filter_map(|it| plan.bound.get(&facts.snapshot.network_of(it)?.id));
+        for network in networks {
+            let names = [&first]
+                .into_iter()
+                .chain(labels.further.iter().map(|(name, _)| name));
+            wanted.extend(names.map(|name| lower_key(network, name)));
+        }
+    }
+    for key in wanted.symmetric_difference(facts.held_services) {
+        let subject = Subject::Service(key.rsplit('/').next().unwrap_or(key).to_owned());
+        plan.add(
+            format!("service/{key}"),
+            subject,
+            Action::HoldService(key.clone(), wanted.contains(key)),
+            Duration::ZERO,
+        );
+    }
+    for (service, label) in &facts.snapshot.swarm.misplaced_labels {
+        let fault =
+            codes::label_on_swarm_service(label, service).of(Subject::Service(service.clone()));
+        plan.report(format!("swarm-labels/{service}"), fault, Duration::ZERO);
+    }
+    for network in facts.definitions.iter() {
+        if let Some(label) = network.labels.keys().find(|it| is_for_containers(it)) {
+            let fault = codes::label_on_network(label, &network.name)
+                .of(Subject::Network(network.name.to_string()));
+            plan.report(
+                format!("network-labels/{}", network.name),
+                fault,
+                Duration::ZERO,
+            );
+        }
+    }
+}
+
+/// Returns the key of a service in lower case.
+fn lower_key(network: &NetworkId, name: &Name) -> String {
+    format!("{network}/{name}").to_ascii_lowercase()
 }
 
 /// Reports the labels of a running container that have no effect.
@@ -30,7 +98,7 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
         return;
     }
     let (member, mut errors) = read(container);
-    if member.is_some() && first_network(facts, container).is_none() {
+    if member.is_some() && publishing_network(facts, container, None).is_none() {
         errors.push("it is in no network of the cluster, so it is in no service".to_owned());
     }
     if !errors.is_empty() {
@@ -59,11 +127,19 @@ fn read(container: &Container) -> (Option<(Name, Labels)>, Vec<String>) {
     (member, errors)
 }
 
-/// Returns the first of a container's networks that have our driver, by name. Internal ones are the last.
-fn first_network<'a>(facts: Facts<'_>, container: &'a Container) -> Option<&'a Attachment> {
+/// Returns the network of a container in which a service has its ports. Until it has some, that is the first by name with our driver.
+/// Internal ones are the last.
+fn publishing_network<'a>(
+    facts: Facts<'_>,
+    container: &'a Container,
+    service: Option<&Name>,
+) -> Option<&'a Attachment> {
     let ours = container.attachments.iter().filter_map(|attachment| {
         let network = facts.snapshot.network_of(attachment)?;
-        let order = (network.settings.internal, &network.name);
+        let place = facts.memory.bound.get(&network.id).zip(service);
+        let has_ports =
+            place.is_some_and(|((id, _), name)| facts.published.contains(&lower_key(id, name)));
+        let order = (!has_ports, network.settings.internal, &network.name);
         network.is_ours.then_some((order, attachment))
     });
     Some(ours.min_by_key(|(order, _)| *order)?.1)

@@ -55,6 +55,10 @@ pub(super) struct Facts<'a> {
     pub(super) attached: &'a BTreeSet<NetworkId>,
     /// Networks that users have created in the engine and the cluster does not have yet, by their ids.
     pub(super) requested: &'a BTreeMap<String, Requested>,
+    /// Services that this host keeps for the engine, by their keys in lower case.
+    pub(super) held_services: &'a BTreeSet<String>,
+    /// Services with published ports, in the same form.
+    pub(super) published: &'a BTreeSet<String>,
     pub(super) memory: &'a Memory,
 }
 
@@ -150,6 +154,8 @@ pub(super) enum Action {
     Hold(NetworkId),
     /// Let this host leave a network.
     Unhold(NetworkId),
+    /// Keep the service with a key for the containers that have its labels, or with false let it end.
+    HoldService(String, bool),
     /// Create the endpoint of a running container.
     Reclaim(NetworkId, (IpAddr, Option<Mac>), PathBuf),
     /// Do the same for an engine with a plugin.
@@ -173,6 +179,7 @@ pub(super) fn plan(facts: Facts<'_>) -> Plan {
     let mut plan = Plan::default();
     networks::plan(facts, &mut plan);
     containers::plan(facts, &mut plan);
+    labels::plan(facts, &mut plan);
     plan
 }
 

@@ -88,6 +88,8 @@ impl Host {
             held: &self.held,
             attached: &self.attached,
             requested: &self.requested,
+            held_services: &BTreeSet::new(),
+            published: &BTreeSet::new(),
             memory: &self.memory,
         })
     }

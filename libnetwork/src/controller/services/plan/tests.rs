@@ -1,6 +1,8 @@
+use overlay_sync::record::{PortConfig, Protocol};
 use serde_json::json;
 
 use super::*;
+use crate::cluster::Trouble;
 use crate::services::{ServiceOptions, parse_ports};
 
 fn ports(text: &str) -> Vec<PortConfig> {
@@ -11,7 +13,7 @@ fn service(name: &str, published: &str, is_from_labels: bool) -> ServiceDefiniti
     let service = json!({"network": "app", "name": name, "ports": ports(published)});
     let options = ServiceOptions {
         is_from_labels,
-        check: None,
+        ..ServiceOptions::default()
     };
     let service: ServiceDefinition = serde_json::from_value(service).unwrap();
     service.with_options(&options)
@@ -33,15 +35,77 @@ fn planned(
     members: &[Endpoint],
     records: Option<&[&str]>,
 ) -> (Option<Step>, String) {
-    let census = records.map(|records| {
-        let records = records.iter().map(|it| ports(it)).collect::<Vec<_>>();
-        let of_web = (!records.is_empty()).then(|| ("app/web".to_owned(), records));
-        (NetworkId::new("app").unwrap(), of_web.into_iter().collect())
-    });
-    let (known, census) = (Known::new(services.to_vec()), census.into_iter().collect());
-    let mut plan = plan(&known, &Networks::default(), members, &census);
-    let faults: Vec<String> = plan.faults.into_iter().map(|it| it.text).collect();
+    let mut plan = plan(
+        &Known::new(services.to_vec()),
+        &Networks::default(),
+        members,
+        &census(records),
+    );
+    let faults: Vec<String> = plan.faults.into_values().map(|it| it.0.text).collect();
     (plan.steps.remove("app/web"), faults.join("\n"))
+}
+
+fn census(records: Option<&[&str]>) -> Census {
+    let replica = |(last, text): (u8, &&str)| Replica {
+        name: format!("c{last}"),
+        address: [10, 0, 0, last].into(),
+        is_visible: true,
+        is_ready: true,
+        labels: Labels::of_record(ports(text)),
+    };
+    let of_web =
+        records.map(|all| [("app/web".to_owned(), (1..).zip(all).map(replica).collect())].into());
+    Census {
+        replicas: of_web
+            .map(|it| (NetworkId::new("app").unwrap(), it))
+            .into_iter()
+            .collect(),
+        ..Census::default()
+    }
+}
+
+#[test]
+fn stopped_container_keeps_the_service_of_its_labels() {
+    let (known, mut census) = (
+        Known::new(vec![service("web", "80:8", true)]),
+        census(Some(&[])),
+    );
+    census.held.insert("app/web".to_owned());
+    let plan = plan(&known, &Networks::default(), &[], &census);
+    assert!(plan.steps.is_empty());
+    assert!(
+        plan.faults
+            .values()
+            .map(|it| it.0.code())
+            .eq(["service-without-containers"])
+    );
+}
+
+#[test]
+fn port_is_a_fault_if_none_of_its_running_containers_answers() {
+    let known = Known::new(vec![service("web", "80:8,81:9,100-110:100-110", false)]);
+    let mut census = census(Some(&["", ""]));
+    let mut close = |last: u8, port: u16| {
+        let trouble = Trouble {
+            services: Vec::new(),
+            addresses: Vec::new(),
+            ports: Some([(Protocol::Tcp, port), (Protocol::Tcp, 100)].into()),
+            cause: format!("does not listen on {port}"),
+        };
+        census
+            .troubles
+            .insert(("app/web".to_owned(), [10, 0, 0, last].into()), trouble);
+        let faults = plan(&known, &Networks::default(), &[], &census)
+            .faults
+            .into_values();
+        faults
+            .map(|(fault, after)| (fault.text, after))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(close(1, 9), []);
+    assert_eq!(close(2, 8), []);
+    let expected = "port 81/tcp of service web in network app serves nobody: container c1 does not listen on 9";
+    assert_eq!(close(2, 9), [(expected.to_owned(), PATIENCE)]);
 }
 
 #[test]
@@ -67,14 +131,14 @@ fn ports_follow_the_labels_when_no_container_has_the_old_ones() {
         faults.ends_with("asks for 90:8/tcp, other containers for 80:8/tcp"),
         "{faults}"
     );
-    let followed = (Some(Step::SetPorts(ports("90:8"))), String::new());
+    let followed = (Some(Step::SetPorts("90:8".parse().unwrap())), String::new());
     assert_eq!(planned(&web, &new, Some(&["", "90:8"])), followed);
     assert_eq!(planned(&web, &new, None).0, None);
     let (quiet, silent) = ([member("")], (None, String::new()));
     assert_eq!(planned(&web, &quiet, Some(&["", "80:8"])), silent);
     assert_eq!(
         planned(&web, &quiet, Some(&[""])).0,
-        Some(Step::SetPorts(Vec::new()))
+        Some(Step::SetPorts(Ports::default()))
     );
 }
 

@@ -1,0 +1,233 @@
+//! What hosts tell each other about the containers of services, beyond their records.
+//!
+//! A host writes the [`Trouble`] of each container that cannot answer. It also lists the services whose labels its containers have,
+//! stopped ones included, so that those services last.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use networkdb::{NetworkId, NodeId, Raw, Table, TableName, WriteError};
+use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
+use serde::{Deserialize, Serialize};
+
+use super::leases::disk;
+use super::{Definitions, ServiceRecord, each_record, hosts};
+use crate::controller::delete;
+use crate::services::{Labels, Port, ServiceDefinition};
+
+/// Table with the troubles, under the ids of the endpoints.
+const TROUBLES: &str = "service-troubles";
+
+/// Table with the keys `NETWORK/SERVICE/ENGINE/HOST`. The name of the service is in lower case.
+const HOLDERS: &str = "service-holders";
+
+/// A running container that does not answer as its services need.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Trouble {
+    /// Keys of its services.
+    pub(crate) services: Vec<String>,
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The ports on which it does not answer, `None` for all.
+    pub(crate) ports: Option<BTreeSet<(Protocol, u16)>>,
+    /// Continues a sentence that begins with the container.
+    pub(crate) cause: String,
+}
+
+/// Troubles by the key of a service, and the address of a container.
+pub(crate) type Troubles = BTreeMap<(String, IpAddr), Trouble>;
+
+/// One address of a running container in a service.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct Replica {
+    pub(crate) name: String,
+    pub(crate) address: IpAddr,
+    /// False if its host has failed.
+    pub(crate) is_visible: bool,
+    pub(crate) is_ready: bool,
+    /// The settings that it asks for.
+    pub(crate) labels: Labels,
+}
+
+impl From<ServiceRecord> for Replica {
+    fn from(
+        ServiceRecord {
+            record, is_visible, ..
+        }: ServiceRecord,
+    ) -> Self {
+        Self {
+            name: record.name,
+            address: record.endpoint_ip,
+            is_visible,
+            is_ready: !record.is_service_disabled,
+            labels: Labels::of_record(record.ingress_ports),
+        }
+    }
+}
+
+/// Returns why no container of a service answers on a port. Returns `None` if one does, and if none runs.
+pub(crate) fn obstacle(
+    key: &str,
+    port: &Port,
+    replicas: &[Replica],
+    troubles: &Troubles,
+) -> Option<String> {
+    let target = (port.config.protocol, port.target());
+    let causes = replicas.iter().filter(|it| it.is_visible).map(|replica| {
+        let trouble = troubles.get(&(key.to_owned(), replica.address));
+        let trouble = trouble.filter(|it| it.ports.as_ref().is_none_or(|it| it.contains(&target)));
+        let unready = (!replica.is_ready).then_some(
+            "is not ready: it starts, stops, is paused, or its engine finds it unhealthy",
+        );
+        let cause = trouble.map(|it| it.cause.as_str()).or(unready)?;
+        Some(format!("container {} {cause}", replica.name))
+    });
+    causes.collect::<Option<BTreeSet<String>>>()?.pop_first()
+}
+
+/// Returns troubles by service and address.
+fn by_address(troubles: impl Iterator<Item = Trouble>) -> Troubles {
+    let mut all = Troubles::new();
+    for trouble in troubles {
+        for key in &trouble.services {
+            all.extend(
+                trouble
+                    .addresses
+                    .iter()
+                    .map(|ip| ((key.clone(), *ip), trouble.clone())),
+            );
+        }
+    }
+    all
+}
+
+impl Definitions {
+    pub(super) fn trouble_table(&self) -> Table<Raw> {
+        let name = TableName::new(TROUBLES).expect("a short name");
+        self.node.typed_table(&self.cluster, &name)
+    }
+
+    /// Returns the troubles that live hosts have reported, and those that this one has observed on the others.
+    pub(crate) fn troubles(&self) -> Troubles {
+        let reported = self
+            .trouble_table()
+            .iter()
+            .filter_map(|it| serde_json::from_slice(&it.value).ok());
+        by_address(reported.chain(self.observed.borrow().clone()))
+    }
+
+    /// Returns why containers do not answer, by the key of their service and their address.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trouble_causes(&self) -> BTreeMap<(String, IpAddr), String> {
+        self.troubles()
+            .into_iter()
+            .map(|(at, it)| (at, it.cause))
+            .collect()
+    }
+
+    /// Returns the troubles that this host has reported, by endpoint.
+    pub(crate) fn own_troubles(&self) -> BTreeMap<String, Option<Trouble>> {
+        let own = self
+            .trouble_table()
+            .iter()
+            .filter(|it| it.owner == *self.node.id());
+        own.map(|it| (it.key.to_string(), serde_json::from_slice(&it.value).ok()))
+            .collect()
+    }
+
+    /// Reports the trouble of an endpoint, or its end.
+    pub(crate) async fn set_trouble(
+        &self,
+        endpoint: &str,
+        trouble: Option<&Trouble>,
+    ) -> Result<(), WriteError> {
+        let table = self.trouble_table();
+        match trouble.map(|it| serde_json::to_vec(it).expect("texts and numbers are JSON")) {
+            Some(value) => table.put(endpoint, &value).await.map(drop),
+            None => delete(&table, endpoint).await,
+        }
+    }
+
+    /// Returns why no container of a service answers on a port, `None` if one does or this host does not know.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn port_obstacle(&self, service: &ServiceDefinition, port: &Port) -> Option<String> {
+        let records = self
+            .service_records(&service.network)?
+            .remove(&service.key());
+        let replicas: Vec<Replica> = records.into_iter().flatten().map(Replica::from).collect();
+        match replicas.iter().any(|it| it.is_visible) {
+            true => obstacle(&service.key(), port, &replicas, &self.troubles()),
+            false => Some("the service has no running container".to_owned()),
+        }
+    }
+
+    /// Returns true if the agent of a host does not answer.
+    pub(crate) fn has_absent_hosts(&self) -> bool {
+        let mut count = 0;
+        each_record(self.node.store(), &hosts::table(), "", |_, _| count += 1);
+        count > self.node.peers(&self.cluster).len()
+    }
+
+    /// Returns the records of ready containers on running hosts whose agents do not answer. Nobody keeps them up to date.
+    pub(crate) fn unattended(&self, network: &NetworkId) -> Vec<EndpointRecord> {
+        let live: BTreeSet<NodeId> = self
+            .node
+            .peers(&self.cluster)
+            .into_iter()
+            .map(|it| it.id)
+            .collect();
+        let (name, mut found) = (
+            TableName::new(ENDPOINT_TABLE).expect("a short name"),
+            Vec::new(),
+        );
+        self.node.walk(network, &name, |_, value, owner| {
+            let record = (!live.contains(owner)).then(|| EndpointRecord::decode(value).ok());
+            found.extend(
+                record
+                    .flatten()
+                    .filter(|it| !it.service_id.is_empty() && !it.is_service_disabled),
+            );
+        });
+        found
+    }
+
+    fn holder_table(&self) -> Table<()> {
+        self.node.typed_table(&self.cluster, &disk::table(HOLDERS))
+    }
+
+    /// Returns the keys of the services whose labels a container of any host has, in lower case.
+    pub(crate) fn held_services(&self) -> BTreeSet<String> {
+        let mut keys = BTreeSet::new();
+        each_record(self.node.store(), &disk::table(HOLDERS), "", |record, _| {
+            keys.extend(record.key().rsplitn(3, '/').nth(2).map(str::to_owned));
+        });
+        keys
+    }
+
+    /// Returns those that an engine of this host holds.
+    pub(crate) fn services_held_by(&self, engine: &str) -> BTreeSet<String> {
+        let suffix = format!("/{engine}/{}", self.node.id().tag());
+        self.holder_table()
+            .iter()
+            .filter_map(|it| Some(it.key.as_str().strip_suffix(&suffix)?.to_owned()))
+            .collect()
+    }
+
+    /// Makes the service with a key in lower case last for the containers of an engine, or ends that.
+    pub(crate) async fn hold_service(
+        &self,
+        engine: &str,
+        key: &str,
+        is_held: bool,
+    ) -> Result<(), WriteError> {
+        let (table, key) = (
+            self.holder_table(),
+            format!("{key}/{engine}/{}", self.node.id().tag()),
+        );
+        match is_held {
+            true => table.put(&key, &()).await.map(drop),
+            false => delete(&table, &key).await,
+        }
+    }
+}

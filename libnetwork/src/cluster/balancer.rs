@@ -1,0 +1,323 @@
+//! The services that the data path gets, with the addresses of this host that have their ports.
+//!
+//! A program that had a port before a service keeps it. The host stores that, because after a reboot the agent can be first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use networkdb::internal::tasks;
+use networkdb::{BoxError, Closed, Table};
+use overlay_sync::DataPath;
+use overlay_sync::kernel::container::Namespace;
+use overlay_sync::record::Protocol;
+use overlay_sync::service::{DefinedService, DefinedServices};
+use tokio::time::sleep;
+
+use super::leases::disk;
+use super::{Definitions, Troubles, services_of};
+use crate::controller::delete;
+use crate::fault::{Fault, Subject, codes};
+use crate::services::{HostPort, ServiceDefinition, host_port, host_port_text, port_owners};
+
+/// Table of this host with the sockets of other programs, and our part in the registry of faults.
+const RIVALS: &str = "port-rivals";
+
+/// Interval between two looks at the sockets of this host, while services publish ports.
+const PERIOD: Duration = Duration::from_secs(4);
+
+/// Time for which a port is kept for a program that restarts, and for one that has not started since the agent has.
+const RESTART_TIME: Duration = Duration::from_secs(20);
+const BOOT_TIME: Duration = Duration::from_secs(600);
+
+type Listener = (Protocol, SocketAddr);
+
+/// The sockets of other programs on published ports, each with the uptime until which it counts.
+#[derive(Debug, Default)]
+struct Rivals(BTreeMap<Listener, Duration>);
+
+impl Rivals {
+    /// Takes in the sockets that exist, `None` if they are not known.
+    fn update(
+        &mut self,
+        found: Option<BTreeSet<Listener>>,
+        published: &BTreeSet<HostPort>,
+        now: Duration,
+    ) {
+        if let Some(found) = found {
+            self.0.retain(|_, until| now < *until);
+            self.0
+                .extend(found.into_iter().map(|it| (it, now + RESTART_TIME)));
+        }
+        self.0
+            .retain(|(protocol, at), _| published.contains(&(*protocol, at.port())));
+    }
+
+    fn by_port(&self) -> BTreeMap<HostPort, BTreeSet<IpAddr>> {
+        let mut all: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (protocol, at) in self.0.keys() {
+            all.entry((*protocol, at.port()))
+                .or_default()
+                .insert(at.ip());
+        }
+        all
+    }
+}
+
+/// Returns the sockets on which programs of this host wait for clients.
+async fn listeners() -> Result<BTreeSet<Listener>, BoxError> {
+    Ok(tasks::blocking(|| Namespace::host()?.listeners()).await?)
+}
+
+impl Definitions {
+    /// Returns the services that the data path gets.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn services_for_balancer(&self) -> DefinedServices {
+        let own = self.node.advertised_addr().ip();
+        for_balancer(
+            &super::services(&self.node),
+            &self.troubles(),
+            (&Rivals::default(), own),
+        )
+        .0
+    }
+
+    /// Returns the addresses at which other programs of this host have some ports.
+    #[doc(hidden)]
+    pub async fn port_users(
+        &self,
+        ports: &crate::services::Ports,
+    ) -> Result<Vec<Listener>, BoxError> {
+        let mut wanted: BTreeMap<HostPort, Vec<_>> = BTreeMap::new();
+        ports.published().for_each(|it| {
+            wanted
+                .entry(host_port(&it.config))
+                .or_default()
+                .push(it.addresses)
+        });
+        let is_in_the_way = |(protocol, at): &Listener| {
+            let mut all = wanted.get(&(*protocol, at.port())).into_iter().flatten();
+            all.any(|it| at.ip().is_unspecified() || it.is_none_or(|it| it.contains(&at.ip())))
+        };
+        Ok(listeners()
+            .await?
+            .into_iter()
+            .filter(is_in_the_way)
+            .collect())
+    }
+
+    /// Passes the services of the cluster to the data path, now and after each change.
+    #[doc(hidden)]
+    pub async fn serve_balancer(self, path: DataPath) {
+        self.follow_services(path).await.unwrap_or_default();
+    }
+
+    async fn follow_services(&self, path: DataPath) -> Result<(), Closed> {
+        let (mut mirror, mut troubles) = (
+            self.watch_services().await?,
+            self.trouble_table().mirror("").await?,
+        );
+        let (mut observed, own) = (self.observed.subscribe(), self.node.advertised_addr().ip());
+        let stored: Table<Listener> = self
+            .node
+            .typed_table(&disk::network_of(self.node.id()), &disk::table(RIVALS));
+        let mut rivals = Rivals(stored.iter().map(|it| (it.value, BOOT_TIME)).collect());
+        loop {
+            let services = services_of(&mirror);
+            let published: BTreeSet<HostPort> = services
+                .iter()
+                .flat_map(ServiceDefinition::host_ports)
+                .collect();
+            self.look_for_rivals(&mut rivals, &published, &stored)
+                .await?;
+            let (defined, notes) = for_balancer(&services, &self.troubles(), (&rivals, own));
+            path.define_services(defined).await.map_err(|_| Closed)?;
+            self.faults
+                .replace(RIVALS, notes.into_iter().map(|it| (it, Duration::ZERO)));
+            let before = rivals.by_port();
+            loop {
+                if rivals.by_port() != before {
+                    break;
+                }
+                tokio::select! {
+                    biased;
+                    changed = mirror.changed() => break changed?,
+                    changed = troubles.changed() => break changed?,
+                    _ = observed.changed() => break,
+                    () = sleep(PERIOD), if !published.is_empty() => self.look_for_rivals(&mut rivals, &published, &stored).await?,
+                }
+            }
+        }
+    }
+
+    async fn look_for_rivals(
+        &self,
+        rivals: &mut Rivals,
+        published: &BTreeSet<HostPort>,
+        stored: &Table<Listener>,
+    ) -> Result<(), Closed> {
+        let found = match published.is_empty() {
+            true => Ok(BTreeSet::new()),
+            false => listeners().await,
+        };
+        let (found, mut error) = found.map_or_else(
+            |error| (None, Some(error.to_string())),
+            |it| (Some(it), None),
+        );
+        rivals.update(found, published, self.node.status().await?.uptime);
+        let mut missing: BTreeSet<&Listener> = rivals.0.keys().collect();
+        for entry in stored
+            .iter()
+            .filter(|it| !missing.remove(&it.value))
+            .collect::<Vec<_>>()
+        {
+            error = error.or(delete(stored, entry.key.as_str())
+                .await
+                .err()
+                .map(|it| it.to_string()));
+        }
+        for listener @ (protocol, at) in missing {
+            let written = stored
+                .put(&format!("{at}/{}", protocol.name()), listener)
+                .await;
+            error = error.or(written.err().map(|it| it.to_string()));
+        }
+        let fault =
+            error.map(|it| codes::port_users_unknown(it).of(Subject::Service(String::new())));
+        self.faults.set("port-users", "", fault);
+        Ok(())
+    }
+}
+
+/// Returns the services with the ports that belong to them, and notes about ports that they share with other programs. `own` is the
+/// address at which the other hosts know this one.
+fn for_balancer(
+    services: &[ServiceDefinition],
+    troubles: &Troubles,
+    (rivals, own): (&Rivals, IpAddr),
+) -> (DefinedServices, Vec<Fault>) {
+    let (owners, rivals) = (port_owners(services), rivals.by_port());
+    let (mut all, mut notes) = (DefinedServices::new(), Vec::new());
+    for service in services {
+        let (key, ports, mut defined) = (
+            service.key(),
+            service.all_ports(),
+            DefinedService::default(),
+        );
+        defined.name = service.name.to_string();
+        (defined.vip, defined.scheduler) = (service.vip, service.options().scheduler);
+        defined.aliases = service.aliases.iter().map(ToString::to_string).collect();
+        let of_service = troubles
+            .range((key.clone(), Ipv4Addr::UNSPECIFIED.into())..)
+            .take_while(|((of, _), _)| *of == key);
+        defined.failing = of_service
+            .map(|((_, ip), it)| (*ip, it.ports.clone()))
+            .collect();
+        let numerous: BTreeSet<HostPort> =
+            ports.numerous().map(|it| host_port(&it.config)).collect();
+        let mut configs = BTreeMap::new();
+        for port in ports.published() {
+            let number = host_port(&port.config);
+            if owners
+                .get(&number)
+                .is_some_and(|it| std::ptr::eq(*it, service))
+            {
+                let scope = defined.scopes.entry(number).or_default();
+                scope.subnets.extend(port.addresses);
+                scope.is_unreserved = numerous.contains(&number);
+                configs.entry(number).or_insert(port.config);
+            }
+        }
+        let mut shared = None;
+        for (number, scope) in &mut defined.scopes {
+            for ip in rivals.get(number).into_iter().flatten().copied() {
+                let any: IpAddr = if ip.is_ipv4() {
+                    Ipv4Addr::UNSPECIFIED.into()
+                } else {
+                    Ipv6Addr::UNSPECIFIED.into()
+                };
+                if ip != any
+                    && !scope.subnets.is_empty()
+                    && !scope.subnets.iter().any(|it| it.contains(&ip))
+                {
+                    continue;
+                }
+                // Clients expect the service at these addresses, so it is a fault of the whole port.
+                let is_taken = ip == any || ip == own || scope.subnets.contains(&ip.into());
+                if is_taken && scope.is_unreserved {
+                    configs.remove(number);
+                }
+                scope.spared.insert(if is_taken { any } else { ip });
+                shared = shared.or((!is_taken || scope.is_unreserved).then_some((*number, ip)));
+            }
+        }
+        notes.extend(shared.map(|(port, ip)| {
+            codes::port_shared(&service.name, host_port_text(port), ip)
+                .of(Subject::Service(key.clone()))
+        }));
+        defined.ports = configs.into_values().collect();
+        all.entry(service.network.clone())
+            .or_default()
+            .insert(key, defined);
+    }
+    (all, notes)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const DNS: HostPort = (Protocol::Udp, 53);
+
+    fn listener(at: &str) -> Listener {
+        (Protocol::Udp, at.parse().unwrap())
+    }
+
+    #[test]
+    fn program_keeps_its_port_over_a_restart_and_a_reboot() {
+        let (published, stub) = (BTreeSet::from([DNS]), listener("127.0.0.53:53"));
+        let mut rivals = Rivals([(stub, BOOT_TIME)].into());
+        for (seconds, found, is_kept) in [
+            (500, Some(false), true),
+            (501, Some(true), true),
+            (515, Some(false), true),
+            (700, None, true),
+            (700, Some(false), false),
+        ] {
+            let found = found.map(|it| {
+                it.then_some(stub)
+                    .into_iter()
+                    .chain([listener("0.0.0.0:54")])
+                    .collect()
+            });
+            rivals.update(found, &published, Duration::from_secs(seconds));
+            assert_eq!(rivals.0.len(), usize::from(is_kept), "{seconds}");
+        }
+    }
+
+    #[test]
+    fn service_has_the_addresses_that_a_program_leaves() {
+        for (rule, rival, expected) in [
+            ("0.0.0.0/0", "127.0.0.53", Some("127.0.0.53")),
+            ("0.0.0.0/0", "10.0.0.1", Some("0.0.0.0")),
+            ("127.0.0.1", "127.0.0.1", Some("0.0.0.0")),
+            ("127.0.0.1", "0.0.0.0", Some("0.0.0.0")),
+            ("127.0.0.1", "10.0.0.1", None),
+        ] {
+            let service = json!({"network": "app", "name": "dns", "port_rules": [format!("{rule}:53:53/udp")]});
+            let rivals = Rivals([(listener(&format!("{rival}:53")), BOOT_TIME)].into());
+            let services = [serde_json::from_value(service).unwrap()];
+            let (mut all, _) =
+                for_balancer(&services, &Troubles::new(), (&rivals, [10, 0, 0, 1].into()));
+            let scope = &all.pop_first().unwrap().1["app/dns"].scopes[&DNS];
+            assert_eq!(
+                scope.spared.first().map(IpAddr::to_string).as_deref(),
+                expected,
+                "{rule} {rival}"
+            );
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Finds out whether a container answers, by what its balancer would see.
+//!
+//! A host knocks at the ports of its own containers, and tells the others about those that fail. While its agent does not answer,
+//! each other host knocks for itself.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::iter;
+use networkdb::NetworkId;
+use overlay_sync::record::Protocol;
+
+use super::Known;
+use crate::cluster::{Definitions, Trouble};
+use crate::drivers::{Driver, Knock};
+use crate::services::{HostPort, ServiceDefinition, host_port_text};
+
+/// Limit on the ports of a container at which a host knocks.
+const KNOCKS_MAX: usize = 8;
+
+/// Limit on the ports that a cause lists.
+const LISTED_MAX: usize = 8;
+
+/// Number of containers of other hosts at which a host knocks at a time.
+const PARALLEL: usize = 64;
+
+/// A port without a server. Its refusal shows that the container is there.
+const UNUSED: u16 = 1;
+
+/// The ports on which a container does not answer, `None` for all, and the cause.
+pub(super) type Failure = (Option<BTreeSet<HostPort>>, String);
+
+/// The observations of one container.
+#[derive(Debug, Default)]
+pub(super) struct Seen {
+    /// The ports on which it should listen.
+    pub(super) targets: BTreeSet<HostPort>,
+    pub(super) knocks: Vec<(u16, Knock)>,
+    /// The ports on which it listens, `None` if this host has not looked.
+    pub(super) open: Option<BTreeSet<HostPort>>,
+    /// It has answered a knock before.
+    pub(super) has_answered: bool,
+}
+
+/// Returns the ports on which the containers of a service should listen.
+pub(super) fn targets(service: &ServiceDefinition) -> impl Iterator<Item = HostPort> + use<> {
+    service
+        .all_ports()
+        .permanent()
+        .map(|it| (it.config.protocol, it.target()))
+}
+
+impl Seen {
+    /// Knocks at the targets. Without one for TCP, it tries a port that was open, or else any.
+    pub(super) async fn knock(&mut self, (driver, network): (&dyn Driver, &NetworkId), ip: IpAddr) {
+        let tcp = |all: &BTreeSet<HostPort>| {
+            Vec::from_iter(all.iter().filter(|it| it.0 == Protocol::Tcp).map(|it| it.1))
+        };
+        let mut ports = tcp(&self.targets);
+        if ports.is_empty() {
+            ports.push(self.open.iter().flat_map(tcp).next().unwrap_or(UNUSED));
+        }
+        let knocks = ports
+            .into_iter()
+            .take(KNOCKS_MAX)
+            .map(async |port| Some((port, driver.knock(network, (ip, port).into()).await?)));
+        self.knocks = join_all(knocks).await.into_iter().flatten().collect();
+        self.has_answered |= self.knocks.iter().any(|(_, it)| *it != Knock::Unanswered);
+    }
+
+    /// Returns true if the knocks show that all is well.
+    pub(super) fn is_conclusive(&self) -> bool {
+        let is_accepted = |port: &HostPort| {
+            port.0 == Protocol::Tcp && self.knocks.contains(&(port.1, Knock::Accepted))
+        };
+        self.knocks
+            .first()
+            .is_some_and(|it| it.1 == Knock::Accepted)
+            && self.targets.iter().all(is_accepted)
+    }
+
+    pub(super) fn failure(&self) -> Option<Failure> {
+        let knock = |(protocol, port): &HostPort| {
+            self.knocks
+                .iter()
+                .find(|it| *protocol == Protocol::Tcp && it.0 == *port)
+                .map(|it| it.1)
+        };
+        let is_silent =
+            !self.knocks.is_empty() && self.knocks.iter().all(|it| it.1 == Knock::Unanswered);
+        // Its firewall may always drop a port that is none of its service.
+        if is_silent && (self.has_answered || self.targets.iter().any(|it| knock(it).is_some())) {
+            return Some((None, "does not answer its host: its interface is down, or its firewall drops the packets".to_owned()));
+        }
+        let is_missing = |port: &HostPort| {
+            port.0 != Protocol::Sctp && self.open.as_ref().is_some_and(|it| !it.contains(port))
+        };
+        let is_closed = |port: &&HostPort| {
+            knock(port).map_or_else(|| is_missing(port), |it| it != Knock::Accepted)
+        };
+        let closed: BTreeSet<HostPort> = self.targets.iter().filter(is_closed).copied().collect();
+        let Some(first) = closed.first() else {
+            let is_idle =
+                self.targets.is_empty() && self.open.as_ref().is_some_and(BTreeSet::is_empty);
+            return is_idle.then(|| (None, "listens on no port".to_owned()));
+        };
+        let open: Vec<String> = self
+            .open
+            .iter()
+            .flatten()
+            .take(LISTED_MAX)
+            .map(|it| host_port_text(*it))
+            .collect();
+        let port = host_port_text(*first);
+        let cause = match (is_missing(first), open.is_empty()) {
+            (false, _) => format!("accepts no connection on {port}"),
+            (true, true) => format!("does not listen on {port}, or only on its loopback address"),
+            (true, false) => format!("does not listen on {port}, but on {}", open.join(", ")),
+        };
+        Some(((closed != self.targets).then_some(closed), cause))
+    }
+}
+
+/// Knocks at the containers in a network whose agents do not answer, and returns their troubles.
+pub(in crate::controller) async fn observe_unattended(
+    (definitions, known): (&Definitions, &Known),
+    place @ (_, network): (&dyn Driver, &NetworkId),
+) -> Vec<Trouble> {
+    let records = definitions.unattended(network).into_iter();
+    let records =
+        records.filter_map(|it| Some((known.by_key.get(&it.service_id)?, it.endpoint_ip)));
+    let observed: Vec<_> = records
+        .map(|(service, ip)| observe(place, service, ip))
+        .collect();
+    iter(observed)
+        .buffered(PARALLEL)
+        .collect::<Vec<_>>()
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+async fn observe(
+    place: (&dyn Driver, &NetworkId),
+    service: &ServiceDefinition,
+    ip: IpAddr,
+) -> Option<Trouble> {
+    let checked = service.options().check.map(|it| (Protocol::Tcp, it.port));
+    let mut seen = Seen {
+        targets: targets(service).chain(checked).collect(),
+        has_answered: true,
+        ..Seen::default()
+    };
+    seen.knock(place, ip).await;
+    let (ports, cause) = seen.failure()?;
+    let ports = ports.filter(|closed| checked.is_none_or(|it| !closed.contains(&it)));
+    let (services, addresses) = (vec![service.key()], vec![ip]);
+    Some(Trouble {
+        services,
+        addresses,
+        ports,
+        cause,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use Knock::{Accepted, Refused, Unanswered};
+
+    use super::*;
+
+    fn ports(text: &str) -> BTreeSet<HostPort> {
+        let port = |it: &str| match it.strip_suffix('u') {
+            Some(it) => (Protocol::Udp, it.parse().unwrap()),
+            None => (Protocol::Tcp, it.parse().unwrap()),
+        };
+        text.split_whitespace().map(port).collect()
+    }
+
+    #[test]
+    fn knocks_count_before_sockets_and_unknown_is_no_failure() {
+        for (targets, knocks, open, expected) in [
+            ("80", &[(80, Accepted)][..], Some(""), None),
+            ("80", &[], None, None),
+            ("53u", &[(UNUSED, Unanswered)], Some("53u"), None),
+            ("", &[(80, Refused)], Some("81"), None),
+            (
+                "80",
+                &[(80, Unanswered)],
+                Some("80"),
+                Some((None, "does not answer")),
+            ),
+            (
+                "81",
+                &[(81, Refused)],
+                Some("80"),
+                Some((None, "does not listen on 81/tcp, but on 80/tcp")),
+            ),
+            (
+                "80 53u",
+                &[(80, Accepted)],
+                Some("80"),
+                Some((Some("53u"), "does not listen on 53/udp")),
+            ),
+            (
+                "80 81",
+                &[(80, Accepted), (81, Unanswered)],
+                Some("80 81"),
+                Some((Some("81"), "accepts no connection")),
+            ),
+            (
+                "",
+                &[(80, Refused)],
+                Some(""),
+                Some((None, "listens on no port")),
+            ),
+        ] {
+            let seen = Seen {
+                targets: ports(targets),
+                knocks: knocks.to_vec(),
+                open: open.map(ports),
+                has_answered: false,
+            };
+            let found = seen.failure();
+            assert_eq!(
+                found.as_ref().map(|it| it.0.clone()),
+                expected.map(|it| it.0.map(ports)),
+                "{seen:?}"
+            );
+            assert!(
+                found
+                    .zip(expected)
+                    .is_none_or(|(found, it)| found.1.starts_with(it.1)),
+                "{seen:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,418 @@
+//! Published ports that a [`PortConfig`] cannot describe: those on some addresses of the hosts, and long ranges.
+//!
+//! A definition has them in a field of their own, so an agent before 0.1.3 keeps them and never opens them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+use std::str::FromStr;
+
+use ipnet::IpNet;
+use overlay_sync::record::PortConfig;
+use serde::{Deserialize, Serialize};
+
+use super::ports::{PORTS_MAX, PortsError, shorten};
+use super::{excerpt, host_port, host_port_text};
+use crate::controller::PortRange;
+
+/// Limit on the ports of a service, with all those in its ranges.
+const EXPANDED_MAX: usize = 20_000;
+
+/// Length from which a range is taken for one whose ports a server opens on demand.
+const ON_DEMAND: u16 = 4;
+
+/// A port or a range of ports, written as `[ADDRESS:]HOST_PORT:PORT[/PROTOCOL]`. The address can be a subnet.
+#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct PortRule {
+    /// The first port.
+    first: Port,
+    count: u16,
+}
+
+/// One published port on some addresses.
+#[doc(hidden)]
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Port {
+    /// The addresses of each host that have it, `None` for all.
+    pub addresses: Option<IpNet>,
+    /// The port.
+    pub config: PortConfig,
+}
+
+/// All published ports of a service.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Ports {
+    /// Those that every release opens.
+    pub plain: Vec<PortConfig>,
+    /// The others.
+    pub rules: Vec<PortRule>,
+}
+
+impl Port {
+    /// Returns the port of the containers.
+    #[must_use]
+    pub fn target(&self) -> u16 {
+        match self.config.target_port {
+            0 => self.config.published_port,
+            target => target,
+        }
+    }
+
+    fn after(&self, offset: u16) -> Option<Self> {
+        let mut port = self.clone();
+        port.config.published_port = self.config.published_port.checked_add(offset)?;
+        port.config.target_port = self.config.target_port.checked_add(offset)?;
+        Some(port)
+    }
+}
+
+impl PortRule {
+    fn ports(&self) -> impl Iterator<Item = Port> + use<> {
+        let first = self.first.clone();
+        (0..self.count).filter_map(move |offset| first.after(offset))
+    }
+
+    /// Returns its ports of the hosts, such as `8000-8002/tcp`.
+    pub(crate) fn host_ports(&self) -> String {
+        let PortConfig {
+            published_port,
+            protocol,
+            ..
+        } = self.first.config;
+        format!("{}/{}", self.range(published_port), protocol.name())
+    }
+
+    fn range(&self, first: u16) -> String {
+        match self.count - 1 {
+            0 => first.to_string(),
+            more => format!("{first}-{}", first + more),
+        }
+    }
+}
+
+/// Joins consecutive ports without names.
+fn ranges(ports: impl Iterator<Item = Port>) -> Vec<PortRule> {
+    let mut ports = Vec::from_iter(ports);
+    ports.sort_by_key(|it| (it.addresses, host_port(&it.config)));
+    let mut rules: Vec<PortRule> = Vec::new();
+    for port in ports {
+        match rules.last_mut() {
+            Some(last)
+                if is_bare(&port.config)
+                    && last.first.after(last.count).as_ref() == Some(&port)
+                    && is_bare(&last.first.config) =>
+            {
+                last.count += 1
+            }
+            Some(_) | None => rules.push(PortRule {
+                first: port,
+                count: 1,
+            }),
+        }
+    }
+    rules
+}
+
+/// Returns true if a text can have all of a port.
+fn is_bare(port: &PortConfig) -> bool {
+    port.name.is_empty() && port.published_port != 0 && port.target_port != 0
+}
+
+impl Ports {
+    /// Removes repetitions. Refuses too many ports, and a port of the hosts with two meanings.
+    pub fn new(ports: impl IntoIterator<Item = Port>) -> Result<Self, PortsError> {
+        let (mut seen, mut meanings, mut all) = (BTreeSet::new(), BTreeMap::new(), Vec::new());
+        for port in ports.into_iter().filter(|it| seen.insert(it.clone())) {
+            let (number, meaning) = (
+                host_port(&port.config),
+                (port.config.target_port, port.addresses.is_some()),
+            );
+            let (target, is_limited) = *meanings.entry(number).or_insert(meaning);
+            if number.1 != 0 && (target, is_limited) != meaning {
+                let fault = if target == meaning.0 {
+                    "is given with an address and without"
+                } else {
+                    "has two targets"
+                };
+                return Err(PortsError(format!(
+                    "port {} {fault}",
+                    host_port_text(number)
+                )));
+            }
+            all.push(port);
+            if all.len() > EXPANDED_MAX {
+                return Err(too_many());
+            }
+        }
+        let (mut plain, limited): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|it| it.addresses.is_none());
+        let mut rules = ranges(limited.into_iter());
+        if plain.len() + rules.len() > PORTS_MAX {
+            let (single, long): (Vec<_>, Vec<_>) = ranges(plain.into_iter())
+                .into_iter()
+                .partition(|it| it.count == 1);
+            plain = single.into_iter().map(|it| it.first).collect();
+            rules.extend(long);
+        }
+        match plain.len() + rules.len() <= PORTS_MAX {
+            true => Ok(Self {
+                plain: plain.into_iter().map(|it| it.config).collect(),
+                rules,
+            }),
+            false => Err(PortsError(format!(
+                "a service has at most {PORTS_MAX} ports; a range counts once"
+            ))),
+        }
+    }
+
+    /// Returns each port. Any host may write anything into a definition, so their number is limited.
+    pub fn iter(&self) -> impl Iterator<Item = Port> {
+        let plain = self.plain.iter().map(|it| Port {
+            addresses: None,
+            config: it.clone(),
+        });
+        plain.chain(
+            self.rules
+                .iter()
+                .flat_map(PortRule::ports)
+                .take(EXPANDED_MAX),
+        )
+    }
+
+    /// Returns the ports that hosts open.
+    pub fn published(&self) -> impl Iterator<Item = Port> {
+        self.iter().filter(|it| it.config.published_port != 0)
+    }
+
+    /// Returns the ports on which a server is expected to listen at all times.
+    pub(crate) fn permanent(&self) -> impl Iterator<Item = Port> + use<> {
+        let short = ranges(self.published())
+            .into_iter()
+            .filter(|it| it.count < ON_DEMAND);
+        short.flat_map(|it| it.ports())
+    }
+
+    /// Returns the ports in ranges that are too long to be reserved one by one.
+    pub(crate) fn numerous(&self) -> impl Iterator<Item = Port> {
+        self.rules
+            .iter()
+            .filter(|it| it.count >= ON_DEMAND)
+            .flat_map(PortRule::ports)
+            .take(EXPANDED_MAX)
+    }
+
+    /// Returns true if there is none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.plain.is_empty() && self.rules.is_empty()
+    }
+
+    /// Returns those for which `keep` returns true. Fails if too many pieces of ranges remain.
+    pub fn filter(&self, keep: impl FnMut(&Port) -> bool) -> Result<Self, PortsError> {
+        Self::new(self.iter().filter(keep))
+    }
+
+    /// Returns them as [`Ports::from_str`] takes them, one text for each.
+    pub fn texts(&self) -> impl Iterator<Item = String> {
+        self.plain
+            .chunks(1)
+            .map(super::ports_text)
+            .chain(self.rules.iter().map(PortRule::to_string))
+    }
+}
+
+impl FromStr for Ports {
+    type Err = PortsError;
+
+    /// Parses ports as `docker run -p` or `docker service create -p` takes them. Commas or spaces separate several.
+    fn from_str(text: &str) -> Result<Self, PortsError> {
+        let refusal = |reason: &str| PortsError(format!("{:?} {reason}", excerpt(text)));
+        let short = match text.contains('=') {
+            true => shorten(text).map_err(refusal)?,
+            false => text.to_owned(),
+        };
+        let parts = short
+            .split([',', ' ', '\t', '\n'])
+            .filter(|it| !it.is_empty());
+        let (mut seen, mut rules) = (BTreeSet::new(), Vec::new());
+        for part in parts.filter(|it| seen.insert(*it)).take(EXPANDED_MAX + 1) {
+            rules.push(part.parse::<PortRule>()?);
+        }
+        // Ranges that overlap would otherwise take long.
+        if rules.iter().map(|it| usize::from(it.count)).sum::<usize>() > 2 * EXPANDED_MAX {
+            return Err(too_many());
+        }
+        match rules.is_empty() {
+            true => Err(refusal("has no port; write for example 8080:80")),
+            false => Self::new(rules.iter().flat_map(PortRule::ports)),
+        }
+    }
+}
+
+fn too_many() -> PortsError {
+    PortsError(format!(
+        "the ranges of a service have at most {EXPANDED_MAX} ports"
+    ))
+}
+
+impl fmt::Display for Ports {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.texts().collect::<Vec<_>>().join(","))
+    }
+}
+
+impl FromStr for PortRule {
+    type Err = PortsError;
+
+    fn from_str(text: &str) -> Result<Self, PortsError> {
+        let text = excerpt(text.trim());
+        let refusal = |reason: &str| PortsError(format!("{text:?} {reason}"));
+        let (address, ports) = match text.rmatch_indices(':').nth(1) {
+            Some((at, _)) => (&text[..at], &text[at + 1..]),
+            None => ("", text.as_str()),
+        };
+        let range =
+            PortRange::up_to(ports, usize::MAX).map_err(|error| PortsError(error.to_string()))?;
+        let (first, count) = range
+            .span()
+            .ok_or_else(|| refusal("needs one port of the hosts, as in 8080:80"))?;
+        let config = PortConfig {
+            name: String::new(),
+            protocol: first.protocol,
+            target_port: first.port,
+            published_port: first.host_port,
+        };
+        let addresses = parse_addresses(address).map_err(refusal)?;
+        Ok(Self {
+            first: Port { addresses, config },
+            count,
+        })
+    }
+}
+
+/// Parses an address or a subnet. IPv6 has brackets, around the prefix length or before it.
+fn parse_addresses(text: &str) -> Result<Option<IpNet>, &'static str> {
+    let bare = text.replace(['[', ']'], "");
+    let single = || {
+        bare.parse()
+            .ok()
+            .map(|ip: IpAddr| IpNet::from(ip.to_canonical()))
+    };
+    match bare.parse::<IpNet>().ok().or_else(single) {
+        _ if text.is_empty() => Ok(None),
+        None => Err(
+            "has no valid address; write for example 127.0.0.1:8080:80, 10.0.0.0/8:8080:80 or [fd00::/8]:8080:80",
+        ),
+        Some(net)
+            if net.addr().is_ipv6() != text.starts_with('[') && !bare.starts_with("::ffff:") =>
+        {
+            Err("needs brackets around an IPv6 address, and only there, as in [fd00::1]:8080:80")
+        }
+        Some(net) if net == IpNet::from(IpAddr::from(Ipv6Addr::LOCALHOST)) => {
+            Err("has the address ::1, which Linux cannot forward; use 127.0.0.1")
+        }
+        Some(net) if net.addr().is_unspecified() && !bare.contains('/') => Ok(None),
+        Some(net) => Ok(Some(net.trunc())),
+    }
+}
+
+impl fmt::Display for PortRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(net) = self.first.addresses {
+            let is_single = net.prefix_len() == net.max_prefix_len();
+            let text = if is_single {
+                net.addr().to_string()
+            } else {
+                net.to_string()
+            };
+            match net {
+                IpNet::V4(_) => write!(f, "{text}:")?,
+                IpNet::V6(_) => write!(f, "[{text}]:")?,
+            }
+        }
+        let config = &self.first.config;
+        let [published, target] =
+            [config.published_port, config.target_port].map(|it| self.range(it));
+        write!(f, "{published}:{target}/{}", config.protocol.name())
+    }
+}
+
+impl TryFrom<String> for PortRule {
+    type Error = PortsError;
+
+    fn try_from(text: String) -> Result<Self, PortsError> {
+        text.parse()
+    }
+}
+
+impl From<PortRule> for String {
+    fn from(rule: PortRule) -> Self {
+        rule.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_addresses_and_long_ranges_need_rules() {
+        for (text, plain, rules) in [
+            ("8080:80 0.0.0.0:1-200:1-200", 201, ""),
+            (
+                "127.0.0.1:5432:5432,10.1.2.3/8:5432:5432",
+                0,
+                "10.0.0.0/8:5432:5432/tcp 127.0.0.1:5432:5432/tcp",
+            ),
+            (
+                "[fd00::]/8:1:2/UDP [fd00::/8]:1:2/udp [::ffff:10.0.0.1]:3:4",
+                0,
+                "10.0.0.1:3:4/tcp [fd00::/8]:1:2/udp",
+            ),
+            (
+                "80:80,49152-65535:49152-65535/udp",
+                1,
+                "49152-65535:49152-65535/udp",
+            ),
+        ] {
+            let ports: Ports = text.parse().unwrap();
+            let texts: Vec<String> = ports.rules.iter().map(PortRule::to_string).collect();
+            assert_eq!(
+                (ports.plain.len(), texts.join(" ").as_str()),
+                (plain, rules)
+            );
+        }
+        for (text, reason) in [
+            ("80:80,127.0.0.1:80:80", "with an address and without"),
+            ("127.0.0.1:80:80,10.0.0.1:80:81", "two targets"),
+            ("127.0.0.1::80", "needs one port"),
+            ("localhost:80:80", "no valid address"),
+            ("10.0.0.0/33:80:80", "no valid address"),
+            ("fd00::1:80:80", "brackets"),
+            ("[::1]:80:80", "use 127.0.0.1"),
+            ("1-65535:1-65535", "at most 20000"),
+        ] {
+            let error = text.parse::<Ports>().unwrap_err().to_string();
+            assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn text_has_the_same_ports(parts in prop::collection::vec((0..3_usize, 0..400_u16, 0..200_u16), 1..5)) {
+            let parts = parts.iter().map(|(at, first, more)| {
+                let range = format!("{}-{}", 1_000 * at + 1 + usize::from(*first), 1_000 * at + 1 + usize::from(first + more));
+                format!("{}{range}:{range}", ["", "10.0.0.0/8:", "[fd00::1]:"][*at])
+            });
+            let parts: Vec<String> = parts.collect();
+            let wanted: BTreeSet<Port> = parts.iter().flat_map(|it| it.parse::<PortRule>().unwrap().ports()).collect();
+            let ports: Ports = parts.join(",").parse::<Ports>().unwrap().to_string().parse().unwrap();
+            prop_assert_eq!(ports.iter().count(), wanted.len());
+            prop_assert_eq!(BTreeSet::from_iter(ports.iter()), wanted);
+        }
+    }
+}
