@@ -22,6 +22,16 @@ pub struct CheckRequest {
     pub network: Option<String>,
 }
 
+/// The published port to check.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PortCheckRequest {
+    /// `HOST:PORT` or `HOST:PORT/udp`, with the name or the address of a host.
+    #[schema(min_length = 1, max_length = 1024)]
+    pub port: String,
+}
+
 /// The result of a check.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
 #[non_exhaustive]
@@ -72,6 +82,8 @@ pub enum Step {
     Balancer,
     /// A program accepts connections.
     Port,
+    /// A service publishes the port on that address. It is the first step of the check of a published port.
+    Published,
 }
 
 /// Result of a step.
@@ -95,6 +107,14 @@ impl CheckRequest {
     #[must_use]
     pub fn run(&self) -> Call<CheckReport> {
         Call::new(Method::POST, &["check"]).with_body(self)
+    }
+}
+
+impl PortCheckRequest {
+    /// Requests to make this check.
+    #[must_use]
+    pub fn run(&self) -> Call<CheckReport> {
+        Call::new(Method::POST, &["check", "port"]).with_body(self)
     }
 }
 

@@ -6,8 +6,9 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use libnetwork::Name;
-use libnetwork::services::Check;
+use libnetwork::services::{Check, PortRule, Ports};
 use overlay_sync::record::PortConfig;
+use overlay_sync::service::Scheduler;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
@@ -33,6 +34,14 @@ pub struct ServiceDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, required = false, nullable = false)]
     pub check: Option<Check>,
+    /// Further published ports, as `--publish` takes them: those with an address, and ranges. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, required = false)]
+    pub port_rules: Vec<PortRule>,
+    /// Selects the container of a connection: `rr` or `sh`. Absent if none was chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub scheduler: Option<Scheduler>,
     /// True if the labels of a container have defined it. It then ends with its last container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -60,6 +69,10 @@ pub struct ServiceContainer {
     pub addresses: Vec<IpAddr>,
     /// True if it gets new connections.
     pub ready: bool,
+    /// Why it does not answer on some or all ports; absent if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub trouble: Option<String>,
 }
 
 /// A service to create.
@@ -91,6 +104,14 @@ pub struct ServiceRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub check: Option<Check>,
+    /// Further published ports, as `--publish` takes them: those with an address, and ranges.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>, required = false)]
+    pub port_rules: Vec<PortRule>,
+    /// Selects the container of a connection: `rr` or `sh`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false)]
+    pub scheduler: Option<Scheduler>,
 }
 
 /// The settings of a service that can change. Absent aliases and ports are removed.
@@ -108,6 +129,13 @@ pub struct ServiceChange {
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub check: Option<Option<Check>>,
+    /// Ports with an address, and ranges. If it is absent, they stay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<String>>)]
+    pub port_rules: Option<Vec<PortRule>>,
+    /// `rr` or `sh`. If it is absent, it stays.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduler: Option<Scheduler>,
     /// The aliases and ports that the client has read. If they are given, only the differences from them are applied, so
     /// concurrent changes stay.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -124,6 +152,9 @@ pub struct PreviousSettings {
     pub aliases: Vec<Name>,
     /// Published ports.
     pub ports: Vec<PortConfig>,
+    /// Ports with an address, and ranges.
+    #[schema(value_type = Vec<String>)]
+    pub port_rules: Vec<PortRule>,
 }
 
 /// The service of an endpoint.
@@ -145,6 +176,14 @@ impl ServiceList {
 }
 
 impl ServiceDetails {
+    /// Returns its ports of both sorts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_ports(&self) -> Ports {
+        let (plain, rules) = (self.definition.ports.clone(), self.port_rules.clone());
+        Ports { plain, rules }
+    }
+
     /// Requests a service of a network, which is given by id or name.
     #[must_use]
     pub fn get(network: &str, service: &str) -> Call<Self> {
@@ -158,6 +197,8 @@ impl From<libnetwork::ServiceDefinition> for ServiceDetails {
         Self {
             definition: service.into(),
             check: options.check,
+            port_rules: options.port_rules,
+            scheduler: options.scheduler,
             from_labels: options.is_from_labels,
             containers: None,
             warnings: Vec::new(),
@@ -177,6 +218,8 @@ impl ServiceRequest {
             aliases: Vec::new(),
             ports: Vec::new(),
             check: None,
+            port_rules: Vec::new(),
+            scheduler: None,
         }
     }
 
@@ -188,6 +231,11 @@ impl ServiceRequest {
 }
 
 impl ServiceChange {
+    #[doc(hidden)]
+    pub fn set_ports(&mut self, ports: Ports) {
+        (self.ports, self.port_rules) = (ports.plain, Some(ports.rules));
+    }
+
     /// Requests to replace the settings of a service.
     #[must_use]
     pub fn put(&self, network: &str, service: &str) -> Call<ServiceDetails> {

@@ -1,14 +1,15 @@
 //! Follows the path from a container to another one, or to a service, with real packets.
 //!
 //! `ends` finds both ends in the cluster. The agents of their hosts make the observations (`rpc::probe`), and `judge`
-//! turns those into steps. Only these two decide, and neither does I/O.
+//! turns those into steps. Only these two decide, and neither does I/O. `published` follows a port of a host instead.
 
 mod ends;
 mod judge;
+mod published;
 
 use std::net::SocketAddr;
 
-use agent::api::check::{CheckReport, CheckRequest, CheckStep};
+use agent::api::check::{CheckReport, CheckRequest, CheckStep, PortCheckRequest};
 use agent::api::cluster::{Cluster, ClusterContainer};
 use diagnostic::api::Problem;
 use futures_util::future::{OptionFuture, join_all};
@@ -40,6 +41,19 @@ pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<Check
     };
     let mut report = CheckReport::default();
     report.steps = steps;
+    Ok(report)
+}
+
+/// Checks a published port.
+pub(crate) async fn run_published(
+    survey: &Survey,
+    request: &PortCheckRequest,
+) -> Result<CheckReport, Problem> {
+    let cluster = survey.cluster(Depth::default()).await?;
+    let is_own = |ip| std::net::UdpSocket::bind((ip, 0)).is_ok();
+    let target = published::parse(&request.port, &cluster, is_own).map_err(Problem::bad_request)?;
+    let mut report = CheckReport::default();
+    report.steps = published::follow(&survey.rpc, target).await;
     Ok(report)
 }
 

@@ -24,7 +24,7 @@ pub(crate) use self::networks::{
     ApplyArgs, CreateNetworkArgs, NetworkAction, NetworkArgs, OutputFormat, UpdateNetworkArgs,
 };
 pub(crate) use self::services::{
-    CreateServiceArgs, Mode, Ports, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
+    CreateServiceArgs, Mode, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
 };
 use crate::settings::args::AgentArgs;
 
@@ -153,7 +153,7 @@ pub(crate) enum Command {
     /// Asks all hosts, and names those that do not answer on stderr. Exit codes: 0 listed; 1 no such host or network; 2 wrong
     /// usage; 3 agent not reachable.
     Ps(PsArgs),
-    /// Find out why a container does not reach another one, or a service
+    /// Find out why a container does not reach another one or a service, or why a published port does not answer
     ///
     /// Follows the way with real packets, from any host, and prints one line for each step. The first step that fails has the
     /// cause, the host and the remedy. Needs the rights of a change. Exit codes: 0 it works; 1 it does not; 2 wrong usage; 3 it

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use agent::api::check::{CheckRequest, CheckStep, Outcome};
+use agent::api::check::{CheckRequest, CheckStep, Outcome, PortCheckRequest};
 use anyhow::Result;
 use diagnostic::ClientError;
 
@@ -17,10 +17,21 @@ const EXIT_NOT_CHECKED: u8 = 3;
 
 /// Runs the command.
 pub(crate) async fn run(args: &CheckArgs) -> Result<ExitCode> {
-    let (client, mut request) = (args.list.server.client()?, CheckRequest::default());
-    (request.from, request.to) = (args.from.clone(), args.to.clone());
-    request.network.clone_from(&args.network);
-    let report = match agent::call(&client, &request.run()).await {
+    let client = args.list.server.client()?;
+    let call = match &args.to {
+        Some(to) => {
+            let mut request = CheckRequest::default();
+            (request.from, request.to) = (args.from.clone(), to.clone());
+            request.network.clone_from(&args.network);
+            request.run()
+        }
+        None => {
+            let mut request = PortCheckRequest::default();
+            request.port.clone_from(&args.from);
+            request.run()
+        }
+    };
+    let report = match agent::call(&client, &call).await {
         Ok(report) => report,
         Err(ClientError::Refused(problem)) if problem.status() == 400 => {
             print_error(&problem.to_string());

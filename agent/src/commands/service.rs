@@ -11,13 +11,10 @@ use agent::api::services::{
 };
 use anyhow::Result;
 use diagnostic::Client;
-use libnetwork::services::ports_text;
+use libnetwork::services::{Port, Ports};
 use networkdb::NetworkId;
-use overlay_sync::record::PortConfig;
 
-use super::args::{
-    CreateServiceArgs, Mode, OutputFormat, Ports, Scope, ServiceAction, UpdateServiceArgs,
-};
+use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};
 use super::cluster;
 use super::report::{Refused, exit_code, print_json, print_table};
 use crate::directory;
@@ -138,26 +135,35 @@ fn add_containers(services: &mut [ServiceDetails], cluster: &Cluster) {
     }
 }
 
-fn all(flags: &[Ports]) -> Vec<PortConfig> {
-    flags.iter().flat_map(|it| it.0.iter().cloned()).collect()
+fn checked(ports: impl IntoIterator<Item = Port>) -> Result<Ports, Refused> {
+    Ports::new(ports).map_err(|error| Refused(error.to_string()))
+}
+
+fn all(flags: &[Ports]) -> impl Iterator<Item = Port> {
+    flags.iter().flat_map(Ports::iter)
 }
 
 async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
     let mut new = ServiceRequest::new(args.network.clone(), args.name.clone());
     (new.vip, new.check) = (args.vip, args.check.clone());
-    (new.ports, new.aliases) = (all(&args.publish), args.aliases.clone());
+    let ports = checked(all(&args.publish))?;
+    (new.ports, new.port_rules) = (ports.plain.clone(), ports.rules.clone());
+    (new.aliases, new.scheduler) = (args.aliases.clone(), args.scheduler);
     if args.endpoint_mode == Mode::Dnsrr {
         new.endpoint_mode = EndpointMode::Dnsrr;
     }
     let mut service = agent::call(client, &new.create()).await?;
     if service.from_labels {
         let mut change = ServiceChange::default();
-        (change.ports, change.aliases) = (new.ports.clone(), new.aliases.clone());
+        change.set_ports(ports.clone());
+        (change.aliases, change.scheduler) =
+            (new.aliases.clone(), Some(new.scheduler.unwrap_or_default()));
         change.check = Some(new.check.clone());
         service = agent::call(client, &change.put(&args.network, args.name.as_str())).await?;
     }
     let held = &service.definition;
-    if BTreeSet::from_iter(&held.ports) != BTreeSet::from_iter(&new.ports)
+    if BTreeSet::from_iter(service.all_ports().iter()) != BTreeSet::from_iter(ports.iter())
+        || service.scheduler.unwrap_or_default() != new.scheduler.unwrap_or_default()
         || BTreeSet::from_iter(&held.aliases) != BTreeSet::from_iter(&new.aliases)
         || service.check != new.check
     {
@@ -170,33 +176,44 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
     print_written(&service, args.output)
 }
 
+/// Returns the ports of a service after the flags of an update.
+fn updated_ports(service: &ServiceDetails, args: &UpdateServiceArgs) -> Result<Ports, Refused> {
+    let mut ports: Vec<Port> = match args.publish.is_empty() {
+        true => service.all_ports().iter().collect(),
+        false => all(&args.publish).collect(),
+    };
+    // A port without addresses stands for all of them.
+    let names = |it: &Port| {
+        [None, it.addresses].map(|at| (it.config.published_port, it.config.protocol, at))
+    };
+    let (held, removed): (BTreeSet<_>, BTreeSet<_>) = (
+        ports.iter().flat_map(names).collect(),
+        all(&args.publish_rm).map(|it| names(&it)[1]).collect(),
+    );
+    if let Some((port, protocol, at)) = removed.difference(&held).next() {
+        let (name, at) = (
+            &service.definition.name,
+            at.map(|it| format!(" on {it}")).unwrap_or_default(),
+        );
+        return Err(Refused(format!(
+            "service {name} does not publish port {port}/{}{at}",
+            protocol.name()
+        )));
+    }
+    let replaced: BTreeSet<_> = all(&args.publish_add)
+        .map(|it| names(&it)[0])
+        .chain(removed)
+        .collect();
+    ports.retain(|port| !names(port).iter().any(|it| replaced.contains(it)));
+    checked(ports.into_iter().chain(all(&args.publish_add)))
+}
+
 async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     let found = Found::read(client, &args.scope).await?;
-    let held = &found.named(&args.name)?.definition;
-    let mut change = ServiceChange::default();
-    change.ports = match args.publish.is_empty() {
-        true => held.ports.clone(),
-        false => all(&args.publish),
-    };
-    let number = |port: &PortConfig| (port.published_port, port.protocol);
-    for port in all(&args.publish_rm) {
-        if !change.ports.iter().any(|it| number(it) == number(&port)) {
-            let (name, (port, protocol)) = (&held.name, number(&port));
-            let reason = format!(
-                "service {name} does not publish port {port}/{}",
-                protocol.name()
-            );
-            return Err(Refused(reason).into());
-        }
-    }
-    let replaced = all(&args.publish_rm)
-        .into_iter()
-        .chain(all(&args.publish_add));
-    let replaced: BTreeSet<_> = replaced.map(|port| number(&port)).collect();
-    change
-        .ports
-        .retain(|port| !replaced.contains(&number(port)));
-    change.ports.extend(all(&args.publish_add));
+    let (service, mut change) = (found.named(&args.name)?, ServiceChange::default());
+    let held = &service.definition;
+    change.set_ports(updated_ports(service, args)?);
+    change.scheduler = args.scheduler;
     if let Some(alias) = args.alias_rm.iter().find(|it| !held.aliases.contains(it)) {
         return Err(Refused(format!("service {} has no alias {alias}", held.name)).into());
     }
@@ -206,6 +223,7 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     change.check = (args.no_check || args.check.is_some()).then(|| args.check.clone());
     let previous = change.previous.insert(PreviousSettings::default());
     (previous.aliases, previous.ports) = (held.aliases.clone(), held.ports.clone());
+    previous.port_rules.clone_from(&service.port_rules);
     let changed = change.put(held.network.as_str(), held.name.as_str());
     print_written(&agent::call(client, &changed).await?, args.scope.output)
 }
@@ -229,18 +247,22 @@ async fn list(client: &Client, scope: &Scope) -> Result<()> {
         return print_json(&found.services);
     }
     let rows = found.services.iter().map(|service| {
-        let ServiceDefinition {
-            name, vip, ports, ..
-        } = &service.definition;
+        let ServiceDefinition { name, vip, .. } = &service.definition;
         let all = service.containers.as_deref().unwrap_or_default();
-        let ready = format!("{}/{}", all.iter().filter(|it| it.ready).count(), all.len());
+        let ready = format!(
+            "{}/{}",
+            all.iter()
+                .filter(|it| it.ready && it.trouble.is_none())
+                .count(),
+            all.len()
+        );
         let vip = vip.map_or("-".to_owned(), |vip| vip.to_string());
         [
             name.to_string(),
             found.network(service),
             vip,
             ready,
-            ports_text(ports),
+            service.all_ports().to_string(),
         ]
     });
     let mut rows: Vec<_> = rows.collect();
@@ -271,8 +293,11 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
         for alias in &definition.aliases {
             print("alias:", alias.as_str());
         }
-        for port in definition.ports.chunks(1) {
-            print("port:", &ports_text(port));
+        for port in service.all_ports().texts() {
+            print("port:", &port);
+        }
+        if let Some(scheduler) = service.scheduler {
+            print("scheduler:", scheduler.name());
         }
         if let Some(check) = &service.check {
             print("check:", &check.to_string());
@@ -283,10 +308,10 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
         for container in service.containers.iter().flatten() {
             let (name, node) = (line(&container.name), line(directory.host(&container.node)));
             let addresses = container.addresses.iter().map(|ip| format!("{ip}, "));
-            let state = if container.ready {
-                "ready"
-            } else {
-                "not ready"
+            let state = match (container.ready, &container.trouble) {
+                (true, None) => "ready".to_owned(),
+                (false, None) => "not ready".to_owned(),
+                (_, Some(cause)) => format!("not ready: it {}", line(cause)),
             };
             print(
                 "container:",

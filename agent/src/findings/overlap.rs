@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_sync::record::first_key;
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 
 use super::codes;
@@ -22,7 +23,10 @@ pub(super) fn find(network: &str, records: &Records, is_running: bool, found: &m
     for (key, endpoint) in &records.endpoints {
         if let Some(ip) = normal(&endpoint.endpoint_ip) {
             owners.entry(ip.clone()).or_insert(key);
-            ips.entry(ip).or_default().insert(key, key);
+            ips.entry(ip)
+                .or_default()
+                .entry(first_key(key))
+                .or_insert(key);
         }
         let service = match endpoint.service_id.as_str() {
             "" => &endpoint.service_name,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent::api::check::{CheckReport, CheckRequest};
+use agent::api::check::{CheckReport, CheckRequest, PortCheckRequest};
 use agent::api::cluster::Cluster;
 use axum::extract::State;
 use axum::middleware::from_fn;
@@ -29,7 +29,9 @@ pub(crate) struct ClusterQuery {
 
 /// Returns the endpoints with their part of the document.
 pub(super) fn endpoints(survey: &Survey) -> OpenApiRouter {
-    let checks = OpenApiRouter::new().routes(routes!(check));
+    let checks = OpenApiRouter::new()
+        .routes(routes!(check))
+        .routes(routes!(check_port));
     let router = checks
         .route_layer(from_fn(no_query))
         .routes(routes!(cluster));
@@ -71,4 +73,19 @@ async fn check(
     JsonBody(request): JsonBody<CheckRequest>,
 ) -> Result<Json<CheckReport>, Problem> {
     Ok(Json(crate::check::run(&survey, &request).await?))
+}
+
+/// Follows a published port from this host to the containers of its service.
+#[utoipa::path(post, path = "/v1/check/port", tag = "node", operation_id = "checkPort", request_body = PortCheckRequest, responses(
+    (status = 200, description = "The steps, up to the first one that fails.", body = CheckReport),
+    (status = 400, description = "The port is malformed, or the host is unknown.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "The body does not match the schema.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn check_port(
+    State(survey): State<Survey>,
+    JsonBody(request): JsonBody<PortCheckRequest>,
+) -> Result<Json<CheckReport>, Problem> {
+    Ok(Json(crate::check::run_published(&survey, &request).await?))
 }

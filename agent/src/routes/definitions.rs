@@ -13,6 +13,7 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_que
 use libnetwork::cluster::{self, ChangeError, CreateError, Created, Definitions, EncryptionError};
 use libnetwork::definitions::{NetworkDefinition, NetworkOptions};
 use libnetwork::hosts::Capability;
+use libnetwork::services::ServiceConflict;
 use libnetwork::underlay::HIDES_ROUTES;
 use networkdb::WriteError;
 use networkdb::internal::engine::ConsentError;
@@ -409,6 +410,7 @@ pub(super) fn reply<T, R: From<T>>(created: Created<T>) -> (StatusCode, Json<R>)
 
 pub(super) fn create_problem(error: CreateError) -> Problem {
     match error {
+        CreateError::Service(error @ ServiceConflict::Ports(_)) => Problem::shape(error),
         CreateError::Undefined(error) => Problem::undefined(error),
         CreateError::Config(error) => Problem::shape(error),
         CreateError::Vip(_)
@@ -447,7 +449,9 @@ pub(super) fn change_problem(error: ChangeError) -> Problem {
         ChangeError::Undefined(error) => Problem::undefined(error),
         ChangeError::InUse(error) => Problem::network_in_use(error),
         ChangeError::Config(error) => Problem::shape(error),
+        ChangeError::Service(error @ ServiceConflict::Ports(_)) => Problem::shape(error),
         ChangeError::Service(error) => Problem::defined(error),
+        ChangeError::Upgrade(error) => Problem::upgrade_needed(error),
         ChangeError::Write(error) => error.into(),
         ChangeError::Attach(error) => error.into(),
         ChangeError::Closed(error) => error.into(),

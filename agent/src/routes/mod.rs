@@ -41,9 +41,10 @@ const BODY_BYTES_MAX: usize = 256 << 10;
 
 /// Returns the routes and metrics of an agent.
 pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &Survey) -> Extras {
-    let (of_findings, of_names) = (monitor.clone(), parts.clone());
+    let (of_findings, of_names, definitions) =
+        (monitor.clone(), parts.clone(), parts.definitions.clone());
     let named = definitions::endpoints(parts)
-        .merge(service_definitions::endpoints(&parts.definitions))
+        .merge(service_definitions::endpoints(&survey.rpc))
         .merge(addresses::endpoints(parts))
         .merge(endpoints::endpoints(parts))
         .merge(engines::endpoints(parts))
@@ -61,6 +62,7 @@ pub(crate) fn all(info: &AgentInfo, monitor: &Monitor, parts: &Parts, survey: &S
         Some(DataPathParts { path, shim, .. }) => extras
             .with_metrics(move || std::future::ready(shim.borrow().families()))
             .with_endpoints(datapath::endpoints(&path).merge(services::endpoints(&path)))
+            .with_metrics(move || std::future::ready(service_definitions::families(&definitions)))
             .with_metrics(move || metrics::families(path.clone())),
         None => extras,
     }

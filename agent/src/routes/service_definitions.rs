@@ -1,24 +1,35 @@
 //! `/v1/definitions/services`: the services of the cluster.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use agent::api::definitions::EndpointMode;
 use agent::api::services::{
     ServiceChange, ServiceContainer, ServiceDetails, ServiceList, ServiceRequest,
 };
-use axum::extract::State;
+use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use axum::middleware::from_fn;
+use diagnostic::Families;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_query};
+use futures_util::future::join_all;
 use libnetwork::cluster::{self, Definitions, ServiceRecord, VipRequest};
-use libnetwork::hosts::Capability;
-use libnetwork::services::{ServiceOptions, checked_ports};
+use libnetwork::hosts::{Capability, Host};
+use libnetwork::services::{PortRule, ServiceOptions, checked_ports, parse_scheduler};
 use libnetwork::{Name, ServiceDefinition};
+use overlay_sync::record::Protocol;
+use overlay_sync::service::Scheduler;
 use serde::Deserialize;
+use tokio::time::timeout;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::definitions::{change_problem, create_problem, reply};
+use crate::rpc::{Request, Rpc, no_answer};
+
+/// Time in which a host has to say which programs have the ports of a service.
+const USERS_MAX: Duration = Duration::from_secs(3);
 
 /// Path parameters of a service.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -32,13 +43,19 @@ pub(crate) struct ServicePath {
     service: String,
 }
 
+impl FromRef<Rpc> for Definitions {
+    fn from_ref(rpc: &Rpc) -> Self {
+        rpc.parts.definitions.clone()
+    }
+}
+
 /// Returns all endpoints with their part of the document.
-pub(crate) fn endpoints(definitions: &Definitions) -> OpenApiRouter {
+pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(list_services, create_service))
         .routes(routes!(get_service, change_service, remove_service))
         .route_layer(from_fn(no_query))
-        .with_state(definitions.clone())
+        .with_state(rpc.clone())
 }
 
 /// Lists the services of the cluster.
@@ -49,14 +66,7 @@ async fn list_services(
     State(definitions): State<Definitions>,
 ) -> Result<Json<ServiceList>, Problem> {
     let mut list = ServiceList::default();
-    let services = definitions.services().await?;
-    for services in services.chunk_by(|one, other| one.network == other.network) {
-        let records = definitions.service_records(&services[0].network);
-        let details = services
-            .iter()
-            .map(|it| with_containers(it.clone(), records.as_ref()));
-        list.services.extend(details);
-    }
+    list.services = describe_all(&definitions, definitions.services().await?);
     Ok(Json(list))
 }
 
@@ -76,7 +86,7 @@ async fn list_services(
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn create_service(
-    State(definitions): State<Definitions>,
+    State(rpc): State<Rpc>,
     JsonBody(new): JsonBody<ServiceRequest>,
 ) -> Result<(StatusCode, Json<ServiceDetails>), Problem> {
     let vip = match (new.endpoint_mode, new.vip) {
@@ -90,7 +100,8 @@ async fn create_service(
         }
     };
     let mut options = ServiceOptions::default();
-    options.check = new.check;
+    (options.check, options.port_rules) = (new.check, new.port_rules);
+    options.scheduler = checked_scheduler(new.scheduler)?.flatten();
     let new = cluster::NewService {
         network: new.network,
         name: new.name,
@@ -100,9 +111,13 @@ async fn create_service(
             ports: checked_ports(new.ports).map_err(Problem::shape)?,
         },
     };
-    let created = definitions.create_service_with(&new, &options).await;
+    let created = rpc
+        .parts
+        .definitions
+        .create_service_with(&new, &options)
+        .await;
     let (status, Json(service)) = reply(created.map_err(create_problem)?);
-    Ok((status, with_warnings(&definitions, service).await?))
+    Ok((status, with_warnings(&rpc, service).await?))
 }
 
 /// Returns a service of the cluster.
@@ -118,7 +133,11 @@ async fn get_service(
     let service = definitions.service(&path.network, &path.service).await;
     let service = service.map_err(change_problem)?;
     let records = definitions.service_records(&service.network);
-    Ok(Json(with_containers(service, records.as_ref())))
+    Ok(Json(with_containers(
+        service,
+        records.as_ref(),
+        &definitions.trouble_causes(),
+    )))
 }
 
 /// Replaces the settings of a service that can change.
@@ -128,32 +147,58 @@ async fn get_service(
     params(ServicePath), request_body = ServiceChange, responses(
     (status = 200, description = "The changed service.", body = ServiceDetails),
     (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "Another service has a port.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another service has a port, or hosts need an upgrade for it.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "The tables have reached their memory limit.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn change_service(
-    State(definitions): State<Definitions>,
+    State(rpc): State<Rpc>,
     PathParams(path): PathParams<ServicePath>,
     JsonBody(change): JsonBody<ServiceChange>,
 ) -> Result<Json<ServiceDetails>, Problem> {
     let ports = checked_ports(change.ports).map_err(Problem::shape)?;
     let ServicePath { network, service } = &path;
-    let changed = definitions.edit_service(network, service, |held, options| {
-        let previous = change.previous.as_ref();
-        let (aliases, before) = (
-            previous.map(|it| &it.aliases[..]),
-            previous.map(|it| &it.ports[..]),
-        );
-        apply_difference(&mut held.aliases, aliases, &change.aliases, Name::eq);
-        apply_difference(&mut held.ports, before, &ports, |one, two| {
-            (one.protocol, one.published_port) == (two.protocol, two.published_port)
+    let scheduler = checked_scheduler(change.scheduler)?;
+    let changed = rpc
+        .parts
+        .definitions
+        .edit_service(network, service, |held, options| {
+            let previous = change.previous.as_ref();
+            apply_difference(
+                &mut held.aliases,
+                previous.map(|it| &it.aliases[..]),
+                &change.aliases,
+                Name::eq,
+            );
+            apply_difference(
+                &mut held.ports,
+                previous.map(|it| &it.ports[..]),
+                &ports,
+                |one, two| (one.protocol, one.published_port) == (two.protocol, two.published_port),
+            );
+            if let Some(rules) = &change.port_rules {
+                apply_difference(
+                    &mut options.port_rules,
+                    previous.map(|it| &it.port_rules[..]),
+                    rules,
+                    PortRule::eq,
+                );
+            }
+            options.scheduler = scheduler.unwrap_or(options.scheduler);
+            options.check = change.check.clone().unwrap_or(options.check.take());
         });
-        options.check = change.check.clone().unwrap_or(options.check.take());
-    });
-    with_warnings(&definitions, changed.await.map_err(change_problem)?.into()).await
+    with_warnings(&rpc, changed.await.map_err(change_problem)?.into()).await
+}
+
+/// Refuses a scheduler that a host may lack. Round robin is stored as none, because it needs no newer version.
+fn checked_scheduler(given: Option<Scheduler>) -> Result<Option<Option<Scheduler>>, Problem> {
+    let checked = given
+        .map(|it| parse_scheduler(it.name()))
+        .transpose()
+        .map_err(Problem::shape)?;
+    Ok(checked.map(|it| Some(it).filter(|it| *it != Scheduler::RoundRobin)))
 }
 
 /// Removes and adds what differs between two lists. An item replaces its `rival`. Without the first list, it replaces all.
@@ -192,6 +237,7 @@ async fn remove_service(
 fn with_containers(
     service: ServiceDefinition,
     records: Option<&BTreeMap<String, Vec<ServiceRecord>>>,
+    troubles: &BTreeMap<(String, IpAddr), String>,
 ) -> ServiceDetails {
     let containers = records.map(|records| {
         let mut all: BTreeMap<_, ServiceContainer> = BTreeMap::new();
@@ -201,6 +247,7 @@ fn with_containers(
             (container.name, container.node) = (record.name.clone(), host.name().to_string());
             container.addresses.push(record.endpoint_ip);
             container.ready = !record.is_service_disabled;
+            container.trouble = troubles.get(&(service.key(), record.endpoint_ip)).cloned();
         }
         all.into_values().collect()
     });
@@ -209,17 +256,111 @@ fn with_containers(
     details
 }
 
-/// Names the hosts that do not open the ports of a service.
+/// Names the hosts that do not open the ports of a service, because of their version or another program.
 async fn with_warnings(
-    definitions: &Definitions,
+    rpc: &Rpc,
     mut service: ServiceDetails,
 ) -> Result<Json<ServiceDetails>, Problem> {
-    if !service.definition.ports.is_empty()
-        && let Err(old) = definitions.require(Capability::Services).await?
-    {
-        let hosts = old.host_list();
-        let warning = format!("its ports are closed on hosts with an older version: {hosts}");
-        service.warnings.push(warning);
+    let (ports, hosts) = (service.all_ports(), rpc.parts.definitions.hosts().await?);
+    if let (false, Err(old)) = (ports.is_empty(), hosts.require(Capability::Services)) {
+        service.warnings.push(format!(
+            "its ports are closed on hosts with an older version: {}",
+            old.host_list()
+        ));
     }
+    if let (Some(_), Err(old)) = (service.scheduler, hosts.require(Capability::ServiceOptions)) {
+        service.warnings.push(format!(
+            "its scheduler has no effect on hosts with an older version: {}",
+            old.host_list()
+        ));
+    }
+    let is_able = |host: &&Host| {
+        host.is_up
+            && host
+                .capabilities
+                .contains(Capability::ServiceOptions.name())
+    };
+    let asked = hosts
+        .iter()
+        .filter(|it| !ports.is_empty() && is_able(it))
+        .map(async |host| {
+            let (id, host) = (&host.id, host.name.as_deref().unwrap_or(host.id.as_str()));
+            let request = Request::PortUsers(ports.plain.clone(), ports.rules.clone());
+            let users = timeout(
+                USERS_MAX,
+                rpc.ask::<Vec<(Protocol, SocketAddr)>>(id.as_str(), request),
+            )
+            .await;
+            match users.unwrap_or_else(|_| Err(no_answer(USERS_MAX))) {
+                Ok(users) => users.first().map(|(protocol, at)| {
+                    format!(
+                        "another program has {at}/{} on host {host}, and keeps it",
+                        protocol.name()
+                    )
+                }),
+                Err(error) => Some(format!(
+                    "it is not known whether a program has its ports on host {host}: {error}"
+                )),
+            }
+        });
+    service
+        .warnings
+        .extend(join_all(asked).await.into_iter().flatten());
     Ok(Json(service))
+}
+
+/// Returns the numbers of containers of the services whose networks this host is in.
+pub(super) fn families(definitions: &Definitions) -> Families {
+    let (mut families, mut rows) = (Families::default(), Vec::new());
+    let (services, networks) = (
+        describe_all(definitions, definitions.known_services()),
+        definitions.known_networks(),
+    );
+    for service in &services {
+        let (id, name) = (
+            service.definition.network.as_str(),
+            service.definition.name.as_str(),
+        );
+        let network = networks.find(id).map_or(id, |it| it.name.as_str());
+        for (all, state) in service
+            .containers
+            .iter()
+            .flat_map(|all| ["ready", "failing", "not-ready"].map(|it| (all, it)))
+        {
+            let state_of = |it: &ServiceContainer| match (it.ready, &it.trouble) {
+                (true, None) => "ready",
+                (true, Some(_)) => "failing",
+                (false, _) => "not-ready",
+            };
+            let count = all.iter().filter(|it| state_of(it) == state).count();
+            rows.push((
+                [("network", network), ("service", name), ("state", state)],
+                count as f64,
+            ));
+        }
+    }
+    families.labelled_gauges(
+        "service_containers",
+        "Running containers of each service, by the names of network and service.",
+        rows.iter().map(|(labels, count)| (&labels[..], *count)),
+    );
+    families
+}
+
+/// Describes services.
+fn describe_all(
+    definitions: &Definitions,
+    mut services: Vec<ServiceDefinition>,
+) -> Vec<ServiceDetails> {
+    let (troubles, mut all) = (definitions.trouble_causes(), Vec::new());
+    services.sort_by_cached_key(ServiceDefinition::key);
+    for services in services.chunk_by(|one, other| one.network == other.network) {
+        let records = definitions.service_records(&services[0].network);
+        all.extend(
+            services
+                .iter()
+                .map(|it| with_containers(it.clone(), records.as_ref(), &troubles)),
+        );
+    }
+    all
 }

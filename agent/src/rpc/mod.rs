@@ -1,9 +1,11 @@
 //! Requests between agents: JSON over channels of the database. Released agents must understand every request and answer.
 //!
-//! `report` describes this host, and `probe` makes the observations of a check, with real `packets`.
+//! `report` describes this host, and `probe` makes the observations of a check, with real `packets`. `published` does that
+//! for a port of this host.
 
 pub(crate) mod packets;
 pub(crate) mod probe;
+pub(crate) mod published;
 mod report;
 
 use std::sync::Arc;
@@ -11,10 +13,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use libnetwork::cluster::rotation::Step;
+use libnetwork::services::{PortRule, Ports};
 use networkdb::NodeId;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
 use networkdb::internal::tasks;
+use overlay_sync::record::{PortConfig, Protocol};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -39,10 +43,16 @@ const SERVED_MAX: usize = 64;
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Request {
-    Report { is_full: bool },
+    Report {
+        is_full: bool,
+    },
     Probe(Probe),
     Encryption(Question),
     Keys(Step),
+    /// Returns the sockets of other programs on these ports.
+    PortUsers(Vec<PortConfig>, Vec<PortRule>),
+    /// Returns the [`published::State`] of a port.
+    Published(Protocol, u16),
 }
 
 /// Asks other hosts, and answers them. Cheap to clone.
@@ -94,6 +104,17 @@ impl Rpc {
             Request::Probe(probe) => self.prober.answer(probe).await,
             Request::Encryption(question) => encode(&question.answer(&self.parts).await),
             Request::Keys(step) => encode(&self.parts.keys.apply(step, key).await),
+            Request::PortUsers(plain, rules) => {
+                let users = self
+                    .parts
+                    .definitions
+                    .port_users(&Ports { plain, rules })
+                    .await;
+                encode(&users.map_err(|it| it.to_string()))
+            }
+            Request::Published(protocol, port) => {
+                encode(&published::observe(&self.parts, (protocol, port)).await)
+            }
         }
     }
 

@@ -143,7 +143,7 @@ pub(crate) struct AgentArgs {
     /// Load balancer for services; auto selects IPVS if available, else nftables [default: auto]
     #[arg(long)]
     pub(crate) load_balancer: Option<LoadBalancer>,
-    /// Longest time to keep connections to an endpoint that is shutting down, in seconds or as in 1m30s [default: 60]
+    /// Longest time to keep connections to an endpoint that is no longer ready, in seconds or as in 1m30s [default: no limit]
     #[arg(long, value_name = "DURATION")]
     pub(crate) drain_time: Option<TimeSpan>,
     /// Create devices compatible with SYSTEM (MAC learning, miss notifications)

@@ -74,13 +74,13 @@ pub(crate) struct PsArgs {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct CheckArgs {
-    /// Container that sends: NAME, NAME@HOST or its address
+    /// Container that sends: NAME, NAME@HOST or its address. Without TO, a published port: HOST:PORT or HOST:PORT/udp
     pub(crate) from: String,
     /// Container or service, in the same forms; with :PORT or :PORT/udp to check a server
     #[arg(value_name = "TO[:PORT]")]
-    pub(crate) to: String,
+    pub(crate) to: Option<String>,
     /// Network to use if both have several in common [default: the one that the name leads to]
-    #[arg(long)]
+    #[arg(long, requires = "to")]
     pub(crate) network: Option<String>,
     #[command(flatten)]
     pub(crate) list: ListArgs,

@@ -5,14 +5,10 @@ use std::net::IpAddr;
 use clap::{Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use libnetwork::Name;
-use libnetwork::services::{Check, PortsError, parse_ports};
-use overlay_sync::record::PortConfig;
+use libnetwork::services::{Check, Ports, PortsError, parse_scheduler};
+use overlay_sync::service::Scheduler;
 
 use super::networks::{OutputFormat, name};
-
-/// The ports of one flag.
-#[derive(Clone, Debug)]
-pub(crate) struct Ports(pub(crate) Vec<PortConfig>);
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ServiceArgs {
@@ -31,7 +27,7 @@ pub(crate) enum ServiceAction {
     Ls(Scope),
     /// Show services with their containers
     Inspect(NamedServicesArgs),
-    /// Change the ports, aliases or check of a service
+    /// Change the ports, aliases, check or scheduler of a service
     ///
     /// A service that labels have defined no longer follows them, and stays until it is removed.
     Update(UpdateServiceArgs),
@@ -57,8 +53,9 @@ pub(crate) struct CreateServiceArgs {
     /// Name or id of its network
     #[arg(long, value_name = "NETWORK")]
     pub(crate) network: String,
-    /// Port of every host that leads to its containers, or a range such as 8000-8002:80-82
-    #[arg(short, long, value_name = "HOST_PORT:PORT[/PROTOCOL]", value_parser = ports)]
+    /// Port of every host that leads to its containers, or a range such as 8000-8002:80-82. An address or a subnet, as in
+    /// 10.0.0.0/8:5432:5432, limits it to those addresses of each host
+    #[arg(short, long, value_name = "[ADDRESS:]HOST_PORT:PORT[/PROTOCOL]")]
     pub(crate) publish: Vec<Ports>,
     /// Other name of the service
     #[arg(long = "alias", value_name = "NAME", value_delimiter = ',', value_parser = name)]
@@ -66,6 +63,9 @@ pub(crate) struct CreateServiceArgs {
     /// Check that a container must pass to get requests: tcp:PORT or http:PORT/PATH
     #[arg(long, value_name = "CHECK")]
     pub(crate) check: Option<Check>,
+    /// Selects the container of a connection: rr takes turns, and sh keeps a client with one container [default: rr]
+    #[arg(long, value_name = "SCHEDULER", value_parser = parse_scheduler)]
+    pub(crate) scheduler: Option<Scheduler>,
     /// Virtual IP [default: a free one]
     #[arg(long, value_name = "IP")]
     pub(crate) vip: Option<IpAddr>,
@@ -84,13 +84,13 @@ pub(crate) struct UpdateServiceArgs {
     /// Name of the service
     pub(crate) name: String,
     /// Port that replaces all present ones; repeat it for several
-    #[arg(short, long, value_name = "HOST_PORT:PORT[/PROTOCOL]", value_parser = ports)]
+    #[arg(short, long, value_name = "[ADDRESS:]HOST_PORT:PORT[/PROTOCOL]")]
     pub(crate) publish: Vec<Ports>,
-    /// Port to add, or to give another target
-    #[arg(long, value_name = "HOST_PORT:PORT[/PROTOCOL]", value_parser = ports)]
+    /// Port to add, or to give another target or other addresses
+    #[arg(long, value_name = "[ADDRESS:]HOST_PORT:PORT[/PROTOCOL]")]
     pub(crate) publish_add: Vec<Ports>,
-    /// Port of the hosts to close
-    #[arg(long, value_name = "HOST_PORT[/PROTOCOL]", value_parser = host_ports)]
+    /// Port of the hosts to close, on all addresses or on some
+    #[arg(long, value_name = "[ADDRESS:]HOST_PORT[/PROTOCOL]", value_parser = host_ports)]
     pub(crate) publish_rm: Vec<Ports>,
     /// Other name to add
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = name)]
@@ -101,6 +101,9 @@ pub(crate) struct UpdateServiceArgs {
     /// Check that a container must pass to get requests: tcp:PORT or http:PORT/PATH
     #[arg(long, value_name = "CHECK")]
     pub(crate) check: Option<Check>,
+    /// Selects the container of a connection: rr takes turns, and sh keeps a client with one container
+    #[arg(long, value_name = "SCHEDULER", value_parser = parse_scheduler)]
+    pub(crate) scheduler: Option<Scheduler>,
     /// Remove the check
     #[arg(long, conflicts_with = "check")]
     pub(crate) no_check: bool,
@@ -129,17 +132,13 @@ pub(crate) struct Scope {
     pub(crate) server: ServerArgs,
 }
 
-fn ports(text: &str) -> Result<Ports, PortsError> {
-    parse_ports(text).map(Ports)
-}
-
 /// Parses ports whose targets may be missing.
 fn host_ports(text: &str) -> Result<Ports, PortsError> {
-    match text.contains([':', '=']) {
-        true => ports(text),
-        false => ports(&format!(
-            "{}:{text}",
-            text.split('/').next().unwrap_or(text)
-        )),
-    }
+    let last = text.rsplit(':').next().unwrap_or(text);
+    let (port, protocol) = last.split_once('/').unwrap_or((last, "tcp"));
+    let with_target = format!(
+        "{}{port}:{port}/{protocol}",
+        &text[..text.len() - last.len()]
+    );
+    text.parse().or_else(|_| with_target.parse())
 }

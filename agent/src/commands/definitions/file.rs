@@ -9,16 +9,20 @@ use agent::api::definitions::{EndpointMode, NewNetwork, overlay};
 use agent::api::networks::{NetworkDetails, NetworkRequest};
 use agent::api::services::ServiceDetails;
 use ipnet::IpNet;
-use libnetwork::services::{Check, checked_ports, parse_ports, ports_text};
+use libnetwork::services::{self, Check, Port, parse_ports, parse_scheduler, ports_text};
 use libnetwork::{Name, Subnets};
 use networkdb::internal::input::{SmallFile, decode, shorten};
 use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
+use overlay_sync::service::Scheduler;
 use serde::{Deserialize, Serialize};
 
 /// Limits on the size of a file, and on its networks.
 const BYTES_MAX: usize = 8 << 20;
 const NETWORKS_MAX: usize = 4_096;
+
+/// Limit on the ports in the list of a service, with repetitions.
+const LISTED_MAX: usize = 100_000;
 
 /// Limit on the length of an error that quotes the file.
 const ERROR_MAX: usize = 400;
@@ -75,6 +79,8 @@ pub(super) struct Service {
     ports: Vec<Ports>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) check: Option<Check>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scheduler: Option<String>,
 }
 
 /// Ports as `--publish` takes them, or one as the API has it.
@@ -185,21 +191,46 @@ impl Service {
                 .map_or(EndpointMode::Dnsrr, |_| EndpointMode::Vip),
             vip: definition.vip,
             aliases: definition.aliases.clone(),
-            ports: ports.collect(),
+            ports: ports
+                .chain(
+                    details
+                        .port_rules
+                        .iter()
+                        .map(|it| Ports::Text(it.to_string())),
+                )
+                .collect(),
+            scheduler: details.scheduler.map(|it| it.name().to_owned()),
             check: details.check.clone(),
             network,
         }
     }
 
-    pub(super) fn ports(&self) -> Result<Vec<PortConfig>, String> {
-        let mut all = Vec::new();
-        for ports in &self.ports {
-            match ports {
-                Ports::Text(text) => all.extend(parse_ports(text).map_err(|it| it.to_string())?),
-                Ports::Full(port) => all.push(port.clone()),
+    pub(super) fn scheduler(&self) -> Result<Scheduler, String> {
+        self.scheduler
+            .as_deref()
+            .map_or(Ok(Scheduler::default()), parse_scheduler)
+    }
+
+    pub(super) fn ports(&self) -> Result<services::Ports, String> {
+        let (mut error, mut count) = (None, 0);
+        let each = self.ports.iter().map_while(|ports| {
+            let parsed = match ports {
+                Ports::Text(text) => text
+                    .parse()
+                    .map(|it: services::Ports| Vec::from_iter(it.iter())),
+                Ports::Full(port) => Ok(vec![Port {
+                    addresses: None,
+                    config: port.clone(),
+                }]),
+            };
+            let parsed = parsed.map_err(|it| error = Some(it.to_string())).ok()?;
+            count += parsed.len();
+            if count > LISTED_MAX {
+                error = Some("it lists too many ports".to_owned());
             }
-            all = checked_ports(all).map_err(|error| error.to_string())?;
-        }
-        Ok(all)
+            error.is_none().then_some(parsed)
+        });
+        let ports = services::Ports::new(each.flatten()).map_err(|it| it.to_string());
+        error.map_or(ports, Err)
     }
 }

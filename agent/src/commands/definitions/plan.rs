@@ -8,9 +8,10 @@ use agent::api::networks::{NetworkDetails, NetworkRequest};
 use agent::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use ipnet::IpNet;
 use libnetwork::definitions::{NetworkOptions, SwarmNetwork};
+use libnetwork::services::{Port, Ports};
 use libnetwork::{Name, NetworkDefinition, Subnets};
 use overlay_sync::Vni;
-use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::record::Protocol;
 
 use super::file::{File, Network, Service};
 
@@ -223,9 +224,10 @@ fn key(network: &str, name: &Name) -> Key {
     (network.to_owned(), name.as_str().to_ascii_lowercase())
 }
 
-fn host_ports(ports: &[PortConfig]) -> impl Iterator<Item = HostPort> {
-    let published = ports.iter().filter(|it| it.published_port != 0);
-    published.map(|it| (it.protocol, it.published_port))
+fn host_ports(ports: &Ports) -> impl Iterator<Item = HostPort> {
+    ports
+        .published()
+        .map(|it| (it.config.protocol, it.config.published_port))
 }
 
 impl<'a> Services<'a> {
@@ -235,18 +237,13 @@ impl<'a> Services<'a> {
             .iter()
             .map(|it| key(it.network.as_str(), &it.name))
             .collect();
-        let wanted: Vec<PortConfig> = file
-            .services
-            .iter()
-            .flat_map(Service::ports)
-            .flatten()
-            .collect();
+        let wanted: Vec<Ports> = file.services.iter().flat_map(Service::ports).collect();
         let mut new = Self {
             held: BTreeMap::new(),
             seen: BTreeSet::new(),
             ports: BTreeMap::new(),
             vips: BTreeMap::new(),
-            wanted: host_ports(&wanted).collect(),
+            wanted: wanted.iter().flat_map(host_ports).collect(),
             file,
             present,
         };
@@ -267,7 +264,7 @@ impl<'a> Services<'a> {
             );
             if !listed.contains(&key) {
                 new.ports
-                    .extend(host_ports(&held.ports).map(|port| (port, owner.clone())));
+                    .extend(host_ports(&details.all_ports()).map(|port| (port, owner.clone())));
             }
             new.vips
                 .extend(held.vip.map(|vip| ((network.to_owned(), vip), owner)));
@@ -308,7 +305,12 @@ impl<'a> Services<'a> {
         }
         self.check_vip(service, owner)?;
         let mut new = ServiceRequest::new(service.network.to_string(), service.name.clone());
-        (new.endpoint_mode, new.vip, new.ports) = (service.endpoint_mode, service.vip, ports);
+        (new.endpoint_mode, new.vip, new.scheduler) = (
+            service.endpoint_mode,
+            service.vip,
+            Some(service.scheduler()?),
+        );
+        (new.ports, new.port_rules) = (ports.plain, ports.rules);
         (new.aliases, new.check) = (service.aliases.clone(), service.check.clone());
         Ok(vec![Step::CreateService(new)])
     }
@@ -360,7 +362,7 @@ impl<'a> Services<'a> {
     fn update(
         &self,
         service: &Service,
-        ports: Vec<PortConfig>,
+        ports: Ports,
         details: &ServiceDetails,
     ) -> Result<Vec<Step>, String> {
         let held = &details.definition;
@@ -369,7 +371,9 @@ impl<'a> Services<'a> {
         {
             return Err("it exists with another VIP or endpoint mode, which cannot change; correct the file, or remove the service first".to_owned());
         }
-        let is_same = BTreeSet::from_iter(&ports) == BTreeSet::from_iter(&held.ports)
+        let (held_ports, scheduler) = (details.all_ports(), service.scheduler()?);
+        let is_same = BTreeSet::from_iter(ports.iter()) == BTreeSet::from_iter(held_ports.iter())
+            && scheduler == details.scheduler.unwrap_or_default()
             && BTreeSet::from_iter(&service.aliases) == BTreeSet::from_iter(&held.aliases)
             && service.check == details.check;
         if is_same && !details.from_labels {
@@ -378,21 +382,17 @@ impl<'a> Services<'a> {
         let (network, name, mut steps) = (&service.network, &held.name, Vec::new());
         let (mut release, mut change) = (ServiceChange::default(), ServiceChange::default());
         let own: BTreeSet<HostPort> = host_ports(&ports).collect();
-        let is_kept = |it: &[PortConfig]| {
-            host_ports(it).all(|it| own.contains(&it) || !self.wanted.contains(&it))
+        let is_kept = |it: &Port| {
+            let number = (it.config.protocol, it.config.published_port);
+            own.contains(&number) || !self.wanted.contains(&number)
         };
-        release.ports = held
-            .ports
-            .chunks(1)
-            .filter(|it| is_kept(it))
-            .flatten()
-            .cloned()
-            .collect();
-        if release.ports != held.ports {
+        if !held_ports.iter().all(|it| is_kept(&it)) {
+            release.set_ports(held_ports.filter(is_kept).map_err(|it| it.to_string())?);
             release.aliases.clone_from(&held.aliases);
             steps.push(Step::ReleasePorts(network.clone(), name.clone(), release));
         }
-        (change.ports, change.aliases) = (ports, service.aliases.clone());
+        change.set_ports(ports);
+        (change.aliases, change.scheduler) = (service.aliases.clone(), Some(scheduler));
         change.check = Some(service.check.clone());
         steps.push(Step::UpdateService(network.clone(), name.clone(), change));
         Ok(steps)

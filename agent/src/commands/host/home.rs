@@ -117,7 +117,8 @@ impl Home {
         match self.fit(token)? {
             TokenFit::Current | TokenFit::Newer => return Ok(()),
             TokenFit::Ended => anyhow::bail!(
-                "this token has ended, because the key of the cluster was rotated; `networkdb token` prints the current one"
+                "this token has ended, because the key of the cluster was rotated; `networkdb token` prints the current one. If the \
+                 token is from a moment ago, its host has missed the rotation: run `networkdb token` here, and the command there"
             ),
             TokenFit::Foreign => {}
         }

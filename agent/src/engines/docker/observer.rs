@@ -152,7 +152,7 @@ impl Observer {
 
     async fn follow(self: Arc<Self>, since: i64) {
         let filters = [
-            ("type", &["container", "network", "plugin"][..]),
+            ("type", &["container", "network", "plugin", "service"][..]),
             ("event", &EVENTS),
         ];
         let filters = filters.map(|(name, values)| {
@@ -203,7 +203,7 @@ impl Observer {
     fn take(self: &Arc<Self>, event: EventMessage) {
         let actor = event.actor.unwrap_or_default();
         let id = actor.id.unwrap_or_default();
-        if event.typ == Some(EventMessageTypeEnum::PLUGIN) {
+        if let Some(EventMessageTypeEnum::PLUGIN | EventMessageTypeEnum::SERVICE) = event.typ {
             return self.swarm.refresh();
         }
         if event.action.as_deref() == Some("prune") {

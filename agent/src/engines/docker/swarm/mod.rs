@@ -11,9 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bollard::errors::Error;
+use bollard::models::ServiceSpec;
 use bollard::models::{LocalNodeState, Node, NodeState};
 use libnetwork::NetworkDefinition;
 use libnetwork::engine::{EngineError, Role, Swarm, SwarmChange};
+use libnetwork::services::is_for_containers;
 use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -85,8 +87,18 @@ impl Follower {
                 true => this.read_role().await,
                 false => Ok((Role::Unknown, Vec::new())),
             };
+            let labels = match role {
+                Ok((Role::Manager, _)) => this.read_misplaced_labels().await,
+                Ok(_) | Err(_) => Ok(Vec::new()),
+            };
+            let role = role.and_then(|role| labels.map(|labels| (role, labels)));
             this.update(|known| match plugin.and(role) {
-                Ok(found) => ((known.role, known.without_plugin), known.error) = (found, None),
+                Ok(found) => {
+                    (
+                        ((known.role, known.without_plugin), known.misplaced_labels),
+                        known.error,
+                    ) = (found, None)
+                }
                 Err(error) => known.error = Some(failure(error).to_string()),
             });
         });
@@ -115,6 +127,27 @@ impl Follower {
         let mut lacking: Vec<_> = nodes.filter_map(lacks_plugin).collect();
         lacking.sort_by(|one, other| one.0.cmp(&other.0));
         Ok((Role::Manager, lacking))
+    }
+
+    /// Returns the services with a label that their containers would need, as `deploy.labels` of a stack file leaves it.
+    async fn read_misplaced_labels(&self) -> Result<Vec<(String, String)>, Error> {
+        let misplaced = |spec: ServiceSpec| {
+            let inner = spec
+                .task_template
+                .and_then(|it| it.container_spec?.labels)
+                .unwrap_or_default();
+            let outer = spec.labels?.into_keys();
+            Some((
+                spec.name?,
+                outer
+                    .filter(|it| is_for_containers(it) && !inner.contains_key(it))
+                    .min()?,
+            ))
+        };
+        let services = self.api.list_services(None).await?.into_iter();
+        let mut found: Vec<_> = services.filter_map(|it| misplaced(it.spec?)).collect();
+        found.sort();
+        Ok(found)
     }
 
     fn update(&self, change: impl FnOnce(&mut Swarm)) {

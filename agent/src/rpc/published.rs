@@ -1,0 +1,80 @@
+//! Observes a published port of this host, for a check.
+
+use std::net::SocketAddr;
+
+use libnetwork::ServiceDefinition;
+use libnetwork::cluster::Definitions;
+use libnetwork::services::{Port, Ports};
+use overlay_sync::record::Protocol;
+use serde::{Deserialize, Serialize};
+
+use crate::parts::Parts;
+
+/// What a host knows about one of its ports.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct State {
+    /// The addresses at which other programs have it.
+    pub(crate) users: Vec<SocketAddr>,
+    /// The number of containers that get its new connections, for IPv4 and IPv6. `None` if the kernel does not forward it.
+    pub(crate) targets: [Option<usize>; 2],
+    /// Why no container answers.
+    pub(crate) obstacle: Option<String>,
+}
+
+/// Returns the service that publishes a port, and that port for each of its subnets.
+pub(crate) fn find(
+    definitions: &Definitions,
+    number: (Protocol, u16),
+) -> Option<(ServiceDefinition, Vec<Port>)> {
+    definitions
+        .known_services()
+        .into_iter()
+        .find_map(|service| {
+            let all = service.all_ports();
+            let ports: Vec<Port> = all
+                .published()
+                .filter(|it| (it.config.protocol, it.config.published_port) == number)
+                .collect();
+            (!ports.is_empty()).then_some((service, ports))
+        })
+}
+
+pub(super) async fn observe(
+    parts: &Parts,
+    number @ (protocol, port): (Protocol, u16),
+) -> Result<State, String> {
+    let (service, ports) =
+        find(&parts.definitions, number).ok_or("it does not know the service yet")?;
+    let obstacle = ports
+        .first()
+        .and_then(|it| parts.definitions.port_obstacle(&service, it));
+    let ports = Ports::new(ports).map_err(|it| it.to_string())?;
+    let users = parts
+        .definitions
+        .port_users(&ports)
+        .await
+        .map_err(|it| it.to_string())?;
+    let path = &parts
+        .data_path
+        .as_ref()
+        .ok_or("it runs without a data path")?
+        .path;
+    let balanced = path
+        .plan_services(&service.network)
+        .await
+        .map_err(|it| it.to_string())?;
+    let targets = ["0.0.0.0", "[::]"].map(|any| {
+        let frontend = format!("{any}:{port}/{}", protocol.name());
+        let held = balanced
+            .held
+            .iter()
+            .find(|it| it.frontend == frontend && !balanced.unreached.contains(&frontend))?;
+        Some(held.targets.values().filter(|weight| **weight > 0).count())
+    });
+    let users = users.into_iter().map(|(_, at)| at).collect();
+    Ok(State {
+        users,
+        targets,
+        obstacle,
+    })
+}
