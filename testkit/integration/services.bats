@@ -161,3 +161,27 @@ all_are_good() {
     on_switch 'ip link set p1 master br0'
     eventually served_by a,b 127.0.0.1 8080 on 1
 }
+
+@test "a port with an address is open only there" {
+    start
+    in_network 3 'ip address add 192.168.7.3/24 dev eth0'
+    on_switch 'ip route add 192.168.7.3 via 10.77.0.4; ip route add 169.254.192.0/18 via 10.77.0.4'
+    on 1 networkdb service create --network app -p 5432:80 db
+    replica 1 app db a
+    eventually outside_gets "a $OUTSIDE" tcp 10.77.0.4 5432
+    on 1 networkdb service update -p 127.0.0.1:5432:80 -p 192.168.0.0/16:5432:80 db
+    eventually outside_gets ConnectionRefusedError tcp 10.77.0.4 5432
+    start_load 5432 10.77.0.4
+    on 3 sh -c 'networkdb down && networkdb up' >/dev/null
+    in_network 3 'nft flush ruleset'
+    eventually outside_gets "a $OUTSIDE" tcp 192.168.7.3 5432
+    served_by a 127.0.0.1 5432 on 3
+    touch "$BATS_TEST_TMPDIR/stop"
+    wait "$LOAD"
+    prints_no " a " cat "$BATS_TEST_TMPDIR/load"
+    fails_with TimeoutError on_switch "python3 $CLIENTS ask 1 tcp any 169.254.254.2 5432; false"
+    on 1 networkdb service update --publish-rm 127.0.0.1:5432 db
+    eventually served_by ConnectionRefusedError 127.0.0.1 5432 on 3
+    fails_with 'no subnet with the IP version' on 1 networkdb service update --publish-add '[fd77::/64]:80:80' db
+    all_are_good
+}

@@ -2,20 +2,23 @@
 
 load ../helpers
 
+LIBRARY=$(/usr/bin/python3 -c 'import os; print(os.path.dirname(os.__file__))')
+FIELD=(--file /usr/bin/python3 --file "$LIBRARY" --file "$BATS_TEST_DIRNAME/../field.py:/field.py")
+
 # Runs a script of this directory in a virtual machine: in_machine SCRIPT ARGUMENT [OPTION...]
 in_machine() {
     strip -o "$BATS_TEST_TMPDIR/networkdb" "$(command -v networkdb)"
     testkit vm --tools --ram 2000 --time 1800 --file "$BATS_TEST_TMPDIR/networkdb:/networkdb" --file "$BATS_TEST_DIRNAME/$1:/test.sh" \
-        "${@:3}" -- "$(command -v dash)" /test.sh "$2" | tee "$BATS_TEST_TMPDIR/output"
+        --file "$BATS_TEST_DIRNAME/machine.sh:/machine.sh" "${@:3}" -- "$(command -v dash)" /test.sh "$2" | tee "$BATS_TEST_TMPDIR/output"
     grep '^all passed' "$BATS_TEST_TMPDIR/output"
 }
 
-# Runs balancers.sh with the kernel and the nft of `.ci/oldest`: on_oldest BALANCER
+# Does the same with the kernel and the nft of `.ci/oldest`.
 on_oldest() {
     local dir
     dir=$(bash "$BATS_TEST_DIRNAME/../../../.ci/oldest")
     printf '#!/bin/sh\nLD_LIBRARY_PATH=/oldest exec /oldest/nft "$@"\n' | install /dev/stdin "$BATS_TEST_TMPDIR/nft"
-    TESTKIT_VM_CACHE=$dir in_machine balancers.sh "$1" --file "$dir/nft:/oldest" --file "$BATS_TEST_TMPDIR/nft:/usr/local/sbin/nft"
+    TESTKIT_VM_CACHE=$dir in_machine "$@" --file "$dir/nft:/oldest" --file "$BATS_TEST_TMPDIR/nft:/usr/local/sbin/nft"
     grep '^Linux 5\.10\..*, nftables v0\.9\.8 ' "$BATS_TEST_TMPDIR/output"
 }
 
@@ -28,11 +31,19 @@ on_oldest() {
 }
 
 @test "IPVS does the same on the oldest kernel" {
-    on_oldest ipvs
+    on_oldest balancers.sh ipvs
 }
 
 @test "nftables does the same on the oldest kernel" {
-    on_oldest nftables
+    on_oldest balancers.sh nftables
+}
+
+@test "IPVS passes the cases of public bug reports" {
+    in_machine field.sh ipvs "${FIELD[@]}"
+}
+
+@test "nftables passes them on the oldest kernel" {
+    on_oldest field.sh nftables "${FIELD[@]}"
 }
 
 @test "100 containers reach each other with the default limits, and a full table is a finding" {

@@ -2,8 +2,8 @@
 //!
 //! | | |
 //! |---|---|
-//! | C7 | Each host in a network balances the VIP and the ports of a service to exactly its ready containers. |
-//! | C8 | A service of labels exists exactly while a container has them. |
+//! | C7 | Each host in a network balances the VIP and the ports of a service to exactly its ready containers. While one of them listens, those that do not are left out. |
+//! | C8 | A service of labels exists exactly while a container has them, running or stopped. |
 //! | C9 | Each host is in each network with a published port, and each container behind such a port has the route for its replies. |
 //! | C10 | An interface has the MTU of its network, or that of its host if that is smaller. The way out is no wider than the network. |
 
@@ -46,20 +46,25 @@ impl Connection<'_> {
                 .is_some_and(|it| it.network == service.network)
     }
 
-    /// Without a check, a container is ready at the latest after half a minute.
-    fn is_ready(&self) -> bool {
+    fn is_deaf(&self) -> bool {
         let deaf = self.host.engine.kernel.deaf.lock();
-        let is_deaf = self
-            .container
+        self.container
             .namespace
             .as_ref()
-            .is_some_and(|it| deaf.contains(it));
-        self.container.is_ready && !(is_deaf && self.label("check").is_some())
+            .is_some_and(|it| deaf.contains(it))
+    }
+
+    /// Without a check, a container is ready at the latest after half a minute.
+    fn is_ready(&self) -> bool {
+        self.container.is_ready && !(self.is_deaf() && self.label("check").is_some())
     }
 }
 
 /// Checks the services as a host sees them, and returns the number of backends that it balances to.
-pub(super) fn check_services(run: &Run, all: &[Connection<'_>]) -> Result<usize, String> {
+pub(super) fn check_services(
+    run: &Run,
+    (hosts, all): (&[Host], &[Connection<'_>]),
+) -> Result<usize, String> {
     let (agent, mut count) = (&run.driver.agent, 0);
     let (networks, services) = (
         agent.definitions.known_networks(),
@@ -79,7 +84,21 @@ pub(super) fn check_services(run: &Run, all: &[Connection<'_>]) -> Result<usize,
             continue;
         };
         let (key, members) = (service.key(), all.iter().filter(|it| it.is_in(service)));
-        if members.clone().chain(broken()).next().is_none() {
+        let has_label = |it: &Container| {
+            it.labels
+                .get("networkdb.service")
+                .is_some_and(|it| it == service.name.as_str())
+        };
+        let is_stopped = |host: &Host| {
+            host.engine
+                .state
+                .lock()
+                .now
+                .containers
+                .iter()
+                .any(|it| !it.is_running && has_label(it))
+        };
+        if members.clone().chain(broken()).next().is_none() && !hosts.iter().any(is_stopped) {
             return Err(format!("C8: {key} has no containers"));
         }
         let has_ports = !service.ports.is_empty();
@@ -98,12 +117,28 @@ pub(super) fn check_services(run: &Run, all: &[Connection<'_>]) -> Result<usize,
                 false => continue,
             }
         }
-        let ready: BTreeSet<IpAddr> = members
-            .filter(|it| it.is_ready())
+        let ready = members.filter(|it| it.is_ready());
+        let listening: BTreeSet<IpAddr> = ready
+            .clone()
+            .filter(|it| !it.is_deaf())
             .filter_map(|it| it.address)
             .collect();
-        let unknown = broken().filter_map(|it| it.address).collect();
-        check_targets(run, (network, service), &ready, &unknown)?;
+        let (ready, unknown): (BTreeSet<_>, BTreeSet<_>) = (
+            ready.filter_map(|it| it.address).collect(),
+            broken().filter_map(|it| it.address).collect(),
+        );
+        let check = |wanted| check_targets(run, (network, service), wanted, &unknown);
+        match listening.is_empty() {
+            // One that does not work may still count as listening.
+            true => check(&ready).or_else(|error| {
+                if unknown.is_empty() {
+                    Err(error)
+                } else {
+                    check(&listening)
+                }
+            })?,
+            false => check(&listening)?,
+        }
         count += ready.len();
     }
     Ok(count)

@@ -41,7 +41,7 @@ pub(super) fn check(hosts: &[Host], is_harsh: bool) -> Result<[usize; 2], String
         check_mtu(connection)?;
     }
     for (host, run) in hosts.iter().zip(&runs) {
-        backends += check_services(run, &all).map_err(|why| on(host, run, why))?;
+        backends += check_services(run, (hosts, &all)).map_err(|why| on(host, run, why))?;
     }
     Ok([addresses.len(), backends])
 }

@@ -117,6 +117,11 @@ impl World {
         match finding {
             Finding::Outdated(needs, has) => {
                 let (needs, has) = (at(needs)?, at(has)?);
+                let (token, _) = self.token(&has);
+                // The refusal of an ended token tells the operator to try the other way.
+                let is_ended =
+                    self.machines[&needs].file.ring.lock().fit(&token) == TokenFit::Ended;
+                let (needs, has) = if is_ended { (has, needs) } else { (needs, has) };
                 if !self.join_again(&needs, &has).await? {
                     return Err(format!("Y1: {needs} refuses the token of {has}"));
                 }
