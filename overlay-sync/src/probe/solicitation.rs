@@ -78,7 +78,7 @@ mod tests {
         assert_eq!(message[8..24], target.octets());
         assert_eq!(message[26..], from.bytes());
         // The sum of a message with its checksum is 0xffff, whose complement is 0.
-        let source = "fe80::ff:fe00:1".parse().unwrap();
+        let source: Ipv6Addr = "fe80::ff:fe00:1".parse().unwrap();
         assert_eq!(checksum([source.into(), target.into()], ICMPV6, message), 0);
     }
 

@@ -47,6 +47,7 @@ pub(super) fn set(
     namespace: &mut OpenNamespace,
     paths: Option<&ReturnPaths>,
     partial: bool,
+    has_ipvs: bool,
 ) -> Result<(), RequestError> {
     let mut held = policy::rules(&mut namespace.socket)?;
     held.retain(|rule| rule.priority == PRIORITY);
@@ -81,7 +82,8 @@ pub(super) fn set(
             if !chains.is_empty() && !chains.iter().any(|it| it == ZONES) {
                 note_earlier_connections(paths, &marks)?;
             }
-            with_zones(routing_table(paths, &marks), paths, &marks).set()
+            let table = with_zones(routing_table(paths, &marks), paths, &marks);
+            if has_ipvs { past_ipvs(table) } else { table }.set()
         }
         None => table::remove(INET, TABLE).and(table::remove(BRIDGE, TABLE)),
     };
@@ -198,6 +200,23 @@ fn with_zones(table: Table, paths: &ReturnPaths, marks: &BTreeMap<Mac, u32>) -> 
         ]
     });
     table.chain(ZONES, "filter hook prerouting priority raw", rules)
+}
+
+/// Adds the chains that hide the replies for other hosts from IPVS, which knows no zones. It would take them for those of a connection
+/// that the client has from the same port through this host. So they have no source port while they pass its hook, at priority 100.
+fn past_ipvs(table: Table) -> Table {
+    let rules = |port: &str| {
+        ["tcp", "udp"].map(|it| {
+            format!("ct direction reply ct mark != 0 meta l4proto {it} {it} sport set {port}")
+        })
+    };
+    table
+        .chain("before-ipvs", "filter hook forward priority 98", rules("0"))
+        .chain(
+            "after-ipvs",
+            "filter hook forward priority 101",
+            rules("ct original proto-dst"),
+        )
 }
 
 /// Fills the sets of [`EARLIER`]. Rules add the connections that begin in the meantime.

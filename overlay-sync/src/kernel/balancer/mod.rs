@@ -479,7 +479,7 @@ impl Balancer for KernelBalancer {
             balancer
                 .uplinks
                 .clear(&mut balancer.host, (network, namespace))?;
-            clients::set(namespace, None, false)?;
+            clients::set(namespace, None, false, false)?;
             balancer.selector.clear(namespace.file())?;
             balancer.other_selector.clear(namespace.file())?;
             balancer.source_nat.remove(&namespace.id);
@@ -517,8 +517,8 @@ impl Balancer for KernelBalancer {
         paths: Option<&ReturnPaths>,
         partial: bool,
     ) -> Result<(), KernelError> {
-        self.with(network, "route replies to the clients", |_, namespace| {
-            clients::set(namespace, paths, partial)
+        self.with(network, "route replies to the clients", |it, namespace| {
+            clients::set(namespace, paths, partial, it.name() == Ipvs.name())
         })
     }
 

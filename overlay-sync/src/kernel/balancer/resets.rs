@@ -1,4 +1,4 @@
-//! Tells clients that their TCP connections to a removed target have ended. One that only waits for data would never learn it.
+//! Notifies clients that their TCP connections to a removed target have ended. One that only waits for data would never learn it.
 //!
 //! A reset needs a sequence number that only the two ends know. So the client gets a SYN-ACK, which connection tracking lets pass
 //! with any number. It answers with an ACK (RFC 5961, section 4), and whoever gets that instead of the target resets the connection.

@@ -118,7 +118,7 @@ impl Ingress {
             // After a downgrade, release 9e4c7d8 looks for these names.
             let (name, rule) = (
                 format!("tunnels-{hook}-{port}"),
-                // The header tells them from replies to a client with that port.
+                // The header distinguishes them from replies to a client with that port.
                 format!("udp dport {port} @th,64,32 {VXLAN_FLAGS} notrack"),
             );
             table = table.chain(&name, &format!("filter hook {hook} priority raw"), [rule]);

@@ -74,9 +74,11 @@ impl Table {
             return apply(None, changes).map(|()| false);
         }
         let (table, definition) = ((self.family, self.name.as_str()), self.definition());
-        let (flush, watch) = (self.flush()?, TableWatch::open(table));
+        let (flush, mut watch) = (self.flush()?, TableWatch::open(table));
         if flush.is_none_or(|flush| apply(None, &format!("{flush}{definition}{changes}")).is_err())
         {
+            // nft 0.9.8 can crash after its transaction, if a flushed table has anonymous sets.
+            watch = TableWatch::open(table);
             let removal = removal(self.family, &self.name);
             apply(None, &format!("{removal}{definition}{all}"))?;
         }
@@ -170,7 +172,11 @@ pub(in crate::kernel) fn element_changes<K: Ord, V: PartialEq>(
         for (key, value) in some.iter().filter(|(key, it)| others.get(key) != Some(it)) {
             let [map, key, value] = describe(key, value);
             let is_key = verb == "delete" || value.is_empty();
-            let element = if is_key { key } else { format!("{key} : {value}") };
+            let element = if is_key {
+                key
+            } else {
+                format!("{key} : {value}")
+            };
             by_map.entry(map).or_default().push(element);
         }
         for (map, elements) in by_map {

@@ -74,7 +74,10 @@ impl Rig {
             port: 4_789,
             flavour: Flavour::Quiet,
             probes: false,
-            timing: Timing::default(),
+            timing: Timing {
+                drain: Duration::from_secs(60),
+                ..Timing::default()
+            },
         };
         let clock = Clock::new(move || *hands.lock().unwrap());
         let mut reconciler = Reconciler::new(MemoryKernel::default(), settings, clock);

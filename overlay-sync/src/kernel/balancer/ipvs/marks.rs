@@ -65,8 +65,9 @@ fn script(held: &BTreeMap<IpAddr, u32>, wanted: &BTreeMap<IpAddr, u32>) -> Strin
 fn table() -> Table {
     // The namespace itself answers other protocols, such as ICMP.
     let rules = [
-        "meta l4proto { tcp, udp, sctp } meta mark set ip daddr map @marks4",
-        "meta l4proto { tcp, udp, sctp } meta mark set ip6 daddr map @marks6",
+        "meta l4proto != tcp meta l4proto != udp meta l4proto != sctp return",
+        "meta mark set ip daddr map @marks4",
+        "meta mark set ip6 daddr map @marks6",
     ];
     // IPVS uses a later priority of the same hook (`ip_vs_ops4` in net/netfilter/ipvs/ip_vs_core.c).
     Table::new(INET, TABLE, MAPS).chain("input", "filter hook input priority mangle", rules)

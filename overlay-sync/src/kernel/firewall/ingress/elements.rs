@@ -28,6 +28,9 @@ set inside6 { type ipv6_addr . ipv6_addr; flags interval; }";
 /// Published ports.
 pub(in crate::kernel) type Ports = BTreeMap<Published, Forward>;
 
+/// A port, with the address after it in its key and the one in its value.
+type Element = (Published, [Option<IpAddr>; 2]);
+
 /// The way of a published port.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(in crate::kernel) struct Forward {
@@ -115,8 +118,8 @@ pub(super) fn definitions(subnets: &BTreeSet<IpNet>) -> String {
     FIXED.to_owned() + &maps.collect::<String>()
 }
 
-/// Reads the keys of a map or a set that begin with a port, each with its rest and its value. Each part takes four bytes.
-fn read(name: &str, is_v6: bool) -> Result<Vec<(Published, [Option<IpAddr>; 2])>, RequestError> {
+/// Reads the keys of a map or a set that begin with a port. Each part takes four bytes.
+fn read(name: &str, is_v6: bool) -> Result<Vec<Element>, RequestError> {
     let found = elements((TABLE, name), |key, value| {
         let ([protocol, _, _, _, high, low, _, _], rest) = key.split_first_chunk()?;
         let port = Published {
