@@ -131,6 +131,7 @@ pub(crate) enum Request {
         oneshot::Sender<Vec<(NetworkId, String)>>,
     ),
     SetDefinitions(BTreeMap<NetworkId, NetworkConfig>),
+    SetMulticast(BTreeSet<NetworkId>),
     DefineServices(DefinedServices),
     /// Sets the nodes that answer neither gossip nor probes.
     SetUnreachable(NetworkId, BTreeSet<NodeId>),
@@ -318,6 +319,13 @@ impl DataPath {
     ) -> Result<(), Ended> {
         let request = Request::SetDefinitions(configs);
         self.requests.send(request).await.map_err(|_| Ended)
+    }
+
+    /// Replaces the networks whose multicast and broadcast reach all their hosts.
+    #[doc(hidden)]
+    pub async fn set_multicast(&self, networks: BTreeSet<NetworkId>) -> Result<(), Ended> {
+        let sent = self.requests.send(Request::SetMulticast(networks)).await;
+        sent.map_err(|_| Ended)
     }
 
     /// Replaces the services that are defined for the cluster.

@@ -15,6 +15,7 @@
 //! | `containers` | the namespaces of containers |
 //! | `firewall` | the rules and the forwarding of this host |
 //! | `host_bridge` | bridges of this host |
+//! | `exposed` | the interfaces that this host has in networks |
 //! | `wireguard` | the device that carries encrypted networks |
 //! | `overlay` | namespaces and devices of overlay networks |
 //! | `balancer` | services |
@@ -22,6 +23,8 @@
 pub mod balancer;
 mod conntrack;
 mod containers;
+#[doc(hidden)]
+pub mod exposed;
 pub mod firewall;
 mod host;
 pub mod host_bridge;
@@ -300,6 +303,24 @@ pub trait Kernel: Send {
             true => Err(KernelError::NoEncryption(network.clone())),
             false => Ok(()),
         }
+    }
+
+    /// Sends the multicast and broadcast of a segment to exactly some hosts. If `is_partial`, it removes none.
+    #[doc(hidden)]
+    fn set_flooding(
+        &mut self,
+        (network, _): (&NetworkId, Vni),
+        hosts: &BTreeSet<IpAddr>,
+        _is_partial: bool,
+    ) -> Result<(), KernelError> {
+        hosts
+            .is_empty()
+            .then_some(())
+            .ok_or_else(|| KernelError::Refused {
+                operation: format!("send the multicast of network {network}"),
+                reason: "not supported".to_owned(),
+                errno: rustix::io::Errno::OPNOTSUPP.raw_os_error(),
+            })
     }
 }
 

@@ -27,6 +27,17 @@ impl<K: Kernel> Reconciler<K> {
         self.defined = defined;
     }
 
+    /// Replaces the networks whose multicast crosses hosts.
+    pub(crate) fn set_multicast(&mut self, networks: BTreeSet<NetworkId>) {
+        let now = self.clock.now();
+        for (id, entry) in &mut self.networks {
+            if let AttachedNetwork::Running(network) = entry {
+                network.set_multicast(networks.contains(id), now);
+            }
+        }
+        self.multicast = networks;
+    }
+
     /// Returns the addresses of endpoints that only rows of an earlier run show; `None` while the network is settling.
     pub(crate) fn adopted(&mut self, network: &NetworkId) -> Option<BTreeSet<std::net::IpAddr>> {
         match self.running_network(network) {

@@ -178,6 +178,7 @@ impl<K: Kernel> Reconciler<K> {
             Network::new(id.clone(), setup, now).map_err(|error| error.to_string())?;
         network.source_leases = self.source_leases.as_ref().map(|all| leases_in(all, id));
         network.define_services(self.defined.get(id), now);
+        network.set_multicast(self.multicast.contains(id), now);
         info!(network = %id, "data path started");
         self.networks
             .insert(id.clone(), AttachedNetwork::Running(Box::new(network)));

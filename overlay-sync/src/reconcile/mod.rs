@@ -147,6 +147,8 @@ pub struct Reconciler<K> {
     /// Addresses of the balancer; none if the host has no address management.
     source_leases: Option<SourceLeases>,
     defined: DefinedServices,
+    /// The networks whose multicast crosses hosts.
+    multicast: BTreeSet<NetworkId>,
     /// A network may have changed since [`Reconciler::take_changed`].
     is_changed: bool,
 }
@@ -193,6 +195,7 @@ impl<K: Kernel> Reconciler<K> {
             started: BTreeSet::new(),
             source_leases: None,
             defined: DefinedServices::new(),
+            multicast: BTreeSet::new(),
             is_changed: false,
         }
     }

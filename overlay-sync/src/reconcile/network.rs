@@ -1,5 +1,6 @@
 //! One overlay network: its desired state, the last known state of the kernel, and the time of the next sync.
 
+mod flooding;
 mod ports;
 mod records;
 
@@ -11,6 +12,7 @@ use ipnet::IpNet;
 use networkdb::{Key, NetworkId, NodeId, NodeName};
 use tracing::{info, warn};
 
+use self::flooding::Flooding;
 use self::ports::Ports;
 pub use self::records::{Record, RecordKey};
 use super::backoff::FailureLog;
@@ -60,6 +62,7 @@ pub(crate) struct Network {
     /// Kernel state at the last dump, with the operations applied since.
     last_known: Actual,
     ports: Ports,
+    flooding: Flooding,
     /// Rows that may differ from the desired state.
     pending: BTreeSet<RowKey>,
     /// The last full sync included removals: later differences are external changes.
@@ -129,6 +132,7 @@ impl Network {
             underlay,
             last_known: Actual::default(),
             ports: Ports::default(),
+            flooding: Flooding::default(),
             pending: BTreeSet::new(),
             has_synced: false,
             has_failed_device: false,
@@ -346,6 +350,7 @@ impl Network {
         self.batch_until = ended + self.timing.batch_window;
         self.syncs.record_increment(ended, ended - began, ops.len());
         self.retry_after(&failures, ended);
+        self.sync_flooding(kernel, false, ended);
     }
 
     /// Reads the rows and devices from the kernel, repairs all differences and returns the operations.
@@ -382,6 +387,7 @@ impl Network {
         self.syncs.record_full(ended, ended - began, ops.len());
         self.full_due = ended + self.timing.full_sync_interval * self.pause_factor;
         self.retry_after(&failures, ended);
+        self.sync_flooding(kernel, true, ended);
         let ports = self.sync_ports(kernel, clock);
         match failures.into_iter().next() {
             None => {

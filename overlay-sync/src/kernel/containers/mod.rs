@@ -5,6 +5,7 @@ pub mod diagnosis;
 pub mod inventory;
 pub mod limits;
 mod mtu;
+mod multicast;
 pub mod namespace;
 pub mod queries;
 mod redirect;

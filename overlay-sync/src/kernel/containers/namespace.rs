@@ -182,7 +182,7 @@ impl Namespace {
     }
 
     /// Brings an interface of this namespace up, with its addresses and default routes.
-    fn configure(
+    pub(in crate::kernel) fn configure(
         &mut self,
         name: &str,
         nets: &[IpNet],

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use parking_lot::Mutex;
 
-use super::{bridge, forwarding, iptables};
+use super::{bridge, exposed, forwarding, iptables};
 use crate::kernel::host::uplink::{UplinkNumber, list_uplinks};
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::{addresses, links};
@@ -78,7 +78,9 @@ pub(in crate::kernel) fn reconcile() -> Result<(), RequestError> {
     let mut socket = Socket::open()?;
     let own = own_links(&mut socket)?;
     let forwarded = forwarding::reconcile(&mut socket, &own);
-    forwarded.and(iptables::reconcile(&own))
+    forwarded
+        .and(exposed::reconcile(&mut socket))
+        .and(iptables::reconcile(&own))
 }
 
 /// Does the part of [`reconcile`] that depends on the links and settings of other programs. It seldom runs a program.
@@ -86,7 +88,7 @@ pub(in crate::kernel) fn reconcile_forwarding() -> Result<(), RequestError> {
     let _shared = SHARED.lock();
     let mut socket = Socket::open()?;
     let own = own_links(&mut socket)?;
-    forwarding::reconcile(&mut socket, &own)
+    forwarding::reconcile(&mut socket, &own).and(exposed::reconcile(&mut socket))
 }
 
 /// Returns an error if the host does not forward although our links need it.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `bridge` | the table `networkdb-BRIDGE` of each bridge: isolation, outbound traffic, published ports |
 //! | `ingress` | the table `networkdb-ingress`: published ports of services |
+//! | `exposed` | the table `networkdb-exposed`: nothing is forwarded through the interfaces that the host has in networks |
 //! | `flows` | tracked flows, which follow the published ports of both |
 //! | `tunnels` | the table `networkdb-tunnels`: VXLAN only from members |
 //! | `source` | the table `networkdb-source`: WireGuard sends from the tunnel address |
@@ -16,6 +17,7 @@
 //! so it works without an agent, and a later agent can take it over or remove it.
 
 pub(super) mod bridge;
+pub(super) mod exposed;
 pub(super) mod flows;
 pub(super) mod forwarding;
 pub(super) mod host;

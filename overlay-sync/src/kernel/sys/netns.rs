@@ -78,6 +78,17 @@ impl NamespaceId {
         })
     }
 
+    /// Returns an id that no namespace has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stand_in(number: u64) -> Self {
+        // The kernel's numbers have 32 bits.
+        Self {
+            device: 0,
+            inode: number | 1 << 63,
+        }
+    }
+
     /// Returns the number that `readlink /proc/PID/ns/net` shows.
     #[must_use]
     pub fn number(&self) -> u64 {

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -21,6 +21,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::links::parse_ip;
+use super::policy::send;
 use super::socket::{Attributes, Request, RequestError, Socket};
 use crate::kernel::{FdbRow, NeighbourRow, Op};
 use crate::mac::Mac;
@@ -137,6 +138,49 @@ pub(crate) fn fdb(
     // Collecting sorted rows builds the map in one pass.
     fdb.sort_unstable_by_key(|(mac, _)| *mac);
     Ok((fdb.into_iter().collect(), learned))
+}
+
+/// Makes a device send a copy of each frame without a row to exactly some hosts. If `is_partial`, it removes none.
+/// Same as `bridge fdb append 00:00:00:00:00:00 dev VXLAN dst HOST`.
+pub(crate) fn set_flooding(
+    socket: &mut Socket,
+    link: u32,
+    hosts: &BTreeSet<IpAddr>,
+    is_partial: bool,
+) -> Result<(), RequestError> {
+    let mut message = NeighbourMessage::default();
+    (message.header.family, message.header.ifindex) = (AddressFamily::Bridge, link);
+    let held = socket.dump(
+        RouteNetlinkMessage::GetNeighbour(message.clone()),
+        |_, payload| {
+            let [_, _, _, _, a, b, c, d, _, _, flags, _] = *payload.first_chunk()?;
+            let find = |wanted| Some(Attributes(&payload[12..]).find(|(it, _)| *it == wanted)?.1);
+            let is_ours = u32::from_ne_bytes([a, b, c, d]) == link && flags & NTF_STICKY != 0;
+            parse_ip(find(NDA_DST)?).filter(|_| is_ours && find(NDA_LLADDR) == Some(&[0; 6]))
+        },
+    )?;
+    let held = BTreeSet::from_iter(held);
+    message.header.state = NeighbourState::Permanent;
+    message.header.flags = NeighbourFlags::Own | NeighbourFlags::Sticky;
+    let row = |host: &IpAddr| {
+        let mut row = message.clone();
+        row.attributes = vec![
+            NeighbourAttribute::LinkLayerAddress(vec![0; 6]),
+            NeighbourAttribute::Destination(NeighbourAddress::from(*host)),
+        ];
+        row
+    };
+    let added = hosts.difference(&held).map(|host| Request {
+        flags: NLM_F_CREATE | NLM_F_APPEND,
+        ..set(row(host))
+    });
+    let stale = held.difference(hosts).filter(|_| !is_partial);
+    send(
+        socket,
+        added
+            .chain(stale.map(|host| remove(row(host), ABSENT)))
+            .collect(),
+    )
 }
 
 /// Reads the neighbour rows of a device.

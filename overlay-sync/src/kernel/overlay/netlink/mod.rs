@@ -429,6 +429,24 @@ impl Kernel for NetlinkKernel {
     ) -> Result<(), KernelError> {
         self.select_carrier(network, is_encrypted)
     }
+
+    fn set_flooding(
+        &mut self,
+        (network, vni): (&NetworkId, Vni),
+        hosts: &BTreeSet<IpAddr>,
+        is_partial: bool,
+    ) -> Result<(), KernelError> {
+        // Without the device, the next full sync does this.
+        let Some(OpenNamespace { socket, .. }) = self.namespace(network)? else {
+            return Ok(());
+        };
+        let set = links::get_named(socket, &vxlan_name(vni)).and_then(|link| {
+            link.map_or(Ok(()), |it| {
+                rows::set_flooding(socket, it.index, hosts, is_partial)
+            })
+        });
+        set.map_err(|error| kernel_error(format!("send the multicast of network {network}"), error))
+    }
 }
 
 /// Reads the segments of a network.

@@ -1,0 +1,134 @@
+//! The interface that the host itself has in a network, and the name server for its programs.
+
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::net::{IpAddr, TcpListener, UdpSocket};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use networkdb::NetworkId;
+
+use super::KernelError;
+use super::containers::namespace::Namespace;
+pub use super::firewall::exposed::PREFIX;
+use super::firewall::host::reconcile_forwarding;
+use super::sys::socket::{RequestError, kernel_error};
+use super::sys::{addresses, links, netns};
+use crate::program;
+
+/// Longest name of a network that fits into that of an interface.
+const NAME_MAX: usize = 11;
+
+/// Answers while systemd-resolved runs. That writes the settings of each interface into `netif`.
+const RESOLVED: &str = "/run/systemd/resolve";
+
+/// Socket of the unit that configures it for an agent that is not root.
+const HELPER: &str = "/run/networkdb-resolved.sock";
+
+/// Longest wait for that unit.
+const HELPER_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the name of the interface in a network.
+#[must_use]
+pub fn interface_name(network: &str, id: &NetworkId) -> String {
+    match network.len() <= NAME_MAX {
+        true => format!("{PREFIX}{network}"),
+        false => format!("{PREFIX}{network:.5}-{:.5}", id.as_str()),
+    }
+}
+
+/// Brings the interface up with its addresses, unless it is. Its rules come first.
+pub fn configure(name: &str, wanted: &[IpNet]) -> Result<(), KernelError> {
+    let mut host = Namespace::host()?;
+    let mut set = || {
+        let link = links::get_named(&mut host.socket, name)?;
+        let link = link.ok_or_else(|| RequestError::custom("it was removed"))?;
+        let held = addresses::list(&mut host.socket, Some(link.index))?;
+        if link.is_up && wanted.iter().all(|net| held.contains(&(link.index, *net))) {
+            return Ok(());
+        }
+        reconcile_forwarding()?;
+        host.configure(name, wanted, &[], Vec::new())
+    };
+    set().map_err(|error| kernel_error(format!("set up interface {name}"), error))
+}
+
+/// Opens the sockets of a name server at the gateway of a network, in its namespace.
+pub fn open_name_server(network: &Path, gateway: IpAddr) -> io::Result<(UdpSocket, TcpListener)> {
+    let open = || {
+        Ok((
+            UdpSocket::bind((gateway, 53))?,
+            TcpListener::bind((gateway, 53))?,
+        ))
+    };
+    netns::inside(Namespace::open(network)?.file(), open)
+}
+
+/// Makes systemd-resolved query a server for the names in `NETWORK.internal`, and for no others. Does nothing if it does not run.
+pub fn announce_name_server(interface: &str, server: IpAddr, network: &str) -> io::Result<()> {
+    if UnixStream::connect(format!("{RESOLVED}/io.systemd.Resolve")).is_err() {
+        return Ok(());
+    }
+    let mut host = Namespace::host().map_err(io::Error::other)?;
+    let link = links::get_named(&mut host.socket, interface).ok().flatten();
+    let link = link.ok_or_else(|| io::Error::other(format!("interface {interface} is missing")))?;
+    let domain = format!("~{network}.internal");
+    let held = fs::read_to_string(format!("{RESOLVED}/netif/{}", link.index)).unwrap_or_default();
+    if held.contains(&format!("SERVERS={server}")) && held.contains(&domain) {
+        return Ok(());
+    }
+    let Ok(mut helper) = UnixStream::connect(HELPER) else {
+        let settings = [
+            ("default-route", "no"),
+            ("domain", &domain),
+            ("dns", &server.to_string()),
+        ];
+        return settings
+            .iter()
+            .try_for_each(|(setting, value)| resolvectl([setting, interface, value]));
+    };
+    helper.set_read_timeout(Some(HELPER_MAX))?;
+    writeln!(
+        helper,
+        "{} {server} {network}",
+        interface.strip_prefix(PREFIX).unwrap_or(interface)
+    )?;
+    let mut answer = String::new();
+    helper.take(1_024).read_to_string(&mut answer)?;
+    match answer.trim() {
+        "ok" => Ok(()),
+        error => Err(io::Error::other(format!("resolvectl: {error}"))),
+    }
+}
+
+fn resolvectl(args: [&str; 3]) -> io::Result<()> {
+    let path = program::find("resolvectl")
+        .ok_or_else(|| io::Error::other("resolvectl is not installed"))?;
+    let output = program::output(program::command(&path).args(args), "")?;
+    let error = || {
+        format!(
+            "resolvectl: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        )
+    };
+    output
+        .status
+        .success()
+        .then_some(())
+        .ok_or_else(|| io::Error::other(error()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_names_with_one_start_get_different_interfaces() {
+        let name = |network, id| interface_name(network, &NetworkId::new(id).unwrap());
+        assert_eq!(name("shop_public", "0123456"), "ndb-shop_public");
+        assert_eq!(name("shop_backend", "0123456"), "ndb-shop_-01234");
+        assert_eq!(name("shop_backups", "789abcd"), "ndb-shop_-789ab");
+    }
+}

@@ -1,0 +1,46 @@
+//! Sends the multicast and broadcast of a network to each other host that is in it.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use super::Network;
+use crate::kernel::Kernel;
+
+/// The hosts that get a copy.
+#[derive(Debug, Default)]
+pub(super) struct Flooding {
+    is_on: bool,
+    /// `None` until the rows of an earlier run are replaced.
+    hosts: Option<BTreeSet<IpAddr>>,
+}
+
+impl Network {
+    /// Turns the copies on or off.
+    pub(in crate::reconcile) fn set_multicast(&mut self, is_on: bool, now: Instant) {
+        if std::mem::replace(&mut self.flooding.is_on, is_on) != is_on {
+            self.schedule_full_sync(now);
+        }
+    }
+
+    /// Makes the kernel follow the hosts. It is read only after a change, or in a full sync of a network with multicast.
+    pub(super) fn sync_flooding(&mut self, kernel: &mut dyn Kernel, is_full: bool, now: Instant) {
+        let hosts = self.overlay.vteps().keys().copied();
+        let hosts: BTreeSet<IpAddr> = hosts.take_while(|_| self.flooding.is_on).collect();
+        let (is_partial, is_off) = (self.is_settling(), !self.flooding.is_on);
+        let is_known = self.flooding.hosts.as_ref() == Some(&hosts);
+        if is_off && (is_partial || is_known) || is_known && !is_full {
+            return;
+        }
+        let mut segments = self.config.segments.iter();
+        match segments
+            .try_for_each(|it| kernel.set_flooding((&self.id, it.vni), &hosts, is_partial))
+        {
+            Ok(()) => self.flooding.hosts = Some(hosts).filter(|_| !is_partial),
+            Err(error) => {
+                self.flooding.hosts = None;
+                self.full_due = now + self.failure_log.record_read_error(&self.id, &error);
+            }
+        }
+    }
+}
