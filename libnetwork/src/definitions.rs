@@ -8,6 +8,7 @@
 //! name or VNI. Afterwards the lower id counts on all hosts, and [`Networks::conflicts`] lists the other network.
 
 mod encryption;
+mod features;
 pub(crate) mod options;
 mod settings;
 mod swarm;
@@ -198,6 +199,8 @@ impl NetworkDefinition {
         let options = options.and_then(|options| NetworkOptions::deserialize(options).ok());
         NetworkOptions {
             encrypted: self.is_encrypted(),
+            multicast: self.has_multicast(),
+            discovery: self.discovery(),
             ..options.unwrap_or_default()
         }
     }
@@ -206,11 +209,11 @@ impl NetworkDefinition {
     pub fn with_options(mut self, options: &NetworkOptions) -> Result<Self, OptionsError> {
         options.check(self.subnets)?;
         self.unknown.remove(OPTIONS);
-        if !options.is_only_encryption() {
+        if !options.has_only_switches() {
             let value = serde_json::to_value(options).expect("texts are JSON");
             self.unknown.insert(OPTIONS.to_owned(), value);
         }
-        Ok(self.encrypted_if(options.encrypted))
+        Ok(self.with_features(options).encrypted_if(options.encrypted))
     }
 
     /// Returns the MTU of a network for which the operator has set none: the largest one that all hosts allowed when it was

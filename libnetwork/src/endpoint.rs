@@ -104,6 +104,9 @@ pub struct Endpoint {
     /// Set if the plugin of an engine has requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) plug: Option<Plug>,
+    /// It belongs to the host itself, and lasts until it is removed. Its `namespace_id` is that of no namespace.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_exposed: bool,
 }
 
 /// The container for which the plugin of an engine has requested an endpoint.
@@ -170,7 +173,7 @@ impl Endpoint {
     #[must_use]
     pub fn open_namespace(&self) -> Option<Namespace> {
         let namespace = Namespace::open(&self.namespace).ok()?;
-        self.is_in(&namespace.id().ok()?).then_some(namespace)
+        self.runs_in(&namespace.id().ok()?).then_some(namespace)
     }
 
     /// Returns its services, each with its labels.
@@ -180,7 +183,7 @@ impl Endpoint {
 
     /// Returns its phase. `found` is the namespace that is now at its path.
     pub(crate) fn phase(&self, found: Option<NamespaceId>) -> Phase {
-        match (self.is_starting, found == Some(self.namespace_id)) {
+        match (self.is_starting, found.is_some_and(|it| self.runs_in(&it))) {
             (true, _) => Phase::Reserved,
             (false, true) => Phase::Running,
             (false, false) => Phase::Ended,
@@ -229,6 +232,11 @@ impl Endpoint {
     /// Returns true if the container has this namespace.
     pub(crate) fn is_in(&self, namespace: &NamespaceId) -> bool {
         self.namespace_id == *namespace
+    }
+
+    /// Returns true if the namespace that is now at its path is its own. That of the host has another id after a reboot.
+    pub(crate) fn runs_in(&self, found: &NamespaceId) -> bool {
+        self.is_exposed || self.is_in(found)
     }
 
     pub(crate) fn key(&self) -> String {

@@ -43,6 +43,8 @@ pub enum Capability {
     Encryption,
     /// The host follows the [port rules](crate::services::PortRule) and the scheduler of a service, and lets a container be in several.
     ServiceOptions,
+    /// The host sends multicast to the others, and lists its containers for discovery.
+    NetworkFeatures,
 }
 
 /// Value of the record of a host.
@@ -103,12 +105,13 @@ pub struct UpgradeNeeded {
 
 impl Capability {
     /// Capabilities of this version.
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Addresses,
         Self::Services,
         Self::Swarm,
         Self::Encryption,
         Self::ServiceOptions,
+        Self::NetworkFeatures,
     ];
 
     /// Returns the name that records have.
@@ -120,6 +123,7 @@ impl Capability {
             Self::Swarm => "swarm",
             Self::Encryption => "encryption",
             Self::ServiceOptions => "service-options",
+            Self::NetworkFeatures => "network-features",
         }
     }
 
@@ -135,6 +139,7 @@ impl Capability {
             Self::ServiceOptions => {
                 "older agents open neither ports with an address nor long ranges"
             }
+            Self::NetworkFeatures => "older agents ignore multicast and discovery",
         }
     }
 }

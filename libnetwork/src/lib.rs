@@ -28,6 +28,8 @@ pub mod cluster;
 mod compat;
 pub mod controller;
 pub mod definitions;
+#[doc(hidden)]
+pub mod discovery;
 pub mod dns;
 pub mod drivers;
 mod encryption_default;

@@ -7,6 +7,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
+use overlay_sync::kernel::exposed;
 use overlay_sync::kernel::routes::Route;
 use overlay_sync::kernel::wireguard;
 use serde::{Deserialize, Serialize};
@@ -224,10 +225,12 @@ fn is_default_route(route: &IpNet) -> bool {
     route.prefix_len() <= 4
 }
 
-/// Returns true for a bridge of Docker or of this program. Containers of other networks do not reach its addresses anyway.
+/// Returns true for a bridge of Docker, or an interface of this program. Containers of other networks do not reach its addresses anyway.
 fn is_container_bridge(name: &str) -> bool {
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    ["docker0", "docker_gwbridge"].contains(&name) || name.strip_prefix("br-").is_some_and(is_id)
+    ["docker0", "docker_gwbridge"].contains(&name)
+        || name.strip_prefix("br-").is_some_and(is_id)
+        || name.starts_with(exposed::PREFIX)
 }
 
 /// Returns at most [`ROUTES_MAX`] subnets that contain all routes. None is smaller than a default subnet, so most changes of

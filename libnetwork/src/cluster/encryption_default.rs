@@ -82,6 +82,13 @@ impl Definitions {
         known.bootstrap == Bootstrap::Lost && !known.wants_encryption
     }
 
+    /// Returns true if this host is new, and has reached none of its seeds.
+    pub(super) async fn has_never_joined(&self) -> Result<bool, Closed> {
+        self.check_tables().await?;
+        Ok(self.knowledge.lock().bootstrap == Bootstrap::Searching
+            && self.node.cluster_peers().len() <= 1)
+    }
+
     /// Returns true if this host knows that every new network of the cluster is encrypted. See also
     /// [`Definitions::await_encryption_default`].
     #[must_use]

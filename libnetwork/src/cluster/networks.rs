@@ -169,8 +169,8 @@ impl Definitions {
             .define_network(new, (options, Some(&swarm)), false)
             .await?;
         let found = &created.definition;
-        let has_options = options.is_only_encryption()
-            || found.options().has_addresses_of(options, found.subnets);
+        let has_options =
+            options.has_only_switches() || found.options().has_addresses_of(options, found.subnets);
         if found.swarm().is_none() && has_options {
             let swarm = SwarmNetwork::new(format!("{}-swarm", new.name))?;
             let changed = found.clone().with_swarm(Some(&swarm));
@@ -236,7 +236,12 @@ impl Definitions {
         let encrypted = match known.iter().find(|it| new.is_defined_by(it)) {
             // It is created again only if another host removes it at this moment.
             Some(existing) => options.encrypted || existing.is_encrypted(),
-            None => self.encrypts(options.encrypted).await?,
+            None => {
+                if options.has_features() {
+                    self.require(Capability::NetworkFeatures).await??;
+                }
+                self.encrypts(options.encrypted).await?
+            }
         };
         let hosts = self.settled_hosts().await?;
         let occupied = self.occupied(&hosts).await?;
@@ -329,6 +334,28 @@ impl Definitions {
             Ok(changed)
         };
         self.command_network(id_or_name, change).await
+    }
+
+    /// Changes multicast and discovery of a network, given by id or name. The other options cannot change.
+    #[doc(hidden)]
+    pub async fn edit_features(
+        &self,
+        id_or_name: &str,
+        edit: impl Fn(&mut NetworkOptions),
+    ) -> Result<NetworkDefinition, ChangeError> {
+        let edited = |definition: &NetworkDefinition| {
+            let mut options = definition.options();
+            edit(&mut options);
+            options
+        };
+        let before = self.network(id_or_name).await?;
+        if before.options().lacking_feature(&edited(&before)).is_some() {
+            self.require(Capability::NetworkFeatures)
+                .await?
+                .map_err(ChangeError::Upgrade)?;
+        }
+        self.command_network(id_or_name, |it| Ok(it.clone().with_features(&edited(&it))))
+            .await
     }
 
     /// Removes a network, given by id or name, unless hosts are attached to it or services are defined in it.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use networkdb::internal::engine::ConsentError;
-use networkdb::{NetworkError, NetworkId, WriteError};
+use networkdb::{Closed, NetworkError, NetworkId, WriteError};
 use overlay_sync::record::PortConfig;
 
 use super::leases::{Known, reach, unasked_owner};
@@ -16,7 +16,7 @@ use super::{
 use crate::allocation::{Allocation, Reach};
 use crate::changes::{Mergeable as _, Set};
 use crate::definitions::{Name, NetworkDefinition};
-use crate::hosts::Capability;
+use crate::hosts::{Capability, UpgradeNeeded};
 use crate::pool::FixedAddressError;
 use crate::services::{Ports, PortsError, ServiceConflict, ServiceDefinition, ServiceOptions};
 
@@ -150,17 +150,7 @@ impl Definitions {
     ) -> Result<Created<ServiceDefinition>, CreateError> {
         self.attach().await?;
         let (_, network) = self.network_record(&new.network)?;
-        // Hosts of release 86a5d80 give all other addresses to containers.
-        let is_unusual = |vip| {
-            let offset = network.subnets.offset_of(vip);
-            offset.is_some_and(|offset| !network.subnets.vips().contains(&offset))
-        };
-        let upgraded = match new.vip {
-            VipRequest::Fixed(vip) if is_unusual(vip) => {
-                self.require(Capability::Addresses).await?
-            }
-            VipRequest::Fixed(_) | VipRequest::Any | VipRequest::None => Ok(()),
-        };
+        let upgraded = self.require_vip(new, &network).await?;
         if !options.port_rules.is_empty() {
             self.require(Capability::ServiceOptions).await??;
         }
@@ -224,6 +214,25 @@ impl Definitions {
         let created = created?;
         stored.map_err(ConsentError::Write)?;
         Ok(created)
+    }
+
+    /// Finds the hosts that could give the requested VIP to a container.
+    async fn require_vip(
+        &self,
+        new: &NewService,
+        network: &NetworkDefinition,
+    ) -> Result<Result<(), UpgradeNeeded>, Closed> {
+        // Hosts of release 86a5d80 give all other addresses to containers.
+        let is_unusual = |vip| {
+            let offset = network.subnets.offset_of(vip);
+            offset.is_some_and(|offset| !network.subnets.vips().contains(&offset))
+        };
+        Ok(match new.vip {
+            VipRequest::Fixed(vip) if is_unusual(vip) => {
+                self.require(Capability::Addresses).await?
+            }
+            VipRequest::Fixed(_) | VipRequest::Any | VipRequest::None => Ok(()),
+        })
     }
 
     /// Returns a service of a network, which is given by id or name.
@@ -391,7 +400,7 @@ impl Definitions {
         service_in(&self.services.get(key).ok()??)
     }
 
-    /// Returns the service that a container asks for. Names are equal regardless of case.
+    /// Returns the service that a container requests. Names are equal regardless of case.
     pub(crate) fn service_like(
         &self,
         network: &NetworkId,

@@ -113,6 +113,14 @@ impl Definitions {
             let earliest = now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
             let layouts = networks.iter().filter_map(|it| local.layout(it));
             let layouts: BTreeMap<NetworkId, NetworkConfig> = layouts.collect();
+            let multicast = networks.iter().filter(|it| it.has_multicast());
+            if path
+                .set_multicast(multicast.map(|it| it.id()).collect())
+                .await
+                .is_err()
+            {
+                return;
+            }
             if passed.as_ref() != Some(&layouts) {
                 if path.set_definitions(layouts.clone()).await.is_err() {
                     return;

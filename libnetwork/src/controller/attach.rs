@@ -27,6 +27,8 @@ pub(super) enum Owner {
     Engine(Option<String>),
     /// An engine that calls a plugin. The controller does the same as for [`Owner::Caller`].
     Plugin(Box<Plugged>),
+    /// None: the programs of the host use the endpoint.
+    Host,
 }
 
 impl Host {
@@ -39,7 +41,12 @@ impl Host {
         let (network, driver) = self.network(network).await?;
         let key = format!("{}/{}", network.id, new.name);
         let _lock = self.endpoint_locks.lock(&key).await;
-        let namespace_id = self.namespaces.open(&new.namespace)?;
+        let namespace_id = match owner {
+            Owner::Host => super::exposed::stand_in(&network.id),
+            Owner::Caller | Owner::Engine(_) | Owner::Plugin(_) => {
+                self.namespaces.open(&new.namespace)?
+            }
+        };
         match self.endpoints.get(&key) {
             Some(Stored::Attached(existing)) => {
                 let is_same = existing.is_in(&namespace_id);
@@ -63,7 +70,7 @@ impl Host {
             }
             None => {}
         }
-        if !matches!(owner, Owner::Engine(_)) {
+        if !matches!(owner, Owner::Engine(_) | Owner::Host) {
             self.check_namespace((&network, &*driver), &new.namespace, &namespace_id)
                 .await?;
         }
@@ -73,7 +80,8 @@ impl Host {
         self.choose_ports(&mut new.ports)?;
         let ip = new.ip;
         let mut endpoint = self.new_endpoint(&network, new, namespace_id, owner);
-        endpoint.uses_gateway = !endpoint.is_of_engine && needs_gateway(&network, &*driver);
+        endpoint.uses_gateway =
+            !endpoint.is_of_engine && !endpoint.is_exposed && needs_gateway(&network, &*driver);
         let as_asked = endpoint.clone();
         let (joined, ()) = join!(
             self.establish((&network, &*driver), &mut endpoint, ip),
@@ -122,9 +130,11 @@ impl Host {
             is_of_engine: false,
             engine: None,
             plug: None,
+            is_exposed: false,
         };
         match owner {
             Owner::Caller => {}
+            Owner::Host => endpoint.is_exposed = true,
             Owner::Engine(name) => (endpoint.is_of_engine, endpoint.engine) = (true, name),
             Owner::Plugin(plugged) => plugged.complete(&mut endpoint),
         }

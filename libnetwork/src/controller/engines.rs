@@ -71,6 +71,14 @@ impl Controller {
         run_to_end(async move { host.attach(network.as_str(), new, owner).await }).await
     }
 
+    /// Routes the multicast of the container of an endpoint. Returns false if its interface is not up yet.
+    pub(crate) async fn route_multicast(&self, endpoint: &Key) -> bool {
+        match self.0.endpoints.with_id(endpoint) {
+            Some(endpoint) => self.0.route_new(endpoint.namespace_id).await,
+            None => true,
+        }
+    }
+
     /// Returns the phase of an endpoint.
     pub(crate) fn phase(&self, endpoint: &Endpoint) -> Phase {
         self.0.phase(endpoint)

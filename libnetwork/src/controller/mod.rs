@@ -12,7 +12,9 @@ mod attach;
 mod endpoints;
 mod engines;
 mod error;
+mod exposed;
 mod gateway;
+mod listings;
 mod local;
 mod locks;
 mod names;
@@ -40,6 +42,8 @@ pub(crate) use self::endpoints::delete;
 use self::endpoints::{Endpoints, Stored};
 pub(crate) use self::engines::temporary_name;
 pub use self::error::{AttachError, CreateError, DetachError, NoEndpoint};
+#[doc(hidden)]
+pub use self::exposed::Exposure;
 use self::local::LocalNetworks;
 pub use self::local::NewNetwork;
 pub(crate) use self::locks::Locks;
@@ -50,6 +54,8 @@ pub use self::namespaces::{Inside, Namespaces, OfKernel};
 pub use self::plugins::PlugRequest;
 pub use self::port_range::{PortError, PortRange};
 pub use self::ports::PublishedPort;
+#[doc(hidden)]
+pub use self::reconciler::Sender;
 pub use self::steps::DriverInfo;
 use crate::cluster::leases::disk;
 use crate::dns::{container_key, zone_key};
@@ -227,7 +233,9 @@ impl Controller {
     /// Returns the address of the name server in the container of an endpoint, `None` if it has none.
     #[must_use]
     pub fn name_server(&self, endpoint: &Endpoint) -> Option<Ipv4Addr> {
-        self.0.name_server(&endpoint.namespace_id)
+        self.0
+            .name_server(&endpoint.namespace_id)
+            .filter(|_| !endpoint.is_exposed)
     }
 
     /// Returns the networks and endpoints of this host that could not be repaired.
@@ -236,6 +244,10 @@ impl Controller {
         self.0
             .faults
             .list(|part| [NAMES, ENDPOINTS].contains(&part))
+    }
+
+    pub(crate) fn node(&self) -> &NetworkDb {
+        &self.0.db
     }
 
     pub(crate) fn registry(&self) -> &Registry {

@@ -159,7 +159,7 @@ impl Controller {
             let _lock = host.name_locks.lock(&key).await;
             host.publish_view(&current);
         }
-        host.reroute(&endpoint.id);
+        host.reroute(endpoint);
     }
 }
 
@@ -266,6 +266,9 @@ impl Host {
         container: &Endpoint,
         renew: bool,
     ) {
+        if container.is_exposed {
+            return self.serve_host(network, container, false).await;
+        }
         let Some(shim) = self
             .name_server_of(network)
             .filter(|_| !container.is_starting && container.namespace.exists())
@@ -305,6 +308,9 @@ impl Host {
             }
         };
         if let Some(scope) = self.scope_of(&container.namespace_id).await {
+            if container.is_exposed {
+                return;
+            }
             self.publish_view(container);
             set_text(
                 &dns::engine_key(number),

@@ -22,6 +22,7 @@ use overlay_sync::record::Protocol;
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 
+use super::reconciler::Sender;
 use super::{AttachError, Endpoint};
 use crate::drivers::{Driver, Network, blocking, open, open_container};
 
@@ -61,6 +62,11 @@ pub trait Namespaces: fmt::Debug + Send + Sync {
         endpoint: &Endpoint,
         choose: Box<dyn FnOnce(u32) -> u32 + Send>,
     ) -> Result<Option<u32>, AttachError>;
+
+    /// Routes the multicast of a container. Returns false if its interface is not up. Simulated ones have no routes.
+    async fn route_multicast(&self, _sender: &Sender) -> Result<bool, AttachError> {
+        Ok(true)
+    }
 }
 
 /// The namespace of a container in a service.
@@ -107,7 +113,7 @@ impl Namespaces for OfKernel {
     ) -> Result<String, AttachError> {
         let (container, id) = open(&endpoint.namespace)?;
         // A reserved endpoint is in the namespace of the host, which has another id after a reboot.
-        if !endpoint.is_starting && !endpoint.is_in(&id) {
+        if !endpoint.is_starting && !endpoint.runs_in(&id) {
             return Err(AttachError::Namespace {
                 path: endpoint.namespace.clone(),
                 error: io::Error::new(ErrorKind::NotFound, "the container has ended"),
@@ -143,6 +149,27 @@ impl Namespaces for OfKernel {
                 host.set_pair_mtu(&port, &mut container, choose(found))?;
             }
             Ok(found)
+        })
+        .await
+    }
+
+    async fn route_multicast(&self, sender: &Sender) -> Result<bool, AttachError> {
+        let Sender {
+            endpoint,
+            is_preferred,
+            gateway,
+        } = sender.clone();
+        blocking(move || {
+            let mut container = open_container(&endpoint)?;
+            let is_ours = is_preferred
+                || container
+                    .way_out()
+                    .is_none_or(|it| it.is_some() && it == gateway)
+                || Namespace::host()?
+                    .port_to(DOCKER_GATEWAY, &mut container)?
+                    .is_some();
+            let has_v6 = endpoint.addresses.iter().any(|it| it.addr().is_ipv6());
+            Ok(container.route_multicast(is_ours.then(|| endpoint.mac()), has_v6)?)
         })
         .await
     }

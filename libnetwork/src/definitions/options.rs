@@ -1,12 +1,13 @@
 //! Options of a network that are set when it is created.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Range;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::features::PREFIXES_MAX;
 use crate::addresses::Subnets;
 
 /// Limit on the auxiliary addresses of a network, and on its driver options.
@@ -32,6 +33,12 @@ pub struct NetworkOptions {
     /// Packets between hosts are encrypted. A plain network can become encrypted later.
     #[serde(skip)]
     pub encrypted: bool,
+    /// Multicast and broadcast reach the containers of all hosts. It can change later.
+    #[serde(skip)]
+    pub multicast: bool,
+    /// All hosts list the containers, with the labels that have these prefixes. It can change later.
+    #[serde(skip)]
+    pub discovery: Option<BTreeSet<String>>,
 }
 
 /// Why a network cannot have its options.
@@ -74,6 +81,14 @@ pub enum OptionsError {
     /// There are too many auxiliary addresses or driver options.
     #[error("a network has at most {ENTRIES_MAX} {0}")]
     TooMany(&'static str),
+    /// A prefix for discovery is empty or invalid, or there are too many.
+    #[error(
+        "discovery takes up to {PREFIXES_MAX} prefixes of labels, such as `traefik.`; none may be empty"
+    )]
+    Prefixes,
+    /// There are prefixes, but discovery is off.
+    #[error("prefixes of labels need discovery")]
+    PrefixesWithoutDiscovery,
 }
 
 impl NetworkOptions {
@@ -122,14 +137,12 @@ impl NetworkOptions {
         Ok(())
     }
 
-    /// Returns true if no option is set, apart from `encrypted`.
-    pub(crate) fn is_only_encryption(&self) -> bool {
-        let encrypted = self.encrypted;
-        *self
-            == Self {
-                encrypted,
-                ..Self::default()
-            }
+    /// Returns true if no option is set, apart from those that can change later.
+    pub(crate) fn has_only_switches(&self) -> bool {
+        self.ranges.is_empty()
+            && self.gateways.is_empty()
+            && self.reserved.is_empty()
+            && self.driver.is_empty()
     }
 
     /// Returns the gateway of each subnet, with its prefix length. IPv4 is first.

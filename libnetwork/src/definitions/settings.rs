@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use super::features::{DISCOVERY, MULTICAST};
 use super::{DEFAULT_MTU, NetworkDefinition, OPTIONS};
 use crate::changes::Mergeable;
 
@@ -11,7 +12,7 @@ impl Mergeable for NetworkDefinition {
     fn settings(&self) -> BTreeMap<String, String> {
         let labels = self.labels.iter();
         let labels = labels.map(|(name, value)| (format!("label {name}"), value.clone()));
-        // Whether a network is encrypted is no option that a command could take back.
+        // Encryption is no option that a command could take back.
         let mut options = self.unknown.get(OPTIONS).cloned();
         options
             .iter_mut()
@@ -21,6 +22,11 @@ impl Mergeable for NetworkDefinition {
             ("MTU", self.mtu.map(|it| it.to_string())),
             ("internal", self.internal.then(|| "true".to_owned())),
             ("options", options.map(|it| it.to_string())),
+            (MULTICAST, self.has_multicast().then(|| "on".to_owned())),
+            (
+                DISCOVERY,
+                self.unknown.get(DISCOVERY).map(ToString::to_string),
+            ),
             ("name in swarm", self.swarm().map(|it| it.name.to_string())),
             ("encryption", self.is_encrypted().then(|| "on".to_owned())),
         ];
@@ -46,6 +52,7 @@ impl Mergeable for NetworkDefinition {
             }
             "internal" => self.internal = from.internal,
             "options" => copy_field(OPTIONS),
+            MULTICAST | DISCOVERY => copy_field(name),
             "name in swarm" | "encryption" => self.inherit(from),
             _ => {
                 let label = name.strip_prefix("label ").unwrap_or_default();

@@ -14,6 +14,9 @@ use super::zone::Zone;
 /// Ending that the name of a container can have on Podman's own networks. Configurations that move to ours contain it.
 const PODMAN_DOMAIN: &str = ".dns.podman";
 
+/// Ending after `NAME.NETWORK` by which the programs of a host find the name. ICANN has reserved it for private use.
+const INTERNAL_DOMAIN: &str = ".internal";
+
 /// The links of a network that no view has.
 static NO_LINKS: BTreeMap<String, String> = BTreeMap::new();
 
@@ -69,8 +72,13 @@ impl<'a> Networks<'a> {
 
     /// Returns the meaning of a lower-case name.
     pub(super) fn find(&self, name: &str) -> Option<Found<'a>> {
-        let splits = name.rmatch_indices('.');
-        let splits = splits.map(|(at, _)| (&name[..at], Some(&name[at + 1..])));
+        let splits = [Some(name), name.strip_suffix(INTERNAL_DOMAIN)]
+            .into_iter()
+            .flatten()
+            .flat_map(|name| {
+                let dots = name.rmatch_indices('.');
+                dots.map(move |(at, _)| (&name[..at], Some(&name[at + 1..])))
+            });
         let of_podman = name.strip_suffix(PODMAN_DOMAIN).map(|name| (name, None));
         let mut forms = [(name, None)].into_iter().chain(splits).chain(of_podman);
         forms.find_map(|(name, network)| {
@@ -207,5 +215,20 @@ mod tests {
     fn link_without_a_target_hides_the_name_in_its_network() {
         let view = vec![ours("app", &[("db", "ended"), ("api", "ended")])];
         assert_eq!(find(view, ["db", "api"]), ["10.0.2.2", "none"]);
+    }
+
+    #[test]
+    fn internal_domain_needs_a_network_of_the_container() {
+        let names = [
+            "db.app.internal",
+            "db.z.proxy.internal",
+            "db.internal",
+            "db.other.internal",
+            "edge.app.internal",
+        ];
+        assert_eq!(
+            find(Vec::new(), names),
+            ["10.0.1.2", "10.0.2.2", "none", "none", "none"]
+        );
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn reply(
     Some(reply.unwrap_or_else(|| query.empty_reply(Code::ServerFailure)))
 }
 
-/// Returns the address whose name a query asks for.
+/// Returns the address whose name a query requests.
 pub(super) fn reversed(query: &Query<'_>) -> Option<IpAddr> {
     let (name, _) = query.subject().filter(|(_, kind)| *kind == PTR)?;
     reversed_address(&name)

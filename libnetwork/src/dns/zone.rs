@@ -79,6 +79,7 @@ impl Zone {
     }
 
     fn without_network<'a>(&self, name: &'a str) -> Option<&'a str> {
+        let name = name.strip_suffix(".internal").unwrap_or(name);
         name.strip_suffix(&self.name.to_ascii_lowercase())?
             .strip_suffix('.')
     }

@@ -218,6 +218,15 @@ pub trait Driver: fmt::Debug + Send + Sync {
         self.knows_all(network).await.then(BTreeSet::new)
     }
 
+    /// Returns the namespace that has the gateway of a network, and the address of that. `None` if the host has it.
+    #[doc(hidden)]
+    async fn inner_gateway(
+        &self,
+        _network: &NetworkId,
+    ) -> Result<Option<(PathBuf, IpAddr)>, AttachError> {
+        Ok(None)
+    }
+
     /// Begins a TCP connection from this host's balancer, which no program notices. Returns `None` if it cannot.
     #[doc(hidden)]
     async fn knock(&self, _network: &NetworkId, _to: SocketAddr) -> Option<Knock> {
@@ -292,7 +301,7 @@ fn is_running(endpoint: &Endpoint) -> bool {
 pub(crate) fn open_container(endpoint: &Endpoint) -> Result<Namespace, AttachError> {
     let (namespace, id) = open(&endpoint.namespace)?;
     let ended = || AttachError::Other("the container has ended".into());
-    endpoint.is_in(&id).then_some(namespace).ok_or_else(ended)
+    endpoint.runs_in(&id).then_some(namespace).ok_or_else(ended)
 }
 
 /// Gives an MTU to both ends of an interface whose port is in the namespace `outer`. Returns true if it had another one.

@@ -13,9 +13,9 @@ use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
 use overlay_sync::driver::{Balancing, DataPathError, RegisterError};
-use overlay_sync::kernel::bridge_name;
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
+use overlay_sync::kernel::{bridge_name, exposed};
 use overlay_sync::reconcile::QueryError;
 use overlay_sync::record::FURTHER;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
@@ -32,6 +32,7 @@ use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
 use crate::controller::{AttachError, DetachError, Endpoint, EndpointRecords, delete};
 use crate::definitions::NetworkDefinition;
+use crate::discovery;
 use crate::hosts::Capability;
 use crate::services::{Labels, ServiceDefinition};
 
@@ -271,12 +272,16 @@ impl Driver for Overlay {
             gateways: Vec::new(),
         };
         let of_engine = endpoint.is_starting.then(|| engine_port(&endpoint.id));
+        let of_host = endpoint
+            .is_exposed
+            .then(|| exposed::interface_name(network.name.as_str(), &network.id));
         let fixed = endpoint.fixed_interface().map(str::to_owned);
         blocking(move || {
             let (mut namespace, _) = open(&path)?;
-            match of_engine {
+            match of_engine.or(of_host.clone()) {
                 Some(name) => {
                     namespace.connect_host(&bridge, &container, &interface, &name)?;
+                    of_host.map_or(Ok(()), |_| exposed::configure(&name, &interface.addresses))?;
                     Ok(name)
                 }
                 None => Ok(namespace.connect_as(
@@ -321,6 +326,7 @@ impl Driver for Overlay {
         if !self.db.is_attached(network) {
             return Ok(());
         }
+        delete(&discovery::table(&self.db, network), endpoint.as_str()).await?;
         for key in record_keys(endpoint) {
             let names = self.names(network);
             for key in further_keys(&names, &key) {
@@ -382,6 +388,15 @@ impl Driver for Overlay {
     async fn unrecorded(&self, network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
         // A data path that has ended knows nothing.
         self.path.adopted(network).await.ok().flatten()
+    }
+
+    async fn inner_gateway(
+        &self,
+        network: &NetworkId,
+    ) -> Result<Option<(PathBuf, IpAddr)>, AttachError> {
+        let (definition, (path, _)) = (self.definition(network)?, self.bridge(network).await?);
+        let gateway = definition.options().gateways_of(definition.subnets).next();
+        Ok(gateway.map(|it| (path, it.addr())))
     }
 
     async fn knock(&self, network: &NetworkId, to: SocketAddr) -> Option<Knock> {

@@ -69,6 +69,7 @@ impl Reconciler {
                     controller.renew_name_server(&endpoint).await;
                 }
             }
+            Action::List(id, listing) => controller.set_listing(&id, listing.as_ref()).await?,
             Action::RemoveEndpoint(endpoint) => {
                 controller.delete_endpoint(&endpoint).await?;
                 info!(engine = name, endpoint = %endpoint.name, "container has ended, its endpoint is removed");
@@ -237,6 +238,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
         Action::Identify(..) | Action::SetView(..) => {
             codes::container_without_names(name, error, engine, target)
         }
+        Action::List(..) => codes::container_not_listed(name, error),
         Action::RemoveEndpoint(_) => codes::address_not_freed(name, error),
         Action::Start(id) => codes::container_not_started(name, error, engine, argument(name, id)),
         Action::Reconnect(_, network) => codes::container_lost_network(name, network, error),

@@ -28,6 +28,8 @@ use async_trait::async_trait;
 
 pub use self::reconciler::Reconciler;
 pub use self::requests::{NetworkRequest, RequestError};
+#[doc(hidden)]
+pub use self::snapshot::Details;
 pub use self::snapshot::{
     Attachment, Container, Health, Network, Role, Settings, Snapshot, Swarm, Task,
 };

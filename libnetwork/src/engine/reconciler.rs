@@ -124,6 +124,7 @@ impl Reconciler {
             .controller
             .registry()
             .while_running(self.0.engine.name());
+        let mut keys = self.0.controller.node().keyring();
         let (mut running, mut next_refresh) = (Running::new(), Duration::ZERO);
         loop {
             while let Some(ended) = running.try_join_next() {
@@ -155,6 +156,7 @@ impl Reconciler {
                 },
                 Some(ended) = running.join_next() => self.finish(ended),
                 () = self.0.wake.notified() => {}
+                Ok(()) = keys.changed() => {}
                 () = self.0.engine.changed() => {}
                 () = sleep(next.saturating_sub(self.now())) => {}
             }
@@ -217,6 +219,7 @@ impl Reconciler {
             requested: &requested.map(|it| (it.key.to_string(), it.value)).collect(),
             held_services: &shared.definitions.services_held_by(engine),
             published: &published,
+            listings: &controller.own_listings(endpoints.iter().map(|(it, _)| it)),
             memory: &state.memory,
         });
         let ids: BTreeSet<_> = endpoints.into_iter().map(|(it, _)| it.id).collect();

@@ -23,6 +23,7 @@ use crate::controller::{AttachError, DetachError, Endpoint, Identity, PlugReques
 use crate::definitions::{Conflict, Name, NetworkDefinition, OptionsError};
 use crate::dns::View;
 use crate::endpoint::Phase;
+use crate::hosts::Capability;
 
 /// Longest wait after the start until running containers have their addresses back. Docker does not answer while it starts.
 const START_MAX: Duration = Duration::from_secs(2);
@@ -105,6 +106,17 @@ impl Reconciler {
             Err(EncryptionError::Unknown) if is_defined => {}
             Err(error) => return Err(RequestError::Network(error.to_string())),
             Ok(_) => {}
+        }
+        if settings.options.has_features() && !is_defined {
+            let refused = |error: &dyn std::error::Error| RequestError::Network(error.to_string());
+            let upgraded = self
+                .0
+                .definitions
+                .require(Capability::NetworkFeatures)
+                .await;
+            upgraded
+                .map_err(|it| refused(&it))?
+                .map_err(|it| refused(&it))?;
         }
         if is_defined || self.check_overlaps(&request, subnets).is_err() {
             // The other network may have been created or removed a moment ago.
@@ -295,6 +307,12 @@ impl Reconciler {
         self.0.controller.identify(&endpoint.id, identity).await?;
         self.0.wake.notify_one();
         Ok(())
+    }
+
+    /// Routes the multicast of a container that has [entered](Self::enter). Returns false if its interface is not up yet.
+    #[doc(hidden)]
+    pub async fn route_multicast(&self, endpoint: &Endpoint) -> bool {
+        self.0.controller.route_multicast(&endpoint.id).await
     }
 
     /// Frees an address after its container has stopped or left the network. Does nothing if another container has it by now.

@@ -157,6 +157,23 @@ pub struct Container {
     pub name_servers: Vec<IpAddr>,
     /// Why the engine does not describe it.
     pub error: Option<String>,
+    /// The properties that discovery lists.
+    #[doc(hidden)]
+    pub details: Details,
+}
+
+/// The properties of a container that only discovery needs.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Details {
+    /// Name of its image.
+    pub image: String,
+    /// Time of its creation, as RFC 3339 has it.
+    pub created: String,
+    /// All its labels.
+    pub labels: BTreeMap<String, String>,
+    /// Its exposed ports, such as `80/tcp` or `80`.
+    pub ports: BTreeSet<String>,
 }
 
 /// Health of a running container.

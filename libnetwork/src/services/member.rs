@@ -43,7 +43,7 @@ pub(crate) struct Labels {
     pub(crate) scheduler: Option<Scheduler>,
     /// The container's other services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) further: Vec<(Name, Labels)>,
+    pub(crate) further: Vec<(Name, Self)>,
 }
 
 impl Member {

@@ -36,7 +36,7 @@ pub type Members = BTreeMap<NodeId, Option<IpAddr>>;
 /// Hosts, each with the reason for which it has failed.
 pub type Reasons = BTreeMap<NodeId, String>;
 
-/// What a rotation needs from the program that runs it.
+/// The calls that a rotation needs from the program that runs it.
 #[async_trait]
 pub trait Caller: Sync {
     /// Has hosts make a step, all at once. This one can be among them.
@@ -67,6 +67,9 @@ pub enum RotationError {
     /// The key is replaced, but these hosts have joined in the meantime and keep the old one.
     #[error("hosts have missed the rotation: {0:?}")]
     Missed(Members),
+    /// Nothing has changed, because this host has never reached its cluster. It would end no token there.
+    #[error("this host has not joined its cluster yet")]
+    NotJoined,
     /// A removal cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -89,7 +92,10 @@ impl Keys {
         removed: &Members,
         is_forced: bool,
     ) -> Result<Rotated, RotationError> {
-        let mut restarts = 0;
+        if self.definitions.has_never_joined().await? {
+            return Err(RotationError::NotJoined);
+        }
+        let (mut restarts, first) = (0, self.db.cluster_peers());
         let (recipients, key) = loop {
             let (members, mut unfit) = self.members().await?;
             unfit.retain(|node, _| !removed.contains_key(node));
@@ -129,9 +135,18 @@ impl Keys {
         replaced.map_err(RotationError::Unfinished)?;
         // Until now, a removed host could delete its record.
         self.revoke(removed).await?;
-        let all = self.members().await?.0.into_iter();
-        let (recipients, left_out): (Members, Members) =
-            all.partition(|(node, _)| recipients.attestations.contains_key(node));
+        let mut all = self.members().await?.0;
+        // A host that was cut off as soon as it had joined has no record.
+        for member in self.db.members().await? {
+            let was_up = first.iter().any(|it| it.id == member.id);
+            if was_up && member.state != MemberState::Left && !removed.contains_key(&member.id) {
+                all.entry(member.id)
+                    .or_insert(member.addr.map(|it| it.ip()));
+            }
+        }
+        let (recipients, left_out): (Members, Members) = all
+            .into_iter()
+            .partition(|(node, _)| recipients.attestations.contains_key(node));
         info!(
             recipients = recipients.len(),
             left_out = left_out.len(),

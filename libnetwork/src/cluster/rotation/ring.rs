@@ -38,7 +38,7 @@ pub struct Ring {
     pub former: Vec<u32>,
 }
 
-/// How the keys of a token relate to those of a host.
+/// The relation of the keys of a token to those of a host.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum TokenFit {
     /// The host has one of them.

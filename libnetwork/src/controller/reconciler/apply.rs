@@ -8,14 +8,14 @@ use networkdb::{BoxError, Key, NetworkId};
 use tokio::task::JoinSet;
 use tracing::info;
 
-use super::plan::{Action, Prepared};
+use super::plan::{Action, NEEDED, Prepared};
 use crate::cluster::{self, Definitions, NewService, VipRequest};
 use crate::controller::services::{
     Backend, HOLDER, Step, Verdict, network_name, observe_unattended,
 };
 use crate::controller::{AttachError, Controller, GATEWAY, Host, Identity, Stored};
 use crate::fault::{Fault, Subject, codes};
-use crate::hosts::{Capability, Hosts};
+use crate::hosts::Hosts;
 use crate::services::{ServiceDefinition, ServiceOptions};
 
 impl Controller {
@@ -39,6 +39,10 @@ impl Controller {
                 host.repair_key(&key).await?;
             }
             Action::Fit(wanted) => host.fit(&wanted).await?,
+            Action::Route(sender) => {
+                let _permit = shared.repairs.acquire().await?;
+                host.route(*sender).await?;
+            }
             Action::Announce(id, service) => {
                 if let Some((endpoint, _lock)) = host.lock_current(&id).await {
                     let driver = host.driver_of(&endpoint.network).await?;
@@ -70,8 +74,7 @@ impl Controller {
             Action::FindOldHosts => {
                 let hosts = definitions()?.hosts().await?;
                 let up: Hosts = hosts.iter().filter(|it| it.is_up).cloned().collect();
-                let old = [Capability::Services, Capability::ServiceOptions]
-                    .map(|it| Some(up.require(it).err()?.host_list()));
+                let old = NEEDED.map(|it| Some(up.require(it).err()?.host_list()));
                 shared.memory.lock().old_hosts = Some((shared.now(), old));
             }
             Action::Report(..) => {}
@@ -159,6 +162,11 @@ impl Host {
             Action::Repair(key) => {
                 let (network, name) = key.split_once('/')?;
                 let network = self.network_name(&NetworkId::new(network).ok()?);
+                if self.endpoints.any(|it| it.is_exposed && it.key() == *key) {
+                    return Some(
+                        codes::host_not_connected(&network, error).of(Subject::Network(network)),
+                    );
+                }
                 let is_attached = matches!(self.endpoints.get(key)?, Stored::Attached(it) if it.engine().is_none());
                 // A restart keeps a fixed address, which another container may have.
                 let cause = match is_attached && network != GATEWAY {
@@ -171,6 +179,10 @@ impl Host {
             Action::Fit(wanted) => {
                 let name = has_failed.then_some(wanted.endpoint.name.as_str())?;
                 codes::container_mtu(name, wanted.mtu, error).of(container(name))
+            }
+            Action::Route(sender) => {
+                let name = has_failed.then_some(sender.endpoint.name.as_str())?;
+                codes::container_without_multicast(name, error).of(container(name))
             }
             Action::Announce(id, _) => codes::backend_not_announced(name_of(id)?, error)
                 .of(Subject::Service(id.to_string())),

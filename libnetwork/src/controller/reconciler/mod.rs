@@ -6,6 +6,7 @@
 
 mod apply;
 mod mtu;
+mod multicast;
 mod plan;
 mod repair;
 
@@ -23,6 +24,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
+pub use self::multicast::Sender;
 use self::plan::{Action, Facts, Memory, Services};
 use super::services::{Backend, Counter, HOLDER, Known};
 use super::{Controller, ENDPOINTS, Host, NAMES};
@@ -227,6 +229,7 @@ impl Reconciler {
             mtus: definitions
                 .map(|it| host.wanted_mtus(&it, &endpoints))
                 .unwrap_or_default(),
+            senders: host.senders(&networks, &endpoints),
             networks: &networks,
             services,
             now,
@@ -254,6 +257,12 @@ impl Reconciler {
                 (key, is_periodic, applied.map_err(|it| it.to_string()))
             });
         }
+        self.report_faults(now);
+        Ok(())
+    }
+
+    fn report_faults(&self, now: Duration) {
+        let host = &self.controller.0;
         // While there are steps, each tick has a round.
         let due = self
             .schedule
@@ -265,7 +274,6 @@ impl Reconciler {
             Some((fault, from.saturating_sub(now)))
         });
         host.faults.replace(ENDPOINTS, faults.collect::<Vec<_>>());
-        Ok(())
     }
 
     async fn finish(&mut self, ended: Result<Ended, JoinError>) {
@@ -311,7 +319,14 @@ impl Reconciler {
             self.inspected = self.ticks;
             memory.uninspected.extend(host.used_networks());
         }
-        is_due || has_services || !ended.is_empty() || !self.schedule.is_empty() || host.has_left()
+        // An older host may have joined.
+        let has_features = is_slow && memory.has_features;
+        is_due
+            || has_services
+            || has_features
+            || !ended.is_empty()
+            || !self.schedule.is_empty()
+            || host.has_left()
     }
 }
 
@@ -367,12 +382,14 @@ impl Controller {
 }
 
 impl Host {
-    /// Sets the routes of an endpoint's replies again, because its container may have joined another network.
-    pub(super) fn reroute(&self, id: &Key) {
-        if let Some(prepared) = self.reconciler.memory.lock().backends.get_mut(id) {
-            prepared.routed = None;
-            self.reconciler.wake.notify_one();
-        }
+    /// Sets the routes of an endpoint's replies and of its multicast again, because its container may have joined another network.
+    pub(super) fn reroute(&self, endpoint: &super::Endpoint) {
+        self.reconciler.report(|memory| {
+            memory.senders.remove(&endpoint.namespace_id);
+            if let Some(prepared) = memory.backends.get_mut(&endpoint.id) {
+                prepared.routed = None;
+            }
+        });
     }
 
     fn has_left(&self) -> bool {

@@ -67,8 +67,9 @@ impl Wanted {
 }
 
 impl Host {
-    /// Sets the MTUs of a new container before its program starts, unless it has the usual way out.
+    /// Sets the routes of a new container before its program starts, and its MTUs unless it has the usual way out.
     pub(in crate::controller) async fn fit_new(&self, endpoint: &Endpoint) {
+        self.route_new(endpoint.namespace_id).await;
         let Some(definitions) = self.reconciler.definitions.lock().clone() else {
             return;
         };

@@ -5,13 +5,16 @@ use std::mem::discriminant;
 use std::time::Duration;
 
 use networkdb::{Key, NetworkId};
+use overlay_sync::kernel::netns::NamespaceId;
 
 use super::mtu::{Fitted, Interface, Wanted};
+use super::multicast::Sender;
 use crate::cluster::Trouble;
 use crate::controller::services::{self, Backend, Census, Known, Verdict};
 use crate::definitions::Networks;
 use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Subject, codes};
+use crate::hosts::Capability;
 use crate::schedule::Step;
 use crate::services::ServiceDefinition;
 
@@ -27,6 +30,13 @@ const HOSTS_PERIOD: Duration = Duration::from_secs(4);
 /// Interval between two looks at the containers of hosts whose agents do not answer.
 const OBSERVE_PERIOD: Duration = Duration::from_millis(1_500);
 
+/// Capabilities whose absence is reported while a service or a network needs them.
+pub(super) const NEEDED: [Capability; 3] = [
+    Capability::Services,
+    Capability::ServiceOptions,
+    Capability::NetworkFeatures,
+];
+
 /// All that a plan depends on, except the memory.
 #[derive(Debug)]
 pub(super) struct Facts<'a> {
@@ -34,6 +44,7 @@ pub(super) struct Facts<'a> {
     pub(super) has_left: bool,
     pub(super) endpoints: &'a [Endpoint],
     pub(super) mtus: Vec<Wanted>,
+    pub(super) senders: BTreeMap<NamespaceId, Sender>,
     pub(super) networks: &'a Networks,
     /// `None` while they are not known. Nothing is decided about services then.
     pub(super) services: Option<Services<'a>>,
@@ -67,10 +78,14 @@ pub(super) struct Memory {
     pub(super) announced: BTreeMap<Key, Vec<Option<ServiceDefinition>>>,
     pub(super) backends: BTreeMap<Key, Prepared>,
     pub(super) mtus: BTreeMap<Interface, Fitted>,
-    /// The time of the last look at the hosts, those whose version opens no ports, and those that ignore options.
-    pub(super) old_hosts: Option<(Duration, [Option<String>; 2])>,
+    /// The time of the last look at the hosts, and those that lack each of the [`NEEDED`] capabilities.
+    pub(super) old_hosts: Option<(Duration, [Option<String>; 3])>,
     /// The time of the last look at the containers of hosts whose agents do not answer.
     pub(super) observed: Option<Duration>,
+    /// A network has multicast or discovery.
+    pub(super) has_features: bool,
+    /// The way of multicast that each container has got.
+    pub(super) senders: BTreeMap<NamespaceId, Sender>,
 }
 
 /// A container that was prepared for the requests of its service.
@@ -92,13 +107,15 @@ pub(super) enum Action {
     Repair(String),
     /// Give an interface its MTU.
     Fit(Box<Wanted>),
+    /// Route the multicast of a container.
+    Route(Box<Sender>),
     /// Write the records of a member with its services.
     Announce(Key, Vec<Option<ServiceDefinition>>),
     /// Let a backend reply to clients, and check it from now on.
     Prepare(Backend),
     /// Store and announce the verdict of a check.
     SetServing(Key, bool),
-    /// Tell the other hosts that the endpoint with an id does not answer, or that it does again.
+    /// Report to the other hosts that the endpoint with an id does not answer, or that it does again.
     SetTrouble(String, Option<Trouble>),
     /// Look at the containers of hosts whose agents do not answer.
     Observe,
@@ -121,7 +138,11 @@ impl Action {
     pub(super) fn is_periodic(&self) -> bool {
         matches!(
             self,
-            Self::Inspect(_) | Self::Repair(_) | Self::FindOldHosts | Self::Observe
+            Self::Inspect(_)
+                | Self::Repair(_)
+                | Self::Route(_)
+                | Self::FindOldHosts
+                | Self::Observe
         )
     }
 }
@@ -167,6 +188,22 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
     for wanted in facts.mtus.iter().filter(|it| !it.is_met(&memory.mtus)) {
         let action = Action::Fit(Box::new(wanted.clone()));
         steps.insert(format!("mtu/{:?}", wanted.interface), action);
+    }
+    memory.senders.retain(|id, it| {
+        facts
+            .senders
+            .get(id)
+            .is_some_and(|wanted| wanted.is_like(it))
+    });
+    for (id, sender) in facts
+        .senders
+        .iter()
+        .filter(|(id, _)| !memory.senders.contains_key(id))
+    {
+        steps.insert(
+            format!("multicast/{}", id.number()),
+            Action::Route(Box::new(sender.clone())),
+        );
     }
     if let Some(services) = &facts.services {
         let members = facts.endpoints.iter().filter(|it| it.member.is_some());
@@ -288,29 +325,39 @@ fn plan_ports(facts: &Facts<'_>, services: &Services<'_>, steps: &mut Steps) {
     }
 }
 
-/// Reports the hosts whose version opens no ports, or ignores an option of a service.
+/// Reports the hosts whose version opens no ports, or ignores an option of a service or of a network.
 fn plan_old_hosts(
     facts: &Facts<'_>,
     known: &Known,
     members: &[Endpoint],
-    memory: &Memory,
+    memory: &mut Memory,
     steps: &mut Steps,
 ) {
     let name = |key: &String| &known.by_key[key].name;
     let further = members
         .iter()
         .flat_map(|it| it.services().skip(1).map(|(name, _)| name));
-    let concerned: [Vec<_>; 2] = [
+    let networks = facts
+        .networks
+        .iter()
+        .filter(|it| it.has_multicast() || it.discovery().is_some());
+    let concerned: [Vec<_>; 3] = [
         known.published.iter().map(name).collect(),
         known.with_options.iter().map(name).chain(further).collect(),
+        networks.map(|it| &it.name).collect(),
     ];
+    memory.has_features = !concerned[2].is_empty();
     let looked = memory.old_hosts.as_ref();
     if concerned.iter().any(|it| !it.is_empty())
         && looked.is_none_or(|(time, _)| facts.now >= *time + HOSTS_PERIOD)
     {
         steps.insert("hosts".to_owned(), Action::FindOldHosts);
     }
-    let causes = [codes::ports_on_old_hosts, codes::options_on_old_hosts];
+    let causes = [
+        codes::ports_on_old_hosts,
+        codes::service_options_on_old_hosts,
+        codes::features_on_old_hosts,
+    ];
     for ((services, cause), hosts) in concerned
         .iter()
         .zip(causes)

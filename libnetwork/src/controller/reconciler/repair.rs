@@ -188,10 +188,11 @@ impl Host {
                 // The new interface has neither the MTU nor the routes of the old one.
                 self.reconciler.report(|memory| {
                     memory.mtus.remove(&Interface::Own(endpoint.id.clone()));
-                    if let Some(prepared) = memory.backends.get_mut(&endpoint.id) {
-                        prepared.routed = None;
-                    }
                 });
+                self.reroute(&endpoint);
+                if endpoint.is_exposed {
+                    self.serve_host(network, &endpoint, true).await;
+                }
                 self.endpoints.set(&key, Stored::Attached(endpoint)).await?;
                 info!(network = %network_name, endpoint = %name, "container connected again");
             }

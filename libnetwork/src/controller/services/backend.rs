@@ -59,13 +59,16 @@ pub(in crate::controller) struct Backend {
     checks: Vec<Check>,
 }
 
-/// What the host knows about a container.
+/// The host's findings about a container.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(in crate::controller) struct Verdict {
     /// It gets requests.
     pub(in crate::controller) is_serving: bool,
     pub(in crate::controller) trouble: Option<Trouble>,
 }
+
+/// True if a backend passes its checks, the reason if it has long failed one, and the port that does not answer.
+type Observed = (bool, Option<String>, Option<Failure>);
 
 impl Backend {
     /// Describes a member of some `services`. Returns `None` until its container has the interface, and one of those is defined.
@@ -133,9 +136,8 @@ impl Backend {
         is_serving: bool,
         report: impl Fn(Verdict),
     ) {
-        // Whether it passes its checks, why it has long failed one, and where it does not answer.
         let state = Mutex::new((is_serving, None, None));
-        let publish = |change: &dyn Fn(&mut (bool, Option<String>, Option<Failure>))| {
+        let publish = |change: &dyn Fn(&mut Observed)| {
             let mut state = state.lock();
             change(&mut state);
             let (is_serving, unhealthy, failure) = state.clone();

@@ -1,6 +1,6 @@
 //! Finds out whether a container answers, by what its balancer would see.
 //!
-//! A host knocks at the ports of its own containers, and tells the others about those that fail. While its agent does not answer,
+//! A host knocks at the ports of its own containers, and reports those that fail to the others. While its agent does not answer,
 //! each other host knocks for itself.
 
 use std::collections::BTreeSet;

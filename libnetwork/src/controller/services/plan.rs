@@ -307,7 +307,7 @@ impl Asking<'_> {
         plan.report(key, container.as_str(), cause, Duration::ZERO);
     }
 
-    /// The ports follow the labels as soon as no container asks for the old ones.
+    /// The ports follow the labels as soon as no container requests the old ones.
     fn follow_ports(
         self,
         service: &ServiceDefinition,
@@ -351,7 +351,7 @@ impl Asking<'_> {
         }
     }
 
-    /// A client stays with one container while any of them asks for that.
+    /// A client stays with one container while any of them requests that.
     fn follow_scheduler(
         self,
         service: &ServiceDefinition,

@@ -92,6 +92,7 @@ fn plan_endpoint(
         [only] => Some(only),
         several => several.iter().find(is_inside),
     };
+    super::listings::plan(facts, (endpoint, phase), owner.map(|it| it.container), plan);
     for claim in claims {
         match owner {
             Some(owner) if owner.container.id == claim.container.id => {

@@ -4,6 +4,7 @@
 
 mod containers;
 mod labels;
+mod listings;
 mod names;
 mod networks;
 mod swarm;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::{Settings, Snapshot, SwarmChange};
 use crate::controller::{Endpoint, Identity, PlugRequest};
 use crate::definitions::{Name, NetworkDefinition, Networks};
+use crate::discovery::Listing;
 use crate::dns::View;
 use crate::endpoint::Phase;
 use crate::fault::{Fault, Subject};
@@ -59,6 +61,8 @@ pub(super) struct Facts<'a> {
     pub(super) held_services: &'a BTreeSet<String>,
     /// Services with published ports, in the same form.
     pub(super) published: &'a BTreeSet<String>,
+    /// The records of discovery that endpoints have. One that must be written again is `None`.
+    pub(super) listings: &'a BTreeMap<Key, Option<Listing>>,
     pub(super) memory: &'a Memory,
 }
 
@@ -164,6 +168,8 @@ pub(super) enum Action {
     Identify(Endpoint, Identity),
     /// Tell the name server about the networks of a container, and about the instance of the engine.
     SetView(Endpoint, String, View),
+    /// Write or delete the record by which discovery lists the endpoint with an id.
+    List(Key, Option<Listing>),
     /// Remove an endpoint without a container.
     RemoveEndpoint(Endpoint),
     /// Start a container.

@@ -374,6 +374,8 @@ fn conflict(own: &Settings, wanted: &Settings, requested: Requested) -> Option<&
         Some("another value of `internal`")
     } else if own.mtu != wanted.mtu {
         Some("another MTU")
+    } else if wanted.options.lacking_feature(&own.options).is_some() {
+        Some("other settings for multicast or discovery")
     } else if requested.is_subnet_given {
         ignored(own, wanted)
     } else {
@@ -398,8 +400,10 @@ fn ignored(own: &Settings, wanted: &Settings) -> Option<&'static str> {
 /// Returns true if a network has all that a new copy would have. An engine can add options of its own.
 fn is_copy(own: &Settings, wanted: &Settings) -> bool {
     let mut own = own.clone();
-    // The engine need not know that a network is encrypted.
+    // The engine need not know the options that can change.
     own.options.encrypted = wanted.options.encrypted;
+    own.options.multicast = wanted.options.multicast;
+    own.options.discovery.clone_from(&wanted.options.discovery);
     own.options
         .driver
         .retain(|name, _| wanted.options.driver.contains_key(name));

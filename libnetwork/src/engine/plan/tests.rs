@@ -90,6 +90,7 @@ impl Host {
             requested: &self.requested,
             held_services: &BTreeSet::new(),
             published: &BTreeSet::new(),
+            listings: &BTreeMap::new(),
             memory: &self.memory,
         })
     }

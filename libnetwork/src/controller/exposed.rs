@@ -1,0 +1,165 @@
+//! Networks that the programs of this host use.
+//!
+//! The host has an endpoint in each, which is stored and repaired like that of a container. The name server answers at the gateway
+//! of the network, and passes no query on.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use networkdb::{BoxError, NetworkId};
+use overlay_sync::kernel::exposed;
+use overlay_sync::kernel::netns::NamespaceId;
+use overlay_sync::kernel::routes::Routes;
+use overlay_sync::shim::Entry;
+use sha2::{Digest as _, Sha256};
+
+use super::{
+    AttachError, Controller, DetachError, Endpoint, HOST, Host, NAMES, NewEndpoint, Owner,
+    run_to_end,
+};
+use crate::definitions::Name;
+use crate::dns::{self, Scope};
+use crate::drivers::{Network, blocking};
+use crate::fault::{Subject, codes};
+
+/// Name of the endpoint, the same on all hosts.
+const NAME: &str = "networkdb-host";
+
+/// A network that the programs of this host use.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Exposure {
+    /// Name of the network.
+    pub network: Name,
+    /// The endpoint of this host.
+    pub endpoint: Endpoint,
+    /// The server that knows the names in `NETWORK.internal`.
+    pub name_server: IpAddr,
+}
+
+/// Returns what stands for the namespace of the endpoint in a network. So each network has a name server of its own.
+pub(super) fn stand_in(network: &NetworkId) -> NamespaceId {
+    let hash = Sha256::digest(network.as_str());
+    NamespaceId::stand_in(hash.first_chunk().copied().map_or(0, u64::from_be_bytes))
+}
+
+impl Controller {
+    /// Lets the programs of this host use a network of the cluster, which is given by id or name. It can be repeated.
+    #[doc(hidden)]
+    pub async fn expose(&self, network: &str) -> Result<Exposure, AttachError> {
+        let (host, network) = (Arc::clone(&self.0), network.to_owned());
+        run_to_end(async move { host.expose(&network).await }).await
+    }
+
+    /// Reverses [`Controller::expose`]. Does nothing if the network is not exposed.
+    #[doc(hidden)]
+    pub async fn unexpose(&self, network: &NetworkId) -> Result<(), DetachError> {
+        for endpoint in self
+            .0
+            .endpoints
+            .filter(|it| it.is_exposed && it.network == *network)
+        {
+            self.delete_endpoint(&endpoint).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Host {
+    async fn expose(self: &Arc<Self>, network: &str) -> Result<Exposure, AttachError> {
+        let (network, driver) = self.network(network).await?;
+        let name = &network.name;
+        if driver.name() != "overlay" {
+            return Err(AttachError::Request(format!(
+                "network {name} is not a network of the cluster"
+            )));
+        }
+        let interface = exposed::interface_name(name.as_str(), &network.id);
+        let routes = blocking(|| Routes::open()?.list()).await?;
+        let is_inside = |net| {
+            network
+                .subnets
+                .is_some_and(|all| all.iter().any(|it| it.contains(net)))
+        };
+        if let Some(route) = routes
+            .iter()
+            .find(|it| it.interface != interface && is_inside(&it.net))
+        {
+            return Err(AttachError::Request(format!(
+                "this host has a route to {} through {}, which overlaps network {name}",
+                route.net, route.interface
+            )));
+        }
+        let new = NewEndpoint::new(
+            NAME.to_owned().try_into().expect("a valid name"),
+            HOST.into(),
+        );
+        let endpoint = self.attach(network.id.as_str(), new, Owner::Host).await?;
+        self.serve_host(&network, &endpoint, false).await;
+        let gateway = driver.inner_gateway(&network.id).await?;
+        let (_, name_server) = gateway
+            .ok_or_else(|| AttachError::Request(format!("network {name} has no gateway")))?;
+        Ok(Exposure {
+            network: network.name,
+            endpoint,
+            name_server,
+        })
+    }
+
+    /// Repairs the interface of this host and its name server. With `renew` the namespace of the network may be another one.
+    pub(super) async fn serve_host(&self, network: &Network, endpoint: &Endpoint, renew: bool) {
+        // It is being created.
+        if endpoint.interface.is_empty() {
+            return;
+        }
+        let served = self.try_serve_host(network, endpoint, renew).await;
+        let name = network.name.to_string();
+        let fault = served
+            .err()
+            .map(|it| codes::host_without_names(&name, it).of(Subject::Network(name)));
+        self.faults
+            .set(NAMES, &format!("names/{}", endpoint.id), fault);
+    }
+
+    async fn try_serve_host(
+        &self,
+        network: &Network,
+        endpoint: &Endpoint,
+        renew: bool,
+    ) -> Result<(), BoxError> {
+        let shim = self.names.shim.clone().ok_or("no shim runs")?;
+        let driver = self.driver_of(&network.id).await?;
+        let (namespace, gateway) = driver
+            .inner_gateway(&network.id)
+            .await?
+            .ok_or("it has no gateway")?;
+        let key = dns::container_key(endpoint.namespace_id.number());
+        let _lock = self.name_locks.lock(&key).await;
+        let (network, endpoint) = (network.clone(), endpoint.clone());
+        blocking(move || {
+            exposed::configure(&endpoint.interface, &endpoint.addresses)?;
+            let is_open = shim.text(&key).is_some();
+            if renew || !is_open {
+                match exposed::open_name_server(&namespace, gateway) {
+                    Ok((udp, tcp)) => shim.put(Entry {
+                        text: Scope {
+                            is_internal: true,
+                            networks: vec![network.id],
+                        }
+                        .to_string(),
+                        descriptors: vec![udp.into(), tcp.into()],
+                        key,
+                    }),
+                    Err(error) if is_open && error.kind() == std::io::ErrorKind::AddrInUse => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            Ok(exposed::announce_name_server(
+                &endpoint.interface,
+                gateway,
+                network.name.as_str(),
+            )?)
+        })
+        .await
+    }
+}

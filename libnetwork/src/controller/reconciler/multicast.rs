@@ -1,0 +1,100 @@
+//! Chooses the network that gets the multicast and broadcast of a container whose programs choose no interface.
+//!
+//! That is the first one by name that has multicast between hosts. Without one, a network of another driver that has the default
+//! route keeps them. Otherwise it is the first network by name.
+
+use std::collections::BTreeMap;
+
+use overlay_sync::Mac;
+use overlay_sync::kernel::netns::NamespaceId;
+
+use crate::controller::{AttachError, Endpoint, GATEWAY, Host};
+use crate::definitions::Networks;
+
+/// The way of a container's multicast.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Sender {
+    pub(in crate::controller) endpoint: Endpoint,
+    /// Its network has multicast between hosts.
+    pub(in crate::controller) is_preferred: bool,
+    /// The container's interface in our gateway network.
+    pub(in crate::controller) gateway: Option<Mac>,
+}
+
+impl Sender {
+    /// Returns true if both need the same routes.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        let facts = |it: &Self| (it.endpoint.mac(), it.is_preferred, it.gateway);
+        let (own, others) = (&self.endpoint, &other.endpoint);
+        (&own.id, &own.interface) == (&others.id, &others.interface) && facts(self) == facts(other)
+    }
+}
+
+impl Host {
+    /// Returns the senders of the containers that have some endpoints.
+    pub(super) fn senders(
+        &self,
+        networks: &Networks,
+        endpoints: &[Endpoint],
+    ) -> BTreeMap<NamespaceId, Sender> {
+        let gateway = self.networks.find(GATEWAY).map(|it| it.id);
+        let gateways = endpoints
+            .iter()
+            .filter(|it| Some(&it.network) == gateway.as_ref());
+        let gateways: BTreeMap<_, _> = gateways.map(|it| (it.namespace_id, it.mac())).collect();
+        let candidates = endpoints
+            .iter()
+            .filter(|it| !it.is_starting && !it.is_exposed);
+        let candidates =
+            candidates.filter_map(|it| Some((networks.find(it.network.as_str())?, it)));
+        let mut candidates: Vec<_> = candidates.collect();
+        candidates.sort_by_key(|(network, _)| (!network.has_multicast(), &network.name));
+        let mut senders = BTreeMap::new();
+        for (network, endpoint) in candidates {
+            senders
+                .entry(endpoint.namespace_id)
+                .or_insert_with(|| Sender {
+                    endpoint: endpoint.clone(),
+                    is_preferred: network.has_multicast(),
+                    gateway: gateways.get(&endpoint.namespace_id).copied(),
+                });
+        }
+        senders
+    }
+
+    /// Sets the routes of a new container before its program starts. Returns false if its interface is not up yet.
+    pub(in crate::controller) async fn route_new(&self, container: NamespaceId) -> bool {
+        let Some(definitions) = self.reconciler.definitions.lock().clone() else {
+            return true;
+        };
+        let own = self.endpoints.filter(|it| it.is_in(&container));
+        let Some(sender) = self
+            .senders(&definitions.known_networks(), &own)
+            .remove(&container)
+        else {
+            return true;
+        };
+        let routed = self.namespaces.route_multicast(&sender).await;
+        // The container may get further interfaces. The reconciler follows them, and reports errors.
+        self.reconciler
+            .report(|it| drop(it.senders.remove(&container)));
+        routed.unwrap_or(true)
+    }
+
+    /// Sets the routes of a container. An interface that is missing causes another step when it returns.
+    pub(super) async fn route(&self, sender: Sender) -> Result<(), AttachError> {
+        let container = sender.endpoint.namespace_id;
+        // A change from now on needs another step.
+        self.reconciler
+            .memory
+            .lock()
+            .senders
+            .insert(container, sender.clone());
+        let routed = self.namespaces.route_multicast(&sender).await;
+        if routed.is_err() && self.phase(&sender.endpoint) == crate::endpoint::Phase::Running {
+            self.reconciler.memory.lock().senders.remove(&container);
+            routed?;
+        }
+        Ok(())
+    }
+}

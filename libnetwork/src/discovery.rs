@@ -1,0 +1,155 @@
+//! The records by which all hosts list the containers of a network with their labels.
+//!
+//! Labels can hold secrets, and every account of a host can read the tables, also on a host of an earlier release. So a record is
+//! encrypted with a key that follows from the gossip key. Its writer replaces it after a rotation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use aes_gcm_siv::aead::{Aead as _, Payload};
+use aes_gcm_siv::{Aes256GcmSiv, KeyInit as _, Nonce};
+use ipnet::IpNet;
+use networkdb::internal::NetworkDb;
+use networkdb::{GossipKey, Key, NetworkId, Raw, Table, TableName};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+/// Table of a network. Its keys are the ids of endpoints.
+const TABLE: &str = "discovery";
+
+/// Labels that are always listed. Programs name their routes after them.
+const NAMING: [&str; 3] = [
+    "com.docker.compose.project",
+    "com.docker.compose.service",
+    "com.docker.swarm.service.name",
+];
+
+/// A running container.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Listing {
+    /// Its id in its engine.
+    pub id: String,
+    /// Its name. Containers of other hosts can have the same.
+    pub name: String,
+    /// Name of its image.
+    pub image: String,
+    /// Time of its creation, as RFC 3339 has it.
+    pub created: String,
+    /// Its addresses in the network.
+    pub addresses: Vec<IpNet>,
+    /// Its exposed ports, such as `80/tcp`.
+    pub ports: BTreeSet<String>,
+    /// The labels that may leave its host.
+    pub labels: BTreeMap<String, String>,
+    /// `starting`, `healthy` or `unhealthy`; `None` without a check.
+    pub health: Option<String>,
+}
+
+/// Returns true if a label may leave its host.
+pub(crate) fn is_listed(label: &str, prefixes: &BTreeSet<String>) -> bool {
+    // Traefik reads the names of labels regardless of case.
+    let has = |prefix: &String| {
+        label
+            .get(..prefix.len())
+            .is_some_and(|it| it.eq_ignore_ascii_case(prefix))
+    };
+    NAMING.contains(&label) || prefixes.iter().any(has)
+}
+
+pub(crate) fn table(db: &NetworkDb, network: &NetworkId) -> Table<Raw> {
+    db.typed_table(network, &TableName::new(TABLE).expect("a short name"))
+}
+
+/// Encrypts and decrypts records. The first key encrypts.
+pub(crate) struct Ciphers(Vec<Aes256GcmSiv>);
+
+impl Ciphers {
+    /// Returns those of the keys that a node has now. Without a gossip key, nothing is secret.
+    pub(crate) fn of(db: &NetworkDb) -> Self {
+        let keyring = db.keyring().borrow().clone();
+        Self::new(keyring.map_or(vec![String::new()], |it| {
+            it.keys().map(GossipKey::to_base64).collect()
+        }))
+    }
+
+    fn new(secrets: Vec<String>) -> Self {
+        let cipher =
+            |secret| Aes256GcmSiv::new(&Sha256::digest(format!("networkdb discovery 1\0{secret}")));
+        Self(secrets.into_iter().map(cipher).collect())
+    }
+
+    /// Returns the value of a record. With this cipher, a constant nonce shows only that two values of one key are equal.
+    pub(crate) fn seal(&self, key: &Key, listing: &Listing) -> Vec<u8> {
+        let (msg, aad) = (
+            &serde_json::to_vec(listing).expect("texts are JSON"),
+            key.as_str().as_bytes(),
+        );
+        self.0[0]
+            .encrypt(&Nonce::default(), Payload { msg, aad })
+            .expect("far below 64 GiB")
+    }
+
+    /// Reads a record. Also returns true if it has the key that encrypts.
+    pub(crate) fn open(&self, key: &Key, msg: &[u8]) -> Option<(Listing, bool)> {
+        self.0.iter().enumerate().find_map(|(at, cipher)| {
+            let json = cipher
+                .decrypt(
+                    &Nonce::default(),
+                    Payload {
+                        msg,
+                        aad: key.as_str().as_bytes(),
+                    },
+                )
+                .ok()?;
+            Some((serde_json::from_slice(&json).ok()?, at == 0))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_holders_of_the_gossip_key_read_a_record() {
+        let ciphers =
+            |secrets: &[&str]| Ciphers::new(secrets.iter().map(ToString::to_string).collect());
+        let [key, other] = ["1", "2"].map(|it| Key::new(it).unwrap());
+        let listing = Listing {
+            labels: [("traefik.users".into(), "secret".into())].into(),
+            ..Listing::default()
+        };
+        let value = ciphers(&["old"]).seal(&key, &listing);
+        assert!(!String::from_utf8_lossy(&value).contains("secret"));
+        assert_eq!(
+            ciphers(&["old"]).open(&key, &value),
+            Some((listing.clone(), true))
+        );
+        assert_eq!(
+            ciphers(&["new", "old"]).open(&key, &value),
+            Some((listing, false))
+        );
+        assert_eq!(ciphers(&["new"]).open(&key, &value), None);
+        assert_eq!(ciphers(&["old"]).open(&other, &value), None);
+    }
+
+    #[test]
+    fn other_labels_stay_on_their_host() {
+        let prefixes = ["traefik.".to_owned()].into();
+        for label in [
+            "traefik.enable",
+            "Traefik.Enable",
+            "com.docker.compose.service",
+        ] {
+            assert!(is_listed(label, &prefixes), "{label}");
+        }
+        for label in [
+            "traefik",
+            "my.traefik.x",
+            "com.docker.compose.project.working_dir",
+            "traefikü",
+        ] {
+            assert!(!is_listed(label, &prefixes), "{label}");
+        }
+    }
+}
