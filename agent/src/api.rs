@@ -7,6 +7,7 @@ pub mod definitions;
 pub mod encryption;
 pub mod endpoints;
 pub mod engines;
+pub mod exposed;
 pub mod hosts;
 pub mod networks;
 #[doc(hidden)]

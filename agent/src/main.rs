@@ -13,6 +13,7 @@
 //! | `rpc` | requests between hosts, and the answers of this one |
 //! | `findings` | what `networkdb status` reports |
 //! | `datapath`, `firewall`, `encryption` | run the data path, the rules of the host and WireGuard |
+//! | `discovery` | the sockets that list the containers of all hosts |
 //! | `parts` | the handle of a running agent |
 //! | `shim`, `engines`, `keys` | the second process; Docker, Podman and CNI; the gossip keys |
 //! | `process`, `settings`, `address` | output, log, signals and systemd; flags and config file; the address of the host |
@@ -25,6 +26,7 @@ mod compat;
 mod daemon;
 mod datapath;
 mod directory;
+mod discovery;
 mod encryption;
 mod engines;
 mod findings;
@@ -106,6 +108,8 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Apply(args)) => return block_on(commands::definitions::apply(&args)),
         Some(Command::Attach(args)) => return block_on(attach::attach(&args)),
         Some(Command::Detach(args)) => return block_on(attach::detach(&args)),
+        Some(Command::Expose(args)) => return block_on(commands::expose::expose(&args)),
+        Some(Command::Unexpose(args)) => return block_on(commands::expose::unexpose(&args)),
         Some(Command::Run(args)) => return block_on(attach::run(&args)),
         Some(Command::Status(args)) => return block_on(status::run(&args)),
         Some(Command::Node(args)) => {

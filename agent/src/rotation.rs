@@ -77,6 +77,9 @@ fn problem(error: RotationError) -> Problem {
                 list(&hosts.collect())
             ))
         }
+        RotationError::NotJoined => Problem::no_consent(
+            "nothing has changed, because this host has not reached its cluster yet; run the command on a member",
+        ),
         RotationError::Write(error) => error.into(),
         RotationError::Closed(error) => error.into(),
     }

@@ -13,11 +13,9 @@ use diagnostic::Families;
 use libnetwork::dns::NameServer;
 use networkdb::internal::tasks;
 use overlay_sync::shim::Shim;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
 
 use crate::engines::docker;
@@ -25,9 +23,6 @@ use crate::process::log;
 
 /// Interval between two probes.
 const PERIOD: Duration = Duration::from_secs(1);
-
-/// Longest wait for the answer on Docker's socket.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// Duration from which a probe is late. It usually takes a millisecond.
 const LATE: Duration = Duration::from_millis(500);
@@ -229,7 +224,7 @@ async fn probe(shim: &Shim, health: &mut Health) -> Result<(), Trouble> {
     let Some(path) = docker else {
         return Ok(());
     };
-    match probe_driver(&path).await {
+    match docker::probe_driver(&path).await {
         Ok(()) => Ok(()),
         // Another shim would get the same socket.
         Err(error)
@@ -254,27 +249,6 @@ fn docker_socket(shim: &Shim) -> Option<PathBuf> {
     })??;
     let address = UnixListener::from(socket).local_addr().ok()?;
     address.as_pathname().map(Path::to_owned)
-}
-
-/// Probes a network driver of Docker.
-pub(crate) async fn probe_driver(socket: &Path) -> io::Result<()> {
-    let asked = timeout(ANSWER_MAX, activate(socket)).await;
-    asked.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
-}
-
-/// Makes the first call of Docker, which changes nothing.
-async fn activate(socket: &Path) -> io::Result<()> {
-    const REQUEST: &[u8] = b"POST /Plugin.Activate HTTP/1.0\r\nContent-Length: 0\r\n\r\n";
-    let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(REQUEST).await?;
-    let mut answer = String::new();
-    stream.take(4_096).read_to_string(&mut answer).await?;
-    match answer.contains("NetworkDriver") {
-        true => Ok(()),
-        false => Err(io::Error::other(
-            "the answer is not that of a network driver",
-        )),
-    }
 }
 
 /// Calls the shim on a thread that may wait.

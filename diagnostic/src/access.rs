@@ -192,14 +192,18 @@ impl Access {
         if matches!(remote, Remote::Unix { .. }) {
             return Ok(());
         }
-        let host = host_of(head);
-        if let Some(host) = host.filter(|host| !self.allows_host(host)) {
+        let mut lists = self.tokens.iter().chain(&self.read_tokens).peekable();
+        let (has_lists, has_token) = (
+            lists.peek().is_some(),
+            lists.any(|it| it.accept(&head.headers)),
+        );
+        // A web page that rebinds its name to this address has no token.
+        if let Some(host) = host_of(head).filter(|host| !has_token && !self.allows_host(host)) {
             return Err(AccessDenied::forbidden(format!(
                 "the host {host:?} is not allowed: use an IP address, or allow the name with --diagnostic-host"
             )));
         }
-        let mut lists = self.tokens.iter().chain(&self.read_tokens).peekable();
-        if needs_token && lists.peek().is_some() && !lists.any(|it| it.accept(&head.headers)) {
+        if needs_token && has_lists && !has_token {
             return Err(AccessDenied {
                 status: StatusCode::UNAUTHORIZED,
                 reason: "a token is required in the header \"Authorization: Bearer TOKEN\"".into(),

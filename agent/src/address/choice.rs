@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 const NAME_MAX: usize = 15;
 
 /// Prefixes of the bridges that lead to the containers and virtual machines of a host. Other hosts do not reach them.
-const GUEST_BRIDGES: [&str; 9] = [
-    "docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr", "flannel",
+const GUEST_BRIDGES: [&str; 10] = [
+    "docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr", "flannel", "ndb-",
 ];
 
 /// Value of `--advertise-addr`.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use ipnet::IpNet;
-use libnetwork::definitions::NetworkOptions;
+use libnetwork::definitions::{NetworkOptions, OptionsError};
 use libnetwork::{Name, Subnets};
 use overlay_sync::Vni;
 use serde::{Deserialize, Serialize};
@@ -34,6 +34,15 @@ pub struct NetworkChange {
     pub mtu: Option<u32>,
     /// Labels to add or to replace. `null` removes one.
     pub labels: BTreeMap<String, Option<String>>,
+    /// Multicast and broadcast reach the containers of all hosts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub multicast: Option<bool>,
+    /// All hosts list the containers with their labels.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub discovery: Option<bool>,
+    /// Prefixes of these labels. They replace the present ones, and turn discovery on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub discovery_prefixes: Vec<String>,
 }
 
 /// A network with its options.
@@ -63,6 +72,18 @@ pub struct NetworkDetails {
     #[serde(default)]
     #[schema(required = false)]
     pub encrypted: bool,
+    /// True if multicast and broadcast reach the containers of all hosts; else absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub multicast: bool,
+    /// True if all hosts list its containers with their labels; else absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub discovery: bool,
+    /// With `discovery`: the prefixes of these labels.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub discovery_prefixes: Vec<String>,
     /// MTU of a network without `mtu`: the largest one that all hosts allowed when it was created or changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
@@ -133,9 +154,31 @@ pub struct NetworkRequest {
     /// Its traffic between hosts is encrypted. Without this it is, too, if the cluster encrypts all new networks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypted: bool,
+    /// Multicast and broadcast reach the containers of all hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub multicast: bool,
+    /// All hosts list its containers with their labels, in the form of Docker's API.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discovery: bool,
+    /// Prefixes of these labels; by default `traefik.` and `prometheus.`. They turn discovery on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discovery_prefixes: Vec<String>,
     /// A user creates it in a container engine, so that engine's prune may remove it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_engine: bool,
+}
+
+impl NetworkChange {
+    /// Changes the multicast and the discovery of some options.
+    #[doc(hidden)]
+    pub fn apply_features(&self, options: &mut NetworkOptions) -> Result<(), OptionsError> {
+        options.multicast = self.multicast.unwrap_or(options.multicast);
+        let is_implied = options.discovery.is_some() || !self.discovery_prefixes.is_empty();
+        options.set_discovery(
+            self.discovery.unwrap_or(is_implied),
+            &self.discovery_prefixes,
+        )
+    }
 }
 
 impl NetworkList {
@@ -161,6 +204,9 @@ impl NetworkDetails {
             aux_addresses: options.reserved,
             driver_options: options.driver,
             encrypted: options.encrypted,
+            multicast: options.multicast,
+            discovery: options.discovery.is_some(),
+            discovery_prefixes: options.discovery.into_iter().flatten().collect(),
             default_mtu: None,
             swarm_name: None,
             local_name: None,
@@ -224,7 +270,26 @@ impl NetworkRequest {
         Call::new(Method::POST, &["definitions", "networks"]).with_body(self)
     }
 
-    /// Separates the options from the other settings.
+    /// Requests the multicast and the discovery of some options.
+    #[doc(hidden)]
+    pub fn set_features(&mut self, options: &NetworkOptions) {
+        (self.multicast, self.discovery) = (options.multicast, options.discovery.is_some());
+        self.discovery_prefixes = options.discovery.iter().flatten().cloned().collect();
+    }
+
+    /// Returns the change that gives a network without options the multicast and the discovery of this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn features(&self) -> NetworkChange {
+        NetworkChange {
+            multicast: Some(self.multicast),
+            discovery: Some(self.discovery || !self.discovery_prefixes.is_empty()),
+            discovery_prefixes: self.discovery_prefixes.clone(),
+            ..NetworkChange::default()
+        }
+    }
+
+    /// Separates the options from the other settings. They lack multicast and discovery.
     #[must_use]
     pub fn into_parts(self) -> (NewNetwork, NetworkOptions) {
         let mut options = NetworkOptions::default();
@@ -288,6 +353,9 @@ impl From<NewNetwork> for NetworkRequest {
             swarm: false,
             from_engine: false,
             encrypted: false,
+            multicast: false,
+            discovery: false,
+            discovery_prefixes: Vec::new(),
         }
     }
 }

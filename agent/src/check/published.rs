@@ -133,6 +133,8 @@ pub(super) async fn follow(rpc: &Rpc, target: Target) -> Vec<CheckStep> {
     steps
 }
 
+const ASK_HOST: &str = "for the cause, on that host run: networkdb status";
+
 impl Observed {
     /// Adds the steps that work, and returns the one that does not.
     fn judge(&self, steps: &mut Vec<CheckStep>) -> Result<(), Box<CheckStep>> {
@@ -147,7 +149,6 @@ impl Observed {
             |step, text: String, remedy: &str| Box::new(failed(step, text, Some(host), remedy));
         let mut add =
             |step, result, text: String| steps.push(CheckStep::new(step, result, line(&text)));
-        let ask_host = "for the cause, on that host run: networkdb status";
         if !self.subnets.is_empty() && !self.subnets.iter().any(|it| it.contains(&at.ip())) {
             let subnets = listed(self.subnets.iter().map(IpNet::to_string));
             let text = format!("service {service} publishes {port} only on addresses in {subnets}");
@@ -190,7 +191,7 @@ impl Observed {
             return Err(fail(
                 Step::Balancer,
                 text,
-                &format!("give the network a subnet of that version; or, {ask_host}"),
+                &format!("give the network a subnet of that version; or, {ASK_HOST}"),
             ));
         };
         add(
@@ -198,27 +199,29 @@ impl Observed {
             Outcome::Ok,
             format!("host {host} forwards {port}; containers that get connections: {targets}"),
         );
-        let text = match (&state.obstacle, &self.connected) {
+        steps.push(self.judge_connection(state.obstacle.as_ref())?);
+        Ok(())
+    }
+
+    fn judge_connection(&self, obstacle: Option<&String>) -> Result<CheckStep, Box<CheckStep>> {
+        let Target { host, at, .. } = &self.target;
+        let text = match (obstacle, &self.connected) {
             (Some(obstacle), _) => {
                 let remedy =
                     "start or repair the container, or correct the target of the port or the check";
                 return Err(Box::new(failed(Step::Port, obstacle.clone(), None, remedy)));
             }
             (None, None) => {
-                add(
+                let text = "a container listens; only TCP is tried with a connection";
+                return Ok(CheckStep::new(
                     Step::Port,
                     Outcome::Skipped,
-                    "a container listens; only TCP is tried with a connection".to_owned(),
-                );
-                return Ok(());
+                    text.to_owned(),
+                ));
             }
             (None, Some(Connected::Yes)) => {
-                add(
-                    Step::Port,
-                    Outcome::Ok,
-                    format!("{at} accepts connections from this host"),
-                );
-                return Ok(());
+                let text = format!("{at} accepts connections from this host");
+                return Ok(CheckStep::new(Step::Port, Outcome::Ok, text));
             }
             (None, Some(Connected::Refused)) => "is refused".to_owned(),
             (None, Some(Connected::Timeout)) => "gets no answer".to_owned(),
@@ -227,6 +230,6 @@ impl Observed {
         let text = format!(
             "a container listens, but a connection to {at} {text}: a firewall or a tunnel is in the way"
         );
-        Err(fail(Step::Port, text, ask_host))
+        Err(Box::new(failed(Step::Port, text, Some(host), ASK_HOST)))
     }
 }

@@ -21,7 +21,8 @@ pub(crate) use self::containers::{
 };
 pub(crate) use self::host::{AddArgs, KeyAction, KeyArgs, UpArgs};
 pub(crate) use self::networks::{
-    ApplyArgs, CreateNetworkArgs, NetworkAction, NetworkArgs, OutputFormat, UpdateNetworkArgs,
+    ApplyArgs, CreateNetworkArgs, ExposeArgs, NetworkAction, NetworkArgs, OutputFormat,
+    UnexposeArgs, UpdateNetworkArgs,
 };
 pub(crate) use self::services::{
     CreateServiceArgs, Mode, Scope, ServiceAction, ServiceArgs, UpdateServiceArgs,
@@ -117,6 +118,15 @@ pub(crate) enum Command {
     ///
     /// Exit codes: 0 detached; 1 refused; 2 wrong usage; 3 agent not reachable.
     Detach(DetachArgs),
+    /// Let the programs of this host reach the containers of a network, as NAME.NETWORK.internal
+    ///
+    /// It lasts until `networkdb unexpose`, also after a reboot. Nothing is forwarded into the network, and containers open no
+    /// connections to this host through it. Exit codes: 0 done; 1 refused; 2 wrong usage; 3 agent not reachable.
+    Expose(ExposeArgs),
+    /// End what `networkdb expose` has allowed
+    ///
+    /// Exit codes: 0 the network is not exposed; 1 refused; 2 wrong usage; 3 agent not reachable.
+    Unexpose(UnexposeArgs),
     /// Run a command on a network, in a network namespace of its own
     ///
     /// The command sees the files of this host, but has its own interfaces, host name and /etc/hosts. Needs root. The exit code is that

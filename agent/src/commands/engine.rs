@@ -55,22 +55,20 @@ async fn status(client: &Client, is_local: bool) -> Result<()> {
         .iter()
         .for_each(|it| print_line(&describe(it)));
     if is_local {
-        advise_cni(&found);
+        cni_advice(&found).into_iter().for_each(print_line);
     }
     Ok(())
 }
 
-/// Says how to connect a Podman that starts no plugins of netavark.
-pub(super) fn advise_cni(found: &Engines) {
+/// Returns how to connect a Podman that starts no plugins of netavark.
+pub(super) fn cni_advice(found: &Engines) -> Option<&'static str> {
     let is_plugged = |engine: &Engine| {
         [PluginEngine::Podman.name(), PluginEngine::Cni.name()].contains(&engine.name.as_str())
     };
-    if program().is_some() && !found.engines.iter().any(is_plugged) {
-        print_line(
-            "This Podman is older than 4.5, or does not use netavark. It needs the network backend cni, and for each network: \
-             networkdb engine cni NETWORK",
-        );
-    }
+    (program().is_some() && !found.engines.iter().any(is_plugged)).then_some(
+        "This Podman is older than 4.5, or does not use netavark. It needs the network backend cni, and for each network: \
+         networkdb engine cni NETWORK",
+    )
 }
 
 async fn remove(client: &Client, args: &RemoveEngineArgs) -> Result<()> {

@@ -8,6 +8,7 @@ pub(crate) mod datapath;
 pub(crate) mod definitions;
 pub(crate) mod demo;
 pub(crate) mod engine;
+pub(crate) mod expose;
 pub(crate) mod host;
 pub(crate) mod key;
 pub(crate) mod leave;

@@ -69,6 +69,15 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     let mut new = NetworkRequest::from(new);
     (new.ip_ranges, new.gateways) = (args.ip_ranges.clone(), args.gateways.clone());
     (new.swarm, new.encrypted) = (args.swarm, args.encrypted);
+    let features = &args.features;
+    if features.discovery == Some(false) && !features.prefixes.is_empty() {
+        exit_with_usage("--discovery-prefix: it needs discovery".to_owned());
+    }
+    (new.multicast, new.discovery) = (
+        features.multicast == Some(true),
+        features.discovery == Some(true),
+    );
+    new.discovery_prefixes.clone_from(&features.prefixes);
     for (name, ip) in &args.aux_addresses {
         if new.aux_addresses.insert(name.clone(), *ip).is_some() {
             exit_with_usage(format!("--aux-address: the name {name:?} is given twice"));
@@ -113,6 +122,10 @@ async fn update(client: &Client, args: &UpdateNetworkArgs) -> Result<()> {
         .iter()
         .map(|(name, it)| (name.clone(), Some(it.clone())));
     (change.mtu, change.labels) = (args.mtu, removed.chain(added).collect());
+    (change.multicast, change.discovery) = (args.features.multicast, args.features.discovery);
+    change
+        .discovery_prefixes
+        .clone_from(&args.features.prefixes);
     let changed = agent::call(client, &NetworkDetails::patch(id.as_str(), &change)).await?;
     print_written(&changed, args.output)
 }
@@ -241,6 +254,15 @@ impl Inspected<'_> {
         }
         if let (Some(swarm), Some(local)) = (&details.swarm_name, &details.local_name) {
             print_line(&format!("  swarm:    {swarm}; without a manager: {local}"));
+        }
+        if details.multicast {
+            print_line("  multicast: true");
+        }
+        if details.discovery {
+            print_line(&line(&format!(
+                "  discovery: {}",
+                details.discovery_prefixes.join(",")
+            )));
         }
         if !network.icc {
             print_line("  icc:      false");

@@ -33,6 +33,7 @@ use tracing::{error, info, warn};
 use self::settings::Settings;
 use crate::address::OwnAddress;
 use crate::datapath::RunningDataPath;
+use crate::discovery::Discovery;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
 use crate::findings::{Losses, Monitor};
@@ -387,6 +388,14 @@ async fn serve_containers(
         named("docker", engines),
         named("plugins", plugged.run()),
         named("services", services),
+        named(
+            "discovery",
+            Discovery::run(
+                controller.clone(),
+                definitions.clone(),
+                parts.socket.as_deref()
+            )
+        ),
         named(
             "drivers",
             find_plugins(db, &controller, &definitions.faults)

@@ -121,6 +121,7 @@ async fn define(
     let options = &mut settings.options;
     (request.ip_ranges, request.gateways) = (options.ranges.clone(), options.gateways.clone());
     (request.encrypted, request.from_engine) = (options.encrypted, true);
+    request.set_features(options);
     let created = call(&request.create(), WORK_MAX).await?;
     let defined = &created.definition;
     if defined.internal != settings.internal {

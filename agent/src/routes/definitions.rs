@@ -85,7 +85,7 @@ async fn list_networks(State(parts): State<Parts>) -> Result<Json<NetworkList>, 
     request_body = NetworkRequest, responses(
     (status = 200, description = "The network exists.", body = NetworkDetails),
     (status = 201, description = "The network was created.", body = NetworkDetails),
-    (status = 409, description = "Another network has the name, the VNI or some of the addresses; older hosts would ignore the address options, `swarm` or `encrypted`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "Another network has the name, the VNI or some of the addresses; older hosts would ignore the address options, `swarm`, `encrypted`, `multicast` or `discovery`; or this host does not know whether the cluster encrypts.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
@@ -96,22 +96,22 @@ async fn create_network(
     JsonBody(request): JsonBody<NetworkRequest>,
 ) -> Result<(StatusCode, Json<NetworkDetails>), Problem> {
     let (is_for_swarm, is_from_engine) = (request.swarm, request.from_engine);
-    let (new, options) = request.into_parts();
+    let (features, (new, mut options)) = (request.features(), request.into_parts());
+    features
+        .apply_features(&mut options)
+        .map_err(Problem::shape)?;
     let has_options =
         !(options.ranges.is_empty() && options.gateways.is_empty() && options.reserved.is_empty());
     if has_options {
         check_options(&parts.definitions, &new, &options).await?;
     }
     if new.driver != definitions::overlay() {
-        return match (is_for_swarm, options.encrypted) {
-            (true, _) => Err(Problem::shape("swarm: needs the driver overlay")),
-            (_, true) => Err(Problem::shape("encrypted: needs the driver overlay")),
-            (false, false) => create_on_host(&parts, new).await,
-        };
+        refuse_on_host(is_for_swarm, &options)?;
+        return create_on_host(&parts, new).await;
     }
     check_for_cluster(&parts, &new)?;
     if let Some(existing) = parts.definitions.networks().await?.find(new.name.as_str()) {
-        check_encrypted(existing, &options)?;
+        check_switches(existing, &options)?;
     }
     let wanted = NetworkSettings {
         mtu: new.mtu,
@@ -143,7 +143,7 @@ async fn create_network(
         }
         created => (created.map_err(create_problem)?, None),
     };
-    check_encrypted(&created.definition, &options)?;
+    check_switches(&created.definition, &options)?;
     let (found, subnets) = (created.definition.options(), created.definition.subnets);
     if has_options && !found.has_addresses_of(&options, subnets) {
         let name = new.name;
@@ -169,9 +169,14 @@ async fn settle_podman(parts: &Parts, except: Option<&str>) {
     }
 }
 
-/// Refuses to return a plain network for a request of an encrypted one.
-fn check_encrypted(found: &NetworkDefinition, options: &NetworkOptions) -> Result<(), Problem> {
+/// Refuses to return a network that lacks the requested encryption, multicast or discovery.
+fn check_switches(found: &NetworkDefinition, options: &NetworkOptions) -> Result<(), Problem> {
     let name = &found.name;
+    if let Some(flag) = found.options().lacking_feature(options) {
+        return Err(Problem::defined(format!(
+            "network {name} exists with other settings; to change them, run: networkdb network update {name} {flag}"
+        )));
+    }
     match options.encrypted && !found.is_encrypted() {
         true => Err(Problem::defined(format!(
             "network {name} exists and is not encrypted; to change that, run: networkdb network update {name} --encrypted"
@@ -199,6 +204,20 @@ fn check_for_cluster(parts: &Parts, new: &definitions::NewNetwork) -> Result<(),
         return Err(Problem::defined(format!("swarm has a network {name}")));
     }
     Ok(())
+}
+
+/// Refuses what a network of this host cannot have.
+fn refuse_on_host(is_for_swarm: bool, options: &NetworkOptions) -> Result<(), Problem> {
+    let wanted = [
+        (is_for_swarm, "swarm"),
+        (options.encrypted, "encrypted"),
+        (options.multicast, "multicast"),
+        (options.discovery.is_some(), "discovery"),
+    ];
+    match wanted.iter().find(|(is_wanted, _)| *is_wanted) {
+        Some((_, name)) => Err(Problem::shape(format!("{name}: needs the driver overlay"))),
+        None => Ok(()),
+    }
 }
 
 /// Creates a network of this host.
@@ -321,6 +340,7 @@ async fn change_network(
 #[utoipa::path(patch, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "patchNetworkDefinition",
     params(NetworkPath), request_body = NetworkChange, responses(
     (status = 200, description = "The changed network.", body = NetworkDetails),
+    (status = 409, description = "Older hosts would ignore `multicast` or `discovery`.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
     (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
@@ -332,6 +352,23 @@ async fn edit_network(
     PathParams(path): PathParams<NetworkPath>,
     JsonBody(change): JsonBody<NetworkChange>,
 ) -> Result<Json<NetworkDetails>, Problem> {
+    if change.multicast.is_some()
+        || change.discovery.is_some()
+        || !change.discovery_prefixes.is_empty()
+    {
+        change
+            .apply_features(&mut NetworkOptions::default())
+            .map_err(Problem::shape)?;
+        // The result does not depend on the options, and was checked.
+        let edit = |held: &mut NetworkOptions| change.apply_features(held).unwrap_or_default();
+        let edited = parts.definitions.edit_features(&path.network, edit).await;
+        let edited = edited.map_err(change_problem)?;
+        if change.mtu.is_none() && change.labels.is_empty() {
+            return Ok(Json(
+                with_warnings(&parts.definitions, &edited, None).await?,
+            ));
+        }
+    }
     let edit = |held: &mut cluster::NetworkSettings| {
         held.mtu = change.mtu.or(held.mtu).filter(|mtu| *mtu > 0);
         for (name, value) in change.labels.clone() {

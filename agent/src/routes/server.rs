@@ -12,6 +12,7 @@ use tracing::{info, warn};
 use crate::private_file::read_secret;
 use crate::process::print_line;
 use crate::settings::args::{AgentArgs, DiagnosticChanges};
+use crate::settings::system_hostname;
 
 /// Address, access rules and TLS settings of a diagnostic server.
 #[derive(Clone, Debug)]
@@ -104,6 +105,8 @@ impl ServerSettings {
         let mut access = args
             .diagnostic_host
             .iter()
+            .chain(&args.hostname)
+            .chain([&system_hostname()])
             .fold(Access::local(), |access, name| access.allow_host(name));
         let full = read_tokens(args.diagnostic_token_file.as_deref())?;
         let readers = read_tokens(args.diagnostic_read_token_file.as_deref())?;

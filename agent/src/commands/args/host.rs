@@ -1,6 +1,8 @@
 //! Commands that add hosts to a cluster, and remove them.
 
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
+use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{Subcommand, ValueEnum as _};
@@ -16,6 +18,12 @@ pub(crate) struct UpArgs {
     /// Do not put sudo in front, which logs the token: the command calls sudo itself
     #[arg(long, value_name = "TOKEN")]
     pub(crate) join: Option<String>,
+    /// Gossip key from `networkdb keygen`, the same on all hosts. It never replaces a key that was rotated. No token is printed
+    #[arg(long, value_name = "FILE", conflicts_with = "join")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// Host of the cluster, which may be this one or may not be up yet. Give the same ones on all hosts [default port: 7947]
+    #[arg(long = "peer", value_name = "HOST[:PORT]", value_delimiter = ',', requires = "key_file", value_parser = peer)]
+    pub(crate) peers: Vec<String>,
     /// Address at which the other hosts reach this one, or the interface or subnet that has it. Behind 1:1 NAT, the public
     /// address [default: the present one, at first the source address of the route to the cluster]
     #[arg(long, value_name = "IP|INTERFACE|CIDR")]
@@ -38,6 +46,9 @@ pub(crate) struct UpArgs {
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
+    /// Output format. JSON has no token, and its member `changed` is false if the host was as requested [default: text]
+    #[arg(short, long, value_name = "FORMAT", conflicts_with = "foreground")]
+    pub(crate) output: Option<OutputFormat>,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -83,7 +94,31 @@ pub(crate) struct RotateArgs {
     pub(crate) server: ServerArgs,
 }
 
+/// Reads a host with an optional port.
+fn peer(text: &str) -> Result<String, &'static str> {
+    let text = text.trim();
+    let is_name = |it: &str| {
+        !it.is_empty()
+            && it.len() <= 253
+            && it
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it))
+    };
+    let is_valid = text.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        || text.parse::<SocketAddr>().is_ok_and(|it| it.port() > 0)
+        || text.split_once(':').map_or(is_name(text), |(name, port)| {
+            is_name(name) && port.parse::<NonZeroU16>().is_ok()
+        });
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("expected a name or an address, with :PORT if that is not 7947")
+}
+
 impl UpArgs {
+    pub(crate) fn is_json(&self) -> bool {
+        self.output == Some(OutputFormat::Json)
+    }
+
     /// Returns the flags except `--join`.
     pub(crate) fn other_flags(&self) -> impl Iterator<Item = String> {
         let address = self.advertise_addr.as_ref();
@@ -100,6 +135,7 @@ impl UpArgs {
             self.wireguard_port
                 .map(|it| format!("--wireguard-port={it}")),
             self.foreground.then(|| "--foreground".to_owned()),
+            self.is_json().then(|| "--output=json".to_owned()),
         ];
         flags.into_iter().flatten()
     }

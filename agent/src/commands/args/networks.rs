@@ -23,7 +23,7 @@ pub(crate) enum NetworkAction {
     ///
     /// Prints the id as well if the network exists and has the given settings.
     Create(CreateNetworkArgs),
-    /// Change the MTU or the labels of a network of the cluster, or encrypt it
+    /// Change the settings of a network of the cluster, or encrypt it
     ///
     /// Running containers follow.
     Update(UpdateNetworkArgs),
@@ -67,6 +67,8 @@ pub(crate) struct CreateNetworkArgs {
     /// Encrypt its traffic between hosts [default: as `networkdb up --encrypted` has set]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) encrypted: bool,
+    #[command(flatten)]
+    pub(crate) features: FeatureArgs,
     /// Services of Docker swarm can use it. In Docker it is then also NAME-local, which needs no manager; an existing network keeps
     /// its name, and swarm gets it as NAME-swarm
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
@@ -94,6 +96,8 @@ pub(crate) struct UpdateNetworkArgs {
     /// Encrypt its traffic between hosts from now on. Done when every attached host has confirmed. It cannot be undone
     #[arg(long)]
     pub(crate) encrypted: bool,
+    #[command(flatten)]
+    pub(crate) features: FeatureArgs,
     /// Label to add or to replace
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
@@ -103,6 +107,42 @@ pub(crate) struct UpdateNetworkArgs {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     pub(crate) output: OutputFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct FeatureArgs {
+    /// Multicast and broadcast reach the containers of all hosts. Each host gets a copy of every such packet
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) multicast: Option<bool>,
+    /// Every host lists the containers of all hosts with their labels, at /run/networkdb/discovery/NAME/docker.sock
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) discovery: Option<bool>,
+    /// List the labels with this prefix, and no others. It turns --discovery on [default: traefik. and prometheus.]
+    #[arg(
+        long = "discovery-prefix",
+        value_name = "PREFIX",
+        value_delimiter = ','
+    )]
+    pub(crate) prefixes: Vec<String>,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ExposeArgs {
+    /// Name or id
+    pub(crate) network: String,
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct UnexposeArgs {
+    /// Name or id
+    pub(crate) network: String,
     #[command(flatten)]
     pub(crate) server: ServerArgs,
 }

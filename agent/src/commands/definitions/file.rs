@@ -54,6 +54,12 @@ pub(super) struct Network {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) swarm: bool,
     #[serde(default, skip_serializing_if = "is_default")]
+    multicast: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    discovery: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    discovery_prefixes: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     ip_ranges: Vec<IpNet>,
     #[serde(default, skip_serializing_if = "is_default")]
     gateways: Vec<IpAddr>,
@@ -151,6 +157,10 @@ impl Network {
         (request.ip_ranges, request.gateways) = (self.ip_ranges.clone(), self.gateways.clone());
         request.aux_addresses.clone_from(&self.aux_addresses);
         (request.swarm, request.encrypted) = (self.swarm, self.encrypted == Some(true));
+        (request.multicast, request.discovery) = (self.multicast, self.discovery);
+        request
+            .discovery_prefixes
+            .clone_from(&self.discovery_prefixes);
         request
     }
 }
@@ -166,6 +176,9 @@ impl From<&NetworkDetails> for Network {
             internal: definition.internal,
             encrypted: details.encrypted.then_some(true),
             swarm: details.swarm_name.is_some(),
+            multicast: details.multicast,
+            discovery: details.discovery,
+            discovery_prefixes: details.discovery_prefixes.clone(),
             ip_ranges: details.ip_ranges.clone(),
             gateways: details.gateways.clone(),
             aux_addresses: details.aux_addresses.clone(),

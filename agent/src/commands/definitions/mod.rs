@@ -133,6 +133,10 @@ fn describe(step: &Step) -> (String, &'static str) {
         Step::AddToSwarm(new) => (format!("network {}", new.name), "given to swarm"),
         Step::Encrypt(name) => (format!("network {name}"), "encrypted"),
         Step::UpdateNetwork(name, _) => (format!("network {name}"), "updated"),
+        Step::SetFeatures(name, _) => (
+            format!("multicast and discovery of network {name}"),
+            "updated",
+        ),
         Step::ReleasePorts(network, name, _) => (
             format!("ports of service {name} of network {network}"),
             "released",
@@ -159,6 +163,11 @@ async fn perform(client: &Client, step: &Step) -> Result<Vec<String>> {
         }
         Step::UpdateNetwork(name, settings) => {
             network(NetworkDetails::put(name.as_str(), settings))
+                .await?
+                .warnings
+        }
+        Step::SetFeatures(name, change) => {
+            network(NetworkDetails::patch(name.as_str(), change))
                 .await?
                 .warnings
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use agent::api::definitions::{EndpointMode, NetworkSettings, overlay};
-use agent::api::networks::{NetworkDetails, NetworkRequest};
+use agent::api::networks::{NetworkChange, NetworkDetails, NetworkRequest};
 use agent::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use ipnet::IpNet;
 use libnetwork::definitions::{NetworkOptions, SwarmNetwork};
@@ -31,6 +31,7 @@ pub(super) enum Step {
     AddToSwarm(NetworkRequest),
     Encrypt(Name),
     UpdateNetwork(Name, NetworkSettings),
+    SetFeatures(Name, NetworkChange),
     /// Close the ports that another service gets.
     ReleasePorts(Name, Name, ServiceChange),
     CreateService(ServiceRequest),
@@ -69,7 +70,10 @@ pub(super) fn plan(file: &File, present: &Present) -> Result<Vec<Step>, Vec<Stri
     // The agent must not choose a subnet, a VNI or a VIP that a later entry has.
     steps.sort_by_key(|step| match step {
         Step::CreateNetwork(it) => (0, it.subnets.is_none(), it.vni.is_none()),
-        Step::AddToSwarm(_) | Step::Encrypt(_) | Step::UpdateNetwork(..) => (1, false, false),
+        Step::AddToSwarm(_)
+        | Step::Encrypt(_)
+        | Step::UpdateNetwork(..)
+        | Step::SetFeatures(..) => (1, false, false),
         Step::ReleasePorts(..) => (2, false, false),
         Step::CreateService(it) => (3, it.vip.is_none(), false),
         Step::UpdateService(..) => (4, false, false),
@@ -87,8 +91,16 @@ fn options_of(network: &Network) -> NetworkOptions {
     network.request().into_parts().1
 }
 
+/// Returns multicast and discovery, with the default prefixes if there are none.
+fn features_of(network: &Network) -> Result<NetworkOptions, String> {
+    let mut options = NetworkOptions::default();
+    let applied = network.request().features().apply_features(&mut options);
+    applied.map(|()| options).map_err(|error| error.to_string())
+}
+
 /// Checks the settings of a network that has some subnets.
 fn check_settings(network: &Network, subnets: Subnets) -> Result<(), String> {
+    features_of(network)?;
     options_of(network)
         .check(subnets)
         .map_err(|error| error.to_string())?;
@@ -199,6 +211,12 @@ fn update_network(network: &Network, details: &NetworkDetails) -> Result<Vec<Ste
                 labels,
             },
         ));
+    }
+    let features = features_of(network)?;
+    if features != features_of(&details.into())? {
+        let mut request = network.request();
+        request.set_features(&features);
+        steps.push(Step::SetFeatures(held.name.clone(), request.features()));
     }
     if network.swarm && details.swarm_name.is_none() {
         steps.push(Step::AddToSwarm(network.request()));

@@ -54,10 +54,15 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
             "This host is up. {}",
             up::describe_address(&home).await?
         ));
-        up::connect_engines(&home).await;
+        up::connect_engines(&home)
+            .await
+            .iter()
+            .for_each(|it| print_line(it));
     }
     if args.encrypted {
-        encryption::set_up(&home, Some(true)).await?;
+        let mut lines = Vec::new();
+        encryption::set_up(&home, Some(true), &mut lines).await?;
+        lines.iter().for_each(|it| print_line(it));
     }
     let token = current_token(&home).await?;
     let flag = args.advertise_addr.as_ref();

@@ -11,7 +11,7 @@ use diagnostic::api::Node;
 use ipnet::IpNet;
 
 use super::Home;
-use crate::process::{print_error, print_line};
+use crate::process::print_error;
 
 /// Addresses that the Internet does not route: those of RFC 1918, 3927, 4193, 4291 and 6598.
 const PRIVATE: [&str; 8] = [
@@ -28,9 +28,17 @@ const PRIVATE: [&str; 8] = [
 /// Limit on the plain networks that are named.
 const NAMED_MAX: usize = 5;
 
-/// Applies `--encrypted`, and prints the state.
-pub(super) async fn set_up(home: &Home, new_networks: Option<bool>) -> Result<()> {
+/// Applies `--encrypted`, and adds lines about the state. Returns true if the setting has changed.
+pub(super) async fn set_up(
+    home: &Home,
+    new_networks: Option<bool>,
+    lines: &mut Vec<String>,
+) -> Result<bool> {
     let client = home.client();
+    let before = match new_networks {
+        Some(_) => agent::call(&client, &Encryption::get()).await.ok(),
+        None => None,
+    };
     let request = new_networks.map_or_else(Encryption::get, Encryption::put);
     let state = match agent::call(&client, &request).await {
         // The agent that runs is older than this program.
@@ -58,7 +66,7 @@ pub(super) async fn set_up(home: &Home, new_networks: Option<bool>) -> Result<()
         true => "Traffic of new networks",
         false => "Traffic of containers",
     };
-    print_line(&match (state.new_networks, is_public(ip)) {
+    lines.push(match (state.new_networks, is_public(ip)) {
         _ if state.unknown => "Until it reaches a member, this host does not know whether the cluster encrypts, and creates no plain network.".to_owned(),
         (true, _) => "Traffic of new networks between hosts is encrypted.".to_owned(),
         (false, false) => format!("{subject} between hosts is not encrypted."),
@@ -73,25 +81,28 @@ pub(super) async fn set_up(home: &Home, new_networks: Option<bool>) -> Result<()
             ""
         };
         let named = plain[..plain.len().min(NAMED_MAX)].join(", ");
-        print_line(&format!(
+        lines.push(format!(
             "That of {named}{more} is not. To encrypt a network, run: networkdb network update NAME --encrypted"
         ));
     }
-    print_device(&state);
-    Ok(())
+    describe_device(&state, lines);
+    Ok(before
+        .is_some_and(|it| (it.new_networks, it.unknown) != (state.new_networks, state.unknown)))
 }
 
-fn print_device(state: &Encryption) {
+fn describe_device(state: &Encryption, lines: &mut Vec<String>) {
     if let Some(port) = state
         .port
         .filter(|_| state.wireguard.is_some() || state.error.is_some())
     {
-        print_line(&format!(
+        lines.push(format!(
             "WireGuard uses UDP port {port}, which the other hosts must reach."
         ));
     }
     if state.wireguard.as_deref() == Some("wireguard-go") {
-        print_line("The kernel has no WireGuard, so wireguard-go encrypts. That is slower.");
+        lines.push(
+            "The kernel has no WireGuard, so wireguard-go encrypts. That is slower.".to_owned(),
+        );
     }
     if let Some(error) = &state.error {
         print_error(&format!(

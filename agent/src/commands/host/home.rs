@@ -11,6 +11,7 @@ use libnetwork::cluster::rotation::{Ring, TokenFit};
 use networkdb::internal::input::{SmallFile, shell_word};
 use serde_json::{Map, Value, json};
 
+use super::prepared::PreparedKey;
 use super::service;
 use super::token::JoinToken;
 use crate::address::Stored;
@@ -24,7 +25,7 @@ use crate::settings::args::AgentArgs;
 const HOME: &str = "/var/lib/networkdb";
 
 /// First ports that are tried for gossip and for the diagnostic server, and the number of further ones.
-const GOSSIP_PORT: u16 = 7_947;
+pub(super) const GOSSIP_PORT: u16 = 7_947;
 const DIAGNOSTIC_PORT: u16 = 2_000;
 const PORTS_MAX: u16 = 100;
 
@@ -86,6 +87,10 @@ impl Home {
 
     pub(super) fn client(&self) -> Client {
         Client::new(ServerAddr::Unix(self.socket()))
+    }
+
+    pub(super) fn has_keys(&self) -> bool {
+        self.keys().exists()
     }
 
     /// Returns the gossip keys.
@@ -222,6 +227,7 @@ impl Home {
             self.config(),
             self.own_keys(),
             Stored::path(&self.0),
+            PreparedKey::mark(self),
             self.0.join("lock"),
             log.with_extension("log.old"),
             log,

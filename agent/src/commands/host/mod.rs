@@ -5,6 +5,7 @@
 mod add;
 mod encryption;
 mod home;
+mod prepared;
 mod service;
 mod token;
 mod token_input;

@@ -23,7 +23,7 @@ use crate::process::print_error;
 const SYSTEMD: &str = "/run/systemd/system";
 
 /// The units. The Debian package has the same. Sockets start all services but that of the agent.
-const UNITS: [(&str, &str); 8] = [
+const UNITS: [(&str, &str); 10] = [
     (
         AGENT_UNIT,
         include_str!("../../../systemd/networkdb.service"),
@@ -55,6 +55,14 @@ const UNITS: [(&str, &str); 8] = [
     (
         "networkdb-podman.service",
         include_str!("../../../systemd/networkdb-podman.service"),
+    ),
+    (
+        "networkdb-resolved.socket",
+        include_str!("../../../systemd/networkdb-resolved.socket"),
+    ),
+    (
+        "networkdb-resolved@.service",
+        include_str!("../../../systemd/networkdb-resolved@.service"),
     ),
 ];
 
@@ -241,7 +249,15 @@ pub(super) fn remove() -> Result<()> {
     let mut names = UNITS.map(|(name, _)| name).to_vec();
     // An earlier version has written fewer.
     names.retain(|name| Path::new(DIR).join(name).exists());
-    run("systemctl", &[&["disable", "--now"], &names[..]].concat())?;
+    // A template cannot be stopped.
+    let units = names.iter().copied().filter(|it| !it.contains('@'));
+    run(
+        "systemctl",
+        &["disable", "--now"]
+            .into_iter()
+            .chain(units)
+            .collect::<Vec<_>>(),
+    )?;
     for name in names {
         remove_file(&Path::new(DIR).join(name))?;
     }

@@ -1,31 +1,38 @@
 //! `networkdb up`: writes the settings, starts the agent, and reports whether the host is a member.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::api::Status;
 use agent::api::endpoints::AttachedEndpoints;
 use agent::api::engines::{EngineState, Engines};
+use agent::api::{Finding, Kind, Status};
 use anyhow::{Context as _, Result, bail, ensure};
 use diagnostic::ClientError;
 use diagnostic::api::{Members, Node, StateName};
+use serde::Serialize;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::home::{self, Config, Home};
+use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
 use super::{check_root, encryption, print_token, token_input};
 use crate::address::{Address, Choice, HostView, Stored, no_address};
 use crate::commands::args::UpArgs;
+use crate::commands::report::print_json;
 use crate::engines::{links, podman};
 use crate::process::{print_error, print_line};
 
 /// Longest wait for the agent to start, and then for another member.
 const START_MAX: Duration = Duration::from_secs(20);
 const JOIN_MAX: Duration = Duration::from_secs(10);
+
+/// Longest wait for one of the peers, which need not be up yet.
+const PEERS_MAX: Duration = Duration::from_secs(5);
 
 /// Intervals between two requests in these times.
 const PERIOD: Duration = Duration::from_millis(20);
@@ -48,44 +55,110 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
         home.client().call(&agent::api::leave(false)).await?;
         super::remove()?;
     }
-    start(&home, args, token.as_ref(), &[]).await?;
-    let has_joined = token.is_none() || wait_for_member(&home).await;
-    let hint = match service::has_systemd() {
-        true => "",
-        false => " Without systemd, run `networkdb up` again after a reboot.",
+    let peers = prepared::addresses(&args.peers).await;
+    let has_started = start(&home, args, token.as_ref(), &peers).await?;
+    let has_joined = match &token {
+        Some(_) => wait_for_member(&home, JOIN_MAX).await,
+        // The next command must not miss the networks of a cluster that exists.
+        None if has_started && !args.peers.is_empty() => wait_for_member(&home, PEERS_MAX).await,
+        None => true,
     };
-    print_line(&format!("This host is up.{hint}"));
-    print_line(&describe_address(&home).await?);
-    if home::is_observer() {
-        let port = home.settings().network_diagnostic_port.unwrap_or_default();
-        print_line(&format!(
-            "It only observes. Its diagnostic server listens on port {port}."
-        ));
-    } else {
-        encryption::set_up(&home, args.encrypted).await?;
-        connect_engines(&home).await;
+    let mut report = report(&home, args).await?;
+    report.changed |= has_started;
+    if !has_joined && token.is_none() {
+        report
+            .lines
+            .push("No other peer has answered yet. The agent keeps trying.".to_owned());
     }
-    let has_findings = print_findings(&home).await;
+    if !args.is_json() {
+        report.lines.iter().for_each(|it| print_line(it));
+    }
+    report
+        .findings
+        .iter()
+        .for_each(|it| print_error(&it.to_string()));
     if let Some(token) = token.filter(|_| !has_joined) {
         let members = token.members.join(" or ");
-        print_error(&match has_findings {
-            true => "this host has not joined yet. The agent keeps trying".to_owned(),
-            false => format!(
+        print_error(&match report.findings.is_empty() {
+            false => "this host has not joined yet. The agent keeps trying".to_owned(),
+            true => format!(
                 "no member has answered yet. The agent keeps trying; check that UDP and TCP reach {members}"
             ),
         });
         return Ok(ExitCode::FAILURE);
     }
+    ensure!(
+        has_joined || report.findings.iter().all(|it| it.kind != Kind::Refused),
+        "this host has not joined, because its peers refuse it. If their key was rotated, give --key-file a copy of \
+         /var/lib/networkdb/gossip.key from a member"
+    );
     super::check_key(&home).await?;
-    if home::is_observer() {
-        return Ok(ExitCode::SUCCESS);
+    if args.is_json() {
+        print_json(&report)?;
+    } else if !home::is_observer() && args.key_file.is_none() {
+        print_line("\nTo add another host, run this there. It calls sudo itself:");
+        print_token(&home).await?;
     }
-    print_line("\nTo add another host, run this there. It calls sudo itself:");
-    print_token(&home).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the settings and starts the agent, again if they have changed. Returns when containers can be attached.
+/// The result of the command.
+#[derive(Debug, Serialize)]
+struct Report {
+    /// The agent was started, or a setting of the host or of the cluster has changed.
+    changed: bool,
+    node: String,
+    address: String,
+    /// Number of the members that are up, with this one.
+    members: usize,
+    findings: Vec<Finding>,
+    #[serde(skip)]
+    lines: Vec<String>,
+}
+
+/// Applies the flags that need a running agent, and describes the host.
+async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
+    let hint = match service::has_systemd() {
+        true => "",
+        false => " Without systemd, run `networkdb up` again after a reboot.",
+    };
+    let (mut lines, mut changed) = (
+        vec![
+            format!("This host is up.{hint}"),
+            describe_address(home).await?,
+        ],
+        false,
+    );
+    if home::is_observer() {
+        let port = home.settings().network_diagnostic_port.unwrap_or_default();
+        lines.push(format!(
+            "It only observes. Its diagnostic server listens on port {port}."
+        ));
+    } else {
+        changed = encryption::set_up(home, args.encrypted, &mut lines).await?;
+        lines.extend(connect_engines(home).await);
+    }
+    let status = timeout(STATUS_MAX, home.client().call(&Status::get())).await;
+    let findings = status.ok().and_then(Result::ok).map(|it| it.findings);
+    let (node, (_, others)) = (
+        home.client().call(&Node::get()).await?,
+        super::members(home).await?,
+    );
+    Ok(Report {
+        node: node.id.to_string(),
+        address: node.advertised_addr,
+        members: 1 + others
+            .iter()
+            .filter(|it| it.state == StateName::Alive)
+            .count(),
+        findings: findings.unwrap_or_default(),
+        changed,
+        lines,
+    })
+}
+
+/// Writes the settings and starts the agent, again if they have changed. Returns when containers can be attached, with
+/// false if the agent was running as requested.
 ///
 /// A new host selects its address by the route to the members of the token, else to the `future` ones.
 pub(super) async fn start(
@@ -93,7 +166,7 @@ pub(super) async fn start(
     args: &UpArgs,
     token: Option<&JoinToken>,
     future: &[IpAddr],
-) -> Result<()> {
+) -> Result<bool> {
     let mut is_running = home.client().call(&Members::get()).await.is_ok();
     let before = home.read_config()?;
     ensure!(
@@ -105,7 +178,14 @@ pub(super) async fn start(
         "the agent runs already: run `networkdb down` first"
     );
     token.map_or(Ok(()), |token| home.check_token(token))?;
-    let is_left_out = token.is_some_and(|token| home.is_left_out(token));
+    let key = args
+        .key_file
+        .as_deref()
+        .map(|it| PreparedKey::read(home, it))
+        .transpose()?;
+    let of_key = key.as_ref().map(PreparedKey::token);
+    let with_keys = token.or(of_key.as_ref());
+    let is_left_out = with_keys.is_some_and(|token| home.is_left_out(token));
     let is_member = is_running && !is_left_out && has_member(home).await;
     let joining = token.filter(|_| !is_member);
     let config = match &before {
@@ -114,7 +194,8 @@ pub(super) async fn start(
     };
     let config = with_settings(config, args, joining);
     let address = select_address(home, args, joining, future, before.is_none()).await?;
-    home.provide_keys(token)?;
+    home.provide_keys(with_keys)?;
+    key.map_or(Ok(()), |key| key.remember(home))?;
     let is_changed = before.as_ref() != Some(&config);
     let last = Stored::read(home.dir()).address;
     let address = address.filter(|it| last.as_ref() != Some(it));
@@ -136,12 +217,21 @@ pub(super) async fn start(
         return Err(service::agent(home).args(encrypted).exec()).context("cannot start the agent");
     }
     if is_running {
-        return Ok(());
+        return Ok(false);
     }
-    let started = start_agent(home).await;
-    let Some(earlier) = earlier.filter(|_| started.is_err()) else {
-        return started;
-    };
+    let started = start_agent(home).await.map(|()| true);
+    match (started, earlier) {
+        (Err(error), Some(earlier)) => Err(go_back(home, (&earlier, last), error).await?),
+        (started, _) => started,
+    }
+}
+
+/// Starts the agent with its earlier settings and address. Returns the error of the new ones, with the result.
+async fn go_back(
+    home: &Home,
+    (earlier, last): (&Config, Option<Address>),
+    error: anyhow::Error,
+) -> Result<anyhow::Error> {
     service::stop(home)?;
     let stored = Stored::read(home.dir());
     Stored {
@@ -149,13 +239,13 @@ pub(super) async fn start(
         ..stored
     }
     .write(home.dir())?;
-    home.write_config(&earlier)?;
-    match start_agent(home).await {
-        Ok(()) => started.context("the settings are unchanged, and the agent runs again"),
-        Err(again) => started.context(format!(
+    home.write_config(earlier)?;
+    Ok(match start_agent(home).await {
+        Ok(()) => error.context("the settings are unchanged, and the agent runs again"),
+        Err(again) => error.context(format!(
             "the earlier settings are back, but the agent starts neither with them ({again:#}) nor with the new ones"
         )),
-    }
+    })
 }
 
 async fn start_agent(home: &Home) -> Result<()> {
@@ -167,6 +257,15 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     if let Some(token) = token {
         config.insert("join".to_owned(), json!(token.members));
         config.extend(home::shared(&token.settings));
+    }
+    if !args.peers.is_empty() {
+        // The order is no change.
+        let peers: BTreeSet<_> = args
+            .peers
+            .iter()
+            .map(|it| prepared::with_port(it))
+            .collect();
+        config.insert("join".to_owned(), json!(peers));
     }
     if let Some(wanted) = &args.advertise_addr {
         config.insert("advertise-addr".to_owned(), json!(wanted));
@@ -272,8 +371,8 @@ pub(super) async fn describe_address(home: &Home) -> Result<String> {
     })
 }
 
-/// Gives the networks of the cluster to the container engines of this host.
-pub(super) async fn connect_engines(home: &Home) {
+/// Gives the networks of the cluster to the container engines of this host. Returns the lines about them.
+pub(super) async fn connect_engines(home: &Home) -> Vec<String> {
     if let Err(error) = links::add_for_podman()
         && podman::service::program().is_some()
     {
@@ -284,35 +383,27 @@ pub(super) async fn connect_engines(home: &Home) {
         client.call(&Engines::connect()).await?;
         client.call(&Engines::get()).await
     };
-    match connected.await {
-        Ok(found) => {
-            for engine in found
-                .engines
-                .iter()
-                .filter(|it| it.state == EngineState::Connected)
-            {
-                let name = &engine.name;
-                print_line(&format!(
-                    "Found {name}: its containers can use the networks of the cluster."
-                ));
-            }
-            crate::commands::engine::advise_cni(&found);
-        }
-        Err(error) => print_error(&format!(
+    let found = connected.await.inspect_err(|error| {
+        print_error(&format!(
             "container engines cannot use the networks: {error:#}"
-        )),
-    }
-}
-
-/// Prints what is not well. Returns false if there is nothing.
-async fn print_findings(home: &Home) -> bool {
-    let status = timeout(STATUS_MAX, home.client().call(&Status::get())).await;
-    let findings = status.ok().and_then(Result::ok).map(|it| it.findings);
-    let findings = findings.unwrap_or_default();
-    for finding in &findings {
-        print_error(&finding.to_string());
-    }
-    !findings.is_empty()
+        ))
+    });
+    let Ok(found) = found else {
+        return Vec::new();
+    };
+    let connected = found
+        .engines
+        .iter()
+        .filter(|it| it.state == EngineState::Connected);
+    let lines = connected.map(|it| {
+        format!(
+            "Found {}: its containers can use the networks of the cluster.",
+            it.name
+        )
+    });
+    lines
+        .chain(crate::commands::engine::cni_advice(&found).map(str::to_owned))
+        .collect()
 }
 
 /// Waits until the agent can attach containers.
@@ -339,13 +430,13 @@ async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
 }
 
 /// Returns true as soon as the host is a member, false if that takes too long.
-async fn wait_for_member(home: &Home) -> bool {
+async fn wait_for_member(home: &Home, limit: Duration) -> bool {
     let joined = async {
         while !has_member(home).await {
             sleep(JOIN_PERIOD).await;
         }
     };
-    timeout(JOIN_MAX, joined).await.is_ok()
+    timeout(limit, joined).await.is_ok()
 }
 
 /// Returns true if another member answers probes. It does so only after it has reached this host at its address.

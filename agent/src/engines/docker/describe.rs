@@ -241,8 +241,14 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
     };
     let is_well = matches!(container.health, None | Some(Health::Healthy));
     container.is_ready = container.is_running && is_well;
-    let labels = found.config.and_then(|it| it.labels).into_iter().flatten();
-    container.labels = labels.collect();
+    let (config, details) = (found.config.unwrap_or_default(), &mut container.details);
+    (details.image, details.created) = (
+        config.image.unwrap_or_default(),
+        found.created.unwrap_or_default(),
+    );
+    details.ports = config.exposed_ports.into_iter().flatten().collect();
+    details.labels = config.labels.into_iter().flatten().collect();
+    container.labels = details.labels.clone();
     container.task = task(&container.labels);
     container
         .labels

@@ -145,6 +145,16 @@ impl Docker {
         })
     }
 
+    /// Routes the multicast of a container as soon as Docker has moved the interface there. A program may join a group at once.
+    async fn route_multicast(self, endpoint: Endpoint) {
+        for _ in 0..ENTRIES_MAX {
+            if self.reconciler.route_multicast(&endpoint).await {
+                return;
+            }
+            sleep(ENTRY_PERIOD).await;
+        }
+    }
+
     /// Gives an endpoint to its container before the first process there runs. Docker needs longer for the rules of its own
     /// name server. The reconciler does the same, but only after the start.
     async fn enter(&self, endpoint: &Endpoint, request: &Join) -> Result<()> {
@@ -152,6 +162,7 @@ impl Docker {
         let entered = async {
             let namespace = await_name_server(&daemon, &request.sandbox_key).await?;
             self.reconciler.enter(endpoint, namespace.clone()).await?;
+            tasks::spawn_request(self.clone().route_multicast(endpoint.clone()));
             anyhow::Ok(namespace)
         };
         // Docker describes the network also while it starts the container.

@@ -10,6 +10,7 @@
 //! | `client` | sends requests to Docker |
 //! | `observer` | follows Docker's networks and containers |
 //! | `describe`, `options` | convert Docker's descriptions and options |
+//! | `probe` | checks that the socket of a driver answers |
 //! | `process` | finds the daemon |
 //! | `swarm` | the plugin through which services of swarm use the networks |
 //!
@@ -24,6 +25,7 @@ mod ipam;
 mod observer;
 mod options;
 mod plugin;
+mod probe;
 mod process;
 mod signals;
 pub(crate) mod swarm;
@@ -56,6 +58,7 @@ use tracing::{debug, info};
 use self::client::Client;
 use self::ipam::Ipam;
 pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
+pub(crate) use self::probe::probe_driver;
 
 /// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
 const REFUSED: &str = "networkdb agent";

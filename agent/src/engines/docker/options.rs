@@ -46,6 +46,9 @@ pub(super) fn read(
         ))
     });
     settings.options.encrypted = ENCRYPTED.iter().any(|name| options.contains_key(*name));
+    let features = options
+        .iter()
+        .try_for_each(|(name, value)| settings.options.read_feature(name, value).map(drop));
     settings.options.driver = options;
     let mtu = mtu.map(|text| {
         text.trim()
@@ -54,7 +57,7 @@ pub(super) fn read(
     });
     // Docker reads 0 as the default.
     settings.mtu = mtu.transpose()?.filter(|mtu| *mtu > 0);
-    refused.map_or(Ok(()), Err)
+    refused.map_or(features, Err)
 }
 
 /// Returns the options of a network's copy.

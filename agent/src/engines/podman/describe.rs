@@ -8,6 +8,7 @@ use libnetwork::engine::{self, Attachment, Container, Health, Settings};
 use libnetwork::services::LABEL_PREFIX;
 use libnetwork::{NetworkDefinition, Networks};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::network::{DRIVER, Network, PortMapping, or_default};
 use crate::engines::plugged::NO_AGENT;
@@ -28,6 +29,7 @@ pub(super) struct Listed {
     labels: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
     ports: Vec<PortMapping>,
+    image: String,
     pod: String,
     pod_name: String,
     /// It holds the namespace of its pod.
@@ -45,6 +47,16 @@ pub(super) struct Inspected {
     state: State,
     network_settings: NetworkSettings,
     host_config: HostConfig,
+    created: String,
+    #[serde(deserialize_with = "or_default")]
+    config: Config,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Config {
+    #[serde(deserialize_with = "or_default")]
+    exposed_ports: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -60,6 +72,9 @@ struct NetworkSettings {
     sandbox_key: PathBuf,
     #[serde(deserialize_with = "or_default")]
     networks: BTreeMap<String, Connection>,
+    /// Podman 4 has the exposed ports only here.
+    #[serde(deserialize_with = "or_default")]
+    ports: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -180,6 +195,8 @@ fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Contai
         state,
         network_settings,
         host_config,
+        created,
+        config,
     } = inspected;
     let mut container = Container::default();
     container.id.clone_from(&listed.id);
@@ -189,6 +206,15 @@ fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Contai
     };
     (container.is_running, container.health) = (listed.is_running(), listed.health());
     container.labels = listed.own_labels().collect();
+    let details = &mut container.details;
+    (details.image, details.created, details.labels) =
+        (listed.image.clone(), created.clone(), listed.labels.clone());
+    details.ports = config
+        .exposed_ports
+        .keys()
+        .chain(network_settings.ports.keys())
+        .cloned()
+        .collect();
     container.namespace = Some(network_settings.sandbox_key.clone()).filter(|it| it.is_absolute());
     container.name_servers = host_config
         .dns
@@ -236,6 +262,9 @@ fn add_members(pod: &mut Container, members: &[&Listed]) {
     pod.health = health.or(serving.is_empty().then_some(Health::Starting));
     for (key, value) in members.iter().flat_map(|it| it.own_labels()) {
         pod.labels.entry(key).or_insert(value);
+    }
+    for (key, value) in members.iter().flat_map(|it| it.labels.clone()) {
+        pod.details.labels.entry(key).or_insert(value);
     }
 }
 

@@ -162,9 +162,10 @@ impl Network {
                         .map_err(|_| format!("{name}={value:?} is not a number"))?;
                     settings.mtu = Some(mtu).filter(|mtu| *mtu > 0);
                 }
+                _ if settings.options.read_feature(name, value)? => {}
                 _ => {
                     return Err(format!(
-                        "the option {name:?}={value:?} is not supported; there are mtu=BYTES and encrypted=true"
+                        "the option {name:?}={value:?} is not supported; there are mtu=BYTES, encrypted, multicast, discovery and discovery-prefix"
                     ));
                 }
             }

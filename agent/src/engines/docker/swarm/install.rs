@@ -22,9 +22,9 @@ use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 use super::super::client::failure;
+use super::super::probe_driver;
 use super::PLUGIN;
 use super::forwarder::{HOST_DIR, SOCKET_DIR, SOCKET_NAME};
-use crate::shim::probe_driver;
 
 /// This program, also after an upgrade has replaced its file.
 const PROGRAM: &str = "/proc/self/exe";

@@ -1,0 +1,119 @@
+//! `networkdb up --key-file FILE --peer HOST`: the same command on every host, with a key that was made beforehand.
+
+use std::fs;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use futures_util::future::join_all;
+use libnetwork::cluster::rotation::{Ring, TokenFit};
+use sha2::{Digest as _, Sha256};
+use tokio::net::lookup_host;
+use tokio::time::timeout;
+
+use super::home::{GOSSIP_PORT, Home};
+use super::token::JoinToken;
+use crate::keys;
+use crate::private_file::write_private;
+
+/// Longest wait for the address of a peer.
+const LOOKUP_MAX: Duration = Duration::from_secs(2);
+
+/// The key of `--key-file`.
+#[derive(Debug)]
+pub(super) struct PreparedKey(Ring);
+
+impl PreparedKey {
+    /// Reads the file. Refuses the key of another cluster than that of this host.
+    pub(super) fn read(home: &Home, path: &Path) -> Result<Self> {
+        let key = Self(keys::read(path)?);
+        // The key file forgets a key after 16 rotations.
+        let was_used = fs::read_to_string(Self::mark(home)).is_ok_and(|it| it == key.hash());
+        if !was_used && home.has_keys() && home.read_keys()?.fit(&key.0) == TokenFit::Foreign {
+            bail!(
+                "this host is in a cluster with another key than that in {}: run `networkdb leave` first, or give the key of this cluster",
+                path.display()
+            );
+        }
+        Ok(key)
+    }
+
+    /// Returns the path of the file that remembers the key with which this host was set up.
+    pub(super) fn mark(home: &Home) -> PathBuf {
+        home.dir().join("first-key.sha256")
+    }
+
+    fn hash(&self) -> String {
+        let hash = Sha256::digest(format!("networkdb first key\0{}", self.0.lines().concat()));
+        hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// Returns a token with the key and no members.
+    pub(super) fn token(&self) -> JoinToken {
+        JoinToken {
+            keys: self.0.lines(),
+            former: self.0.former.clone(),
+            members: Vec::new(),
+            settings: serde_json::Map::new(),
+        }
+    }
+
+    /// Remembers that this host has got the key.
+    pub(super) fn remember(&self, home: &Home) -> Result<()> {
+        let path = Self::mark(home);
+        match path.exists() {
+            true => Ok(()),
+            false => write_private(&path, &self.hash()),
+        }
+    }
+}
+
+/// Returns a peer with its port. The agent would take its own one, which differs on a host where the usual one is in use.
+pub(super) fn with_port(peer: &str) -> String {
+    match peer.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
+        Ok(ip) => SocketAddr::from((ip, GOSSIP_PORT)).to_string(),
+        Err(_) if peer.contains(':') => peer.to_owned(),
+        Err(_) => format!("{peer}:{GOSSIP_PORT}"),
+    }
+}
+
+/// Returns an address of each peer that has one now, IPv4 if possible. The agent looks for the others again.
+pub(super) async fn addresses(peers: &[String]) -> Vec<IpAddr> {
+    let found = peers.iter().map(async |peer| {
+        let all = timeout(LOOKUP_MAX, lookup_host(with_port(peer)))
+            .await
+            .ok()?
+            .ok()?;
+        all.map(|it| it.ip())
+            .filter(|it| !it.is_loopback())
+            .min_by_key(IpAddr::is_ipv6)
+    });
+    join_all(found).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peers_get_the_usual_port() {
+        let peers = [
+            "host1",
+            "host1:9",
+            "10.0.0.1",
+            "fd00::1",
+            "[fd00::1]",
+            "[fd00::1]:9",
+        ];
+        let expected = [
+            "host1:7947",
+            "host1:9",
+            "10.0.0.1:7947",
+            "[fd00::1]:7947",
+            "[fd00::1]:7947",
+            "[fd00::1]:9",
+        ];
+        assert_eq!(peers.map(with_port), expected);
+    }
+}

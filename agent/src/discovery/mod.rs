@@ -1,0 +1,267 @@
+//! Serves a read-only Docker API for each network with discovery, at `discovery/NETWORK/docker.sock` beside the agent's socket.
+//!
+//! Only root passes the directory `discovery`. All users can use what is inside, so that a container which has the directory of a
+//! network mounted can. That directory stays, because such a mount would not show a new one.
+//!
+//! A host reads the records of a network only while the socket has clients. Otherwise no host could remove the network.
+
+mod calls;
+mod describe;
+mod filters;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use libnetwork::cluster::Definitions;
+use libnetwork::fault::codes;
+use libnetwork::{Controller, NetworkDefinition, Subject};
+use networkdb::NetworkId;
+use networkdb::internal::tasks::named;
+use parking_lot::Mutex;
+use tokio::net::UnixListener;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use self::calls::{Api, Containers};
+
+/// Limit on the connections of a socket. Further ones wait.
+const CONNECTIONS_MAX: usize = 128;
+
+/// Limits on the head of a request: its size, and the time until it is complete. The latter also ends an idle connection.
+const HEAD_BYTES_MAX: usize = 16 << 10;
+const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Time for which this host stays in a network after the last client.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// Pause after an error.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Part in the registry of faults.
+const FAULTS: &str = "discovery";
+
+/// The sockets of this host.
+#[derive(Debug)]
+pub(crate) struct Discovery {
+    controller: Controller,
+    definitions: Definitions,
+    dir: PathBuf,
+    /// The networks whose sockets have clients, and the signal that one has lost its last.
+    read: Mutex<BTreeSet<NetworkId>>,
+    released: Notify,
+}
+
+/// Removes the socket and the fault of a network.
+#[derive(Debug)]
+struct Served(Arc<Discovery>, NetworkId, PathBuf);
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        // A client of a socket that stays is refused just the same.
+        drop(fs::remove_file(&self.2));
+        self.0.read.lock().remove(&self.1);
+        self.0.definitions.faults.set(FAULTS, self.1.as_str(), None);
+    }
+}
+
+impl Discovery {
+    /// Serves the networks with discovery until the node stops. `socket` is that of the agent.
+    pub(crate) async fn run(
+        controller: Controller,
+        definitions: Definitions,
+        socket: Option<&Path>,
+    ) {
+        let dir = socket
+            .and_then(Path::parent)
+            .unwrap_or(Path::new("/run/networkdb"))
+            .join("discovery");
+        let Ok(mut changes) = definitions.watch_networks().await else {
+            return;
+        };
+        let this = Arc::new(Self {
+            controller,
+            definitions,
+            dir,
+            read: Mutex::default(),
+            released: Notify::new(),
+        });
+        let mut served = BTreeMap::<NetworkId, JoinSet<Infallible>>::new();
+        loop {
+            let networks = this.definitions.known_networks();
+            // Of two networks with one name, the first has the directory.
+            let wanted = networks.iter().filter(|it| {
+                it.discovery().is_some() && networks.find(it.name.as_str()) == Some(it)
+            });
+            let wanted: BTreeMap<_, _> = wanted.map(|it| (it.id(), it)).collect();
+            for (_, mut task) in served
+                .extract_if(.., |id, _| !wanted.contains_key(id))
+                .collect::<Vec<_>>()
+            {
+                task.shutdown().await;
+            }
+            for (id, network) in wanted {
+                served.entry(id).or_insert_with(|| {
+                    let mut task = JoinSet::new();
+                    task.spawn(named(
+                        "discovery-socket",
+                        Arc::clone(&this).serve(network.clone()),
+                    ));
+                    task
+                });
+            }
+            let released = this
+                .controller
+                .release_listings(|id| this.read.lock().contains(id))
+                .await;
+            tokio::select! {
+                changed = changes.changed() => if changed.is_err() {
+                    return;
+                },
+                () = this.released.notified() => {}
+                () = sleep(RETRY_PAUSE), if released.is_err() => {}
+            }
+        }
+    }
+
+    async fn serve(self: Arc<Self>, network: NetworkDefinition) -> Infallible {
+        let path = self.dir.join(network.name.as_str()).join("docker.sock");
+        let served = Served(Arc::clone(&self), network.id(), path);
+        let listener = loop {
+            let bound = self.bind(&served.2);
+            self.report(&network, bound.as_ref().err().map(|it| format!("{it:#}")));
+            match bound {
+                Ok(listener) => break listener,
+                Err(_) => sleep(RETRY_PAUSE).await,
+            }
+        };
+        let (containers, clients) = (watch::Sender::new(None), watch::Sender::new(false));
+        let api = Api::new(&network, containers.subscribe());
+        tokio::select! {
+            never = accept(listener, api, &clients) => never,
+            never = self.follow(&network, clients.subscribe(), &containers) => never,
+        }
+    }
+
+    fn bind(&self, path: &Path) -> Result<UnixListener> {
+        let set_mode = |path: &Path, mode: u32| {
+            let is_set = fs::metadata(path)?.permissions().mode() & 0o777 == mode;
+            let set = if is_set {
+                Ok(())
+            } else {
+                fs::set_permissions(path, Permissions::from_mode(mode))
+            };
+            set.with_context(|| format!("cannot give {} the mode {mode:o}", path.display()))
+        };
+        let dir = path.parent().unwrap_or(path);
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+        set_mode(&self.dir, 0o700)?;
+        set_mode(dir, 0o755)?;
+        // Docker creates a directory there for a container that mounts a missing socket.
+        match fs::remove_file(path).or_else(|_| fs::remove_dir(path)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(error).context(path.display().to_string());
+            }
+            Ok(()) | Err(_) => {}
+        }
+        // The path of a socket has at most 107 bytes, and the name of a network can have 128.
+        let opened = fs::File::open(dir)?;
+        let short = format!(
+            "/proc/self/fd/{}/docker.sock",
+            std::os::fd::AsRawFd::as_raw_fd(&opened)
+        );
+        let listener = UnixListener::bind(short)
+            .with_context(|| format!("cannot listen on {}", path.display()))?;
+        set_mode(path, 0o666)?;
+        Ok(listener)
+    }
+
+    /// Keeps the containers current while there are clients.
+    async fn follow(
+        &self,
+        network: &NetworkDefinition,
+        mut clients: watch::Receiver<bool>,
+        containers: &watch::Sender<Option<Containers>>,
+    ) -> Infallible {
+        let id = network.id();
+        loop {
+            drop(clients.wait_for(|it| *it).await);
+            self.read.lock().insert(id.clone());
+            let read = async {
+                loop {
+                    let report = |all| {
+                        self.report(network, None);
+                        containers.send_replace(Some(calls::by_id(all)));
+                    };
+                    let Err(error) = self.controller.follow_listings(&id, report).await;
+                    containers.send_replace(None);
+                    self.report(network, Some(error.to_string()));
+                    sleep(RETRY_PAUSE).await;
+                }
+            };
+            let idle = async {
+                while clients.wait_for(|it| !*it).await.is_ok()
+                    && timeout(LINGER, clients.wait_for(|it| *it)).await.is_ok()
+                {}
+            };
+            tokio::select! {
+                () = read => {}
+                () = idle => {}
+            }
+            containers.send_replace(None);
+            self.report(network, None);
+            self.read.lock().remove(&id);
+            self.released.notify_one();
+        }
+    }
+
+    fn report(&self, network: &NetworkDefinition, error: Option<String>) {
+        let name = &network.name;
+        let fault = error.map(|it| {
+            codes::discovery_unavailable(name, it).of(Subject::Network(name.to_string()))
+        });
+        self.definitions
+            .faults
+            .set(FAULTS, network.id().as_str(), fault);
+    }
+}
+
+/// Answers the clients of a socket, and reports whether there are any.
+async fn accept(listener: UnixListener, api: Api, clients: &watch::Sender<bool>) -> Infallible {
+    let (mut connections, mut http) = (JoinSet::new(), http1::Builder::new());
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIME_MAX)
+        .max_buf_size(HEAD_BYTES_MAX);
+    loop {
+        clients.send_replace(!connections.is_empty());
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((stream, _)) => {
+                    let api = api.clone();
+                    let service = service_fn(move |request: hyper::Request<_>| {
+                        let (api, (head, _)) = (api.clone(), request.into_parts());
+                        async move { Ok::<_, Infallible>(api.answer(&head.method, &head.uri).await) }
+                    });
+                    // An error concerns only its client.
+                    connections.spawn(http.serve_connection(TokioIo::new(stream), service));
+                }
+                Err(_) => sleep(RETRY_PAUSE).await,
+            },
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! `/v1/prometheus/targets`: the agents of the cluster, for the service discovery of Prometheus. Also the names of networks as a metric.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::http::header::HOST;
+use axum::http::uri::Authority;
+use diagnostic::Families;
+use diagnostic::api::{Json, OpenApiRouter, Problem, QueryParams};
+use libnetwork::cluster::Definitions;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+/// Port of the diagnostic server that `networkdb up` chooses.
+const PORT: u16 = 2_000;
+
+/// Query of the targets.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct TargetsQuery {
+    /// Port of the diagnostic servers. Default: the one in the URL of this request, else 2000.
+    #[param(value_type = Option<u16>, minimum = 1, maximum = 65_535)]
+    port: Option<NonZeroU16>,
+}
+
+/// An agent, as `http_sd_configs` of Prometheus reads it.
+#[derive(Debug, Serialize, ToSchema)]
+struct PrometheusTarget {
+    /// Its address and port.
+    targets: Vec<String>,
+    /// `host` is the name of its host, and `__meta_networkdb_node` the id of its node.
+    labels: BTreeMap<&'static str, String>,
+}
+
+/// Returns the endpoint with its part of the document.
+pub(super) fn endpoints(definitions: &Definitions) -> OpenApiRouter {
+    OpenApiRouter::new()
+        .routes(routes!(targets))
+        .with_state(definitions.clone())
+}
+
+/// Lists the agents of all hosts for Prometheus.
+///
+/// A host that is down stays in the list until it is removed, so that its series `up` becomes 0.
+#[utoipa::path(get, path = "/v1/prometheus/targets", tag = "node", operation_id = "listPrometheusTargets", params(TargetsQuery), responses(
+    (status = 200, description = "One group for each host.", body = Vec<PrometheusTarget>),
+    (status = 400, description = "The query is invalid.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn targets(
+    State(definitions): State<Definitions>,
+    headers: HeaderMap,
+    QueryParams(query): QueryParams<TargetsQuery>,
+) -> Result<Json<Vec<PrometheusTarget>>, Problem> {
+    let of_url = || {
+        Authority::try_from(headers.get(HOST)?.as_bytes())
+            .ok()?
+            .port_u16()
+    };
+    let port = query.port.map(u16::from).or_else(of_url).unwrap_or(PORT);
+    let hosts = definitions.hosts().await?;
+    let targets = hosts.iter().map(|host| {
+        let node = host.id.name().to_string();
+        let name = host.name.clone().unwrap_or_else(|| node.clone());
+        // Without its address, the scrape fails or finds the host by name. Either is better than no series.
+        let target = host.address.map_or(format!("{name}:{port}"), |ip| {
+            SocketAddr::new(ip, port).to_string()
+        });
+        PrometheusTarget {
+            targets: vec![target],
+            labels: [("host", name), ("__meta_networkdb_node", node)].into(),
+        }
+    });
+    Ok(Json(targets.collect()))
+}
+
+/// Returns the metric that gives the ids in other series their names.
+pub(super) fn families(definitions: &Definitions) -> Families {
+    let (mut families, networks) = (Families::default(), definitions.known_networks());
+    let networks: Vec<_> = networks
+        .iter()
+        .map(|it| (it.id(), it.name.as_str()))
+        .collect();
+    let rows: Vec<_> = networks
+        .iter()
+        .map(|(id, name)| [("network", id.as_str()), ("name", *name)])
+        .collect();
+    let help = "1 for each network of the cluster, with its id and its name.";
+    families.labelled_gauges(
+        "network_info",
+        help,
+        rows.iter().map(|labels| (&labels[..], 1.0)),
+    );
+    families
+}
