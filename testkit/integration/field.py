@@ -33,7 +33,8 @@ def serve(name, *ports):
             self.request[1].sendto(answer(self.request[0], self.client_address), self.client_address)
 
     for kind, handler in (socketserver.ThreadingTCPServer, Stream), (socketserver.UDPServer, Datagrams):
-        kind.address_family, kind.allow_reuse_address, kind.daemon_threads, kind.request_queue_size = socket.AF_INET6, True, True, 128
+        kind.address_family, kind.request_queue_size = socket.AF_INET6, 128
+        kind.allow_reuse_address = kind.daemon_threads = True
         for port in ports or [80]:
             threading.Thread(target=kind(("::", int(port)), handler).serve_forever, daemon=True).start()
     signal.signal(signal.SIGTERM, signal.SIG_IGN if os.environ.get("LINGER") else lambda *_: sys.exit())
@@ -68,8 +69,8 @@ def exchange(client, size=0, padding=0):
 
 
 def outcome(error):
-    return {ConnectionRefusedError: "refused", ConnectionResetError: "ended", BrokenPipeError: "ended", TimeoutError: "timeout"}.get(
-        type(error), str(error))
+    names = {ConnectionRefusedError: "refused", ConnectionResetError: "ended", BrokenPipeError: "ended", TimeoutError: "timeout"}
+    return names.get(type(error), str(error))
 
 
 def request(protocol, source, target, size=0, padding=0):
@@ -122,7 +123,7 @@ def chat(source, address, port):
 
 
 def resolve(count, address, port, *sources):
-    """Sends queries for `name.test`, each from another address or port. Prints the number of those without an answer, and the seconds."""
+    """Sends queries for `name.test`, each from another address or port. Prints the number of lost ones, and the seconds."""
     query = b"\0\1\1\0\0\1\0\0\0\0\0\0\4name\4test\0\0\1\0\1"
     began, lost, window = time.monotonic(), 0, 50
     for first in range(0, int(count), window):
@@ -133,7 +134,8 @@ def resolve(count, address, port, *sources):
         end = time.monotonic() + 1
         for client in clients:
             with client:
-                lost += not has_ended(client, max(0, end - time.monotonic())) or bool(client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+                is_answered = has_ended(client, max(0, end - time.monotonic()))
+                lost += not is_answered or bool(client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
         if lost > 1_000:
             break
     print(lost, round(time.monotonic() - began))

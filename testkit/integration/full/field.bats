@@ -204,8 +204,8 @@ stop_server() {
     [ "$(on 1 networkdb service create --network app API)" = "$vip" ]
     on 1 networkdb service rm api
     for count in $(seq 16); do
-        address=$(container 1 app "c$count") || break
-        last=$address
+        given=$(container 1 app "c$count") || break
+        last=$given
     done
     [ "$last" = "$vip" ]
 }

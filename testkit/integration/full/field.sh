@@ -26,7 +26,7 @@ gives() {
 backend() {
     ip netns add "$2"
     eventually call "$1" attach --network app --service web --netns "/run/netns/$2"
-    field "$2" serve "$2" 80 81 &
+    field "$2" serve "$2" 80 81 2>/dev/null &
 }
 
 # Host 3 is the router to a client with several addresses.

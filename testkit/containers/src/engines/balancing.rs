@@ -84,20 +84,7 @@ pub(super) fn check_services(
             continue;
         };
         let (key, members) = (service.key(), all.iter().filter(|it| it.is_in(service)));
-        let has_label = |it: &Container| {
-            it.labels
-                .get("networkdb.service")
-                .is_some_and(|it| it == service.name.as_str())
-        };
-        let is_stopped = |host: &Host| {
-            host.engine
-                .state
-                .lock()
-                .now
-                .containers
-                .iter()
-                .any(|it| !it.is_running && has_label(it))
-        };
+        let is_stopped = |host: &Host| has_stopped_container(host, service);
         if members.clone().chain(broken()).next().is_none() && !hosts.iter().any(is_stopped) {
             return Err(format!("C8: {key} has no containers"));
         }
@@ -142,6 +129,20 @@ pub(super) fn check_services(
         count += ready.len();
     }
     Ok(count)
+}
+
+fn has_stopped_container(host: &Host, service: &ServiceDefinition) -> bool {
+    let has_label = |it: &Container| {
+        it.labels
+            .get("networkdb.service")
+            .is_some_and(|it| it == service.name.as_str())
+    };
+    let state = host.engine.state.lock();
+    state
+        .now
+        .containers
+        .iter()
+        .any(|it| !it.is_running && has_label(it))
 }
 
 /// Checks that a host balances a service to the `ready` containers. Those that are `unknown` do not work, and may be among them.

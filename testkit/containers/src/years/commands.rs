@@ -209,11 +209,17 @@ impl World {
         );
         let service = format!("s{}", self.rng.random_range(0..2));
         let (change, done) = if let Ok(old) = definitions.service(APP, &service).await {
-            let (aliases, mut ports) = (old.aliases, old.ports);
-            let closed = self.rng.random_bool(0.4).then(|| ports.pop()).flatten();
-            ports.extend(closed.is_none().then(|| port(number)));
-            let settings = ServiceSettings { aliases, ports };
-            let done = definitions.change_service(APP, &service, &settings).await;
+            let closed = self
+                .rng
+                .random_bool(0.4)
+                .then(|| old.ports.last().cloned())
+                .flatten();
+            // The command names only its difference.
+            let edit = |it: &mut ServiceSettings, _: &mut ServiceOptions| match &closed {
+                Some(closed) => it.ports.retain(|it| it != closed),
+                None => it.ports.push(port(number)),
+            };
+            let done = definitions.edit_service(APP, &service, edit).await;
             let number = closed.as_ref().map_or(number, |it| it.published_port);
             // A refused command may still have had an effect.
             self.changes

@@ -68,7 +68,7 @@ pub fn run(program: &Path, kind: BalancerKind) -> Result<()> {
     };
     ensure!(services.balancer == name, "{services:?}");
     agent.write("updateentry", 12, true)?;
-    // Without connections, the drain ends with the first check.
+    // With a drain time and without connections, the drain ends with the first check.
     agent.wait_for_targets(&[(11, 1)])?;
     agent.write("updateentry", 12, false)?;
     agent.wait_for_targets(&[(11, 1), (12, 1)])?;
@@ -105,6 +105,7 @@ impl Agent {
         command.args(["--bind-port", &(port + 5_000).to_string()]);
         command.args(["--network", "ov1", "--data-path", "on"]);
         command.args(["--network-diagnostic-port", &port.to_string()]);
+        command.args(["--drain-time", "60"]);
         command.args(["--data-path-hold", "1", "--data-path-dir"]);
         command.arg(dir.join("netns"));
         let process = Process::start_command(command)?;

@@ -32,6 +32,7 @@ fn documented_metrics_exist() -> Result<()> {
     let existing = [
         rows(&reference, "All agents")?,
         rows(&reference, "Data path")?,
+        rows(&reference, "Names")?,
         rows(&reference, "Findings by code")?,
     ];
     let existing: BTreeSet<&str> = existing.into_iter().flatten().collect();
