@@ -1,0 +1,17 @@
+# Prometheus, in the network whose containers it scrapes.
+services:
+  prometheus:
+    image: prom/prometheus
+    restart: always
+    ports: ["127.0.0.1:9090:9090"]
+    extra_hosts: ["host.docker.internal:host-gateway"]
+    volumes:
+      - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ./alerts.yml:/etc/prometheus/alerts.yml:ro
+      - ./read.token:/etc/prometheus/read.token:ro
+      - /run/networkdb/discovery/app:/discovery:ro
+
+networks:
+  default:
+    name: app
+    external: true
