@@ -53,7 +53,8 @@ lists() {
     eventually lists 3 sick --filter health=unhealthy
     inspect=(at 3 docker -H "unix://$SOCKET" inspect "$(at 2 docker inspect -f '{{.Id}}' web)")
     "${inspect[@]}" | grep traefik.users
-    prints_no 'password|environment' "${inspect[@]}"
+    at 2 docker network connect bridge web
+    prints_no 'password|environment|172\.17\.' "${inspect[@]}"
     at 3 networkdb network update app --discovery-prefix my.,prometheus.
     eventually lists 3 web --filter label=my.password=word
     prints_no traefik "${inspect[@]}"

@@ -61,7 +61,11 @@ async fn retired_server_releases_its_port_and_finishes_a_request() {
     waited.unwrap();
     assert!(Server::bind(addr).await.unwrap_err().is_in_use());
     server.retire().await;
-    Server::bind(addr).await.unwrap();
+    // A child process of another test has a copy of the socket until it runs its program.
+    while Server::bind(addr).await.is_err() {
+        assert!(!request.is_finished(), "the port is still in use");
+        sleep(Duration::from_millis(10)).await;
+    }
     assert_eq!(request.await.unwrap().unwrap().status, 200);
 }
 

@@ -43,7 +43,10 @@ fn check_metrics(metrics: &str) -> Result<()> {
         env!("CARGO_MANIFEST_DIR"),
         "/../../docs/reference/metrics.md"
     );
-    for named in std::fs::read_to_string(guide)?.split("| `").skip(1) {
+    let guide = std::fs::read_to_string(guide)?;
+    // These need defined networks and services. discovery.bats and field.bats have them.
+    let sections = guide.split("\n## ").filter(|it| !it.starts_with("Names\n"));
+    for named in sections.flat_map(|it| it.split("| `").skip(1)) {
         let name = named.split('`').next().unwrap_or_default();
         let is_there = metrics.contains(&format!("# TYPE {name} "));
         ensure!(
