@@ -19,6 +19,7 @@ const LOOKUP_PAUSE: Duration = Duration::from_millis(250);
 /// Runs `expose`.
 pub(crate) async fn expose(args: &ExposeArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
+    super::host::allow_resolved()?;
     let exposed = async {
         let exposed = agent::call(&client, &ExposedNetwork::put(&args.network)).await?;
         match args.output {

@@ -141,6 +141,7 @@ queries() {
 }
 
 @test "an ordinary user reaches the database by name, while the agent is down and after a reboot" {
+    in_system 1 test ! -e /run/networkdb-resolved.sock
     in_system 1 networkdb expose app | grep 'find containers and services as NAME.app.internal'
     queries 1
     in_system 1 systemctl stop networkdb

@@ -21,6 +21,7 @@ use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
 use self::home::Home;
+pub(crate) use self::service::allow_resolved;
 use self::token::JoinToken;
 pub(crate) use self::up::up;
 use crate::findings::codes::{ALL, Name};

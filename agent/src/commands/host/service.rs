@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::fs::statvfs;
 use rustix::net::sockopt::socket_peercred;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::Home;
 use crate::private_file;
@@ -21,6 +21,9 @@ use crate::process::print_error;
 
 /// Exists while systemd runs.
 const SYSTEMD: &str = "/run/systemd/system";
+
+/// Only a host that exposes a network enables it.
+const RESOLVED_UNIT: &str = "networkdb-resolved.socket";
 
 /// The units. The Debian package has the same. Sockets start all services but that of the agent.
 const UNITS: [(&str, &str); 10] = [
@@ -57,7 +60,7 @@ const UNITS: [(&str, &str); 10] = [
         include_str!("../../../systemd/networkdb-podman.service"),
     ),
     (
-        "networkdb-resolved.socket",
+        RESOLVED_UNIT,
         include_str!("../../../systemd/networkdb-resolved.socket"),
     ),
     (
@@ -161,10 +164,9 @@ pub(super) fn start(home: &Home) -> Result<Started> {
         }
         let mut enable = vec!["enable", "--now"];
         enable.extend(
-            UNITS
-                .iter()
-                .map(|(name, _)| name)
-                .filter(|it| **it == AGENT_UNIT || it.ends_with(".socket")),
+            UNITS.iter().map(|(name, _)| name).filter(|it| {
+                **it == AGENT_UNIT || it.ends_with(".socket") && **it != RESOLVED_UNIT
+            }),
         );
         let cursor = journal_cursor();
         let mut started = Started::Unit { cursor };
@@ -190,6 +192,18 @@ pub(super) fn start(home: &Home) -> Result<Started> {
         .process_group(0);
     let child = command.stdout(log.try_clone()?).stderr(log).spawn();
     Ok(Started::Process(child.context("cannot start the agent")?))
+}
+
+/// Lets an agent that systemd runs configure systemd-resolved. Without that, its status names the error.
+pub(crate) fn allow_resolved() -> Result<()> {
+    let dirs = [DIR].into_iter().chain(PACKAGED);
+    let is_installed = dirs
+        .map(Path::new)
+        .any(|it| it.join(RESOLVED_UNIT).exists());
+    match geteuid().is_root() && has_systemd() && is_installed {
+        true => run("systemctl", &["enable", "--now", RESOLVED_UNIT]),
+        false => Ok(()),
+    }
 }
 
 /// Returns the command that runs the agent.
