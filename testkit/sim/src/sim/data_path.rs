@@ -54,7 +54,10 @@ impl Sim {
     pub(super) fn probe_hosts(&mut self, number: usize) {
         let due = self.with(number, Engine::hosts_to_probe);
         for (network, node) in due.unwrap_or_default() {
-            if let Some(host) = self.running_host(&network, &node) {
+            if let Some(host) = self.running_host(&network, &node)
+                && !self.network.loses_far(number, host, &mut self.rng)
+                && !self.network.loses_far(host, number, &mut self.rng)
+            {
                 let delay = 2 * self.network.delay(number, host, &mut self.rng);
                 let answer = Event::HostAnswered(network, node);
                 self.schedule(self.now + delay, number, answer);

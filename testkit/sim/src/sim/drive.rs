@@ -288,7 +288,9 @@ impl Sim {
 
     fn open(&mut self, from: usize, stream: StreamId, (addr, called): (SocketAddr, NodeTag)) {
         let to = self.by_addr.get(&addr).copied();
-        let delay = self.network.delay(from, to.unwrap_or(from), &mut self.rng);
+        let delay = self
+            .network
+            .opening_delay(from, to.unwrap_or(from), &mut self.rng);
         let is_called = |node: &Node| called == NodeTag(0) || called == node.id.tag();
         let to = to.filter(|to| self.nodes[*to].engine.is_some() && is_called(&self.nodes[*to]));
         let room = 2 * self.setup.config.streams_max + BACKLOG;
@@ -338,7 +340,7 @@ impl Sim {
         if self.count_frame(from) {
             return;
         }
-        let delay = self.network.delay(from, node, &mut self.rng);
+        let delay = self.network.frame_delay(from, node, &mut self.rng);
         let is_cut = self.is_cut(from, node);
         let payload = self.intercept_frame((from, node), payload);
         let Some(far) = self.nodes[from].streams.get_mut(&stream) else {

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `queue` | future events |
 //! | `node` | one host: engine, clock, disk, waiting events |
-//! | `net` | delays, losses, blocked links, corrupted and recorded datagrams |
+//! | `net` | delays, losses, far and blocked links, corrupted and recorded datagrams |
 //! | `intercept` | loses or rewrites single messages |
 //! | `data_path` | probes of hosts whose nodes do not answer |
 //! | `drive` | delivers inputs to the engines and executes their outputs |
@@ -44,7 +44,7 @@ pub mod swarm;
 mod tests;
 
 pub use intercept::{InFlight, Interceptor, KIND_GOSSIP};
-pub use net::Conditions;
+pub use net::{Conditions, FarLink};
 pub use node::{Disk, RATE_TRUE};
 
 use net::{Network, Recorder};
@@ -364,6 +364,15 @@ impl Sim {
     /// Blocks or opens one direction between two nodes.
     pub fn set_blocked(&mut self, from: usize, to: usize, is_blocked: bool) {
         self.network.set_blocked(from, to, is_blocked);
+    }
+
+    /// Makes all links between two groups far, in both directions. They stay so after [`Self::heal`].
+    pub fn set_far(&mut self, left: &[usize], right: &[usize], link: FarLink) {
+        for one in left {
+            for other in right.iter().filter(|other| *other != one) {
+                self.network.set_far(*one, *other, link);
+            }
+        }
     }
 
     /// Makes the delay of a link grow with each message.

@@ -16,6 +16,11 @@ const RECORDED_MAX: usize = 8_192;
 /// Age up to which a restarted node may accept a replayed datagram, as the encryption allows.
 const REPLAY_WINDOW: Duration = Duration::from_secs(3);
 
+/// Time after which TCP repeats a lost first packet of a connection.
+const SYN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after which TCP repeats any other lost packet, in addition to two round trips.
+const SEGMENT_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// Delays and faults of the network.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Conditions {
@@ -57,6 +62,27 @@ impl Conditions {
     }
 }
 
+/// A long way between two nodes. It adds to the [`Conditions`] of the network.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct FarLink {
+    /// Round-trip time.
+    pub round_trip: Duration,
+    /// Share of lost packets in each direction, below 1. A loss delays a stream.
+    pub loss: f64,
+}
+
+impl FarLink {
+    /// Returns the time that TCP needs to repeat a packet until it passes. Each wait is twice the last one.
+    fn repetitions(&self, mut timeout: Duration, rng: &mut StdRng) -> Duration {
+        let mut total = Duration::ZERO;
+        while rng.random_bool(self.loss) {
+            total += timeout;
+            timeout *= 2;
+        }
+        total
+    }
+}
+
 /// A link whose delay grows with each message.
 #[derive(Clone, Copy, Debug)]
 struct Clog {
@@ -70,6 +96,7 @@ pub(crate) struct Network {
     pub conditions: Conditions,
     blocked: BTreeSet<(usize, usize)>,
     clogged: BTreeMap<(usize, usize), Clog>,
+    far: BTreeMap<(usize, usize), FarLink>,
 }
 
 impl Network {
@@ -78,6 +105,7 @@ impl Network {
             conditions,
             blocked: BTreeSet::new(),
             clogged: BTreeMap::new(),
+            far: BTreeMap::new(),
         }
     }
 
@@ -100,6 +128,34 @@ impl Network {
         self.clogged.insert((from, to), Clog { extra, growth });
     }
 
+    /// Makes both directions between two nodes far.
+    pub(crate) fn set_far(&mut self, one: usize, other: usize, link: FarLink) {
+        self.far
+            .extend([((one, other), link), ((other, one), link)]);
+    }
+
+    /// Returns true if a far link loses a packet.
+    pub(crate) fn loses_far(&self, from: usize, to: usize, rng: &mut StdRng) -> bool {
+        let link = self.far.get(&(from, to));
+        link.is_some_and(|link| rng.random_bool(link.loss))
+    }
+
+    /// Returns the time until a connection carries frames. On a far link, TCP and the hellos take a round trip each.
+    pub(crate) fn opening_delay(&mut self, from: usize, to: usize, rng: &mut StdRng) -> Duration {
+        let handshakes = self.far.get(&(from, to)).map(|link| {
+            let lost = link.repetitions(SYN_TIMEOUT, rng) + link.repetitions(SYN_TIMEOUT, rng);
+            2 * link.round_trip + lost
+        });
+        handshakes.unwrap_or_default() + self.frame_delay(from, to, rng)
+    }
+
+    /// Returns the delay of a frame of a stream.
+    pub(crate) fn frame_delay(&mut self, from: usize, to: usize, rng: &mut StdRng) -> Duration {
+        let link = self.far.get(&(from, to));
+        let lost = link.map(|link| link.repetitions(2 * link.round_trip + SEGMENT_TIMEOUT, rng));
+        lost.unwrap_or_default() + self.delay(from, to, rng)
+    }
+
     pub(crate) fn heal(&mut self) {
         self.blocked.clear();
         self.clogged.clear();
@@ -112,7 +168,9 @@ impl Network {
             delay_max,
             ..
         } = self.conditions;
-        let delay = delay_min + (delay_max - delay_min).mul_f64(rng.random());
+        let far = self.far.get(&(from, to));
+        let shortest = delay_min + far.map_or(Duration::ZERO, |link| link.round_trip / 2);
+        let delay = shortest + (delay_max - delay_min).mul_f64(rng.random());
         match self.clogged.get_mut(&(from, to)) {
             None => delay,
             Some(clog) => {
@@ -133,6 +191,9 @@ impl Network {
             loss, duplication, ..
         } = self.conditions;
         if self.is_blocked(from, to) || (loss > 0.0 && rng.random_bool(loss)) {
+            return [None, None];
+        }
+        if self.loses_far(from, to, rng) {
             return [None, None];
         }
         let first = self.delay(from, to, rng);
