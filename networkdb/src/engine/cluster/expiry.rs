@@ -28,6 +28,7 @@ impl ClusterState {
         }
         for (network, node) in self.attachments.expired(millis) {
             self.attachments.remove(&network, &node);
+            self.update_sum(&node);
             self.update_roster(&network, &node, io);
             io.stats.reaped += 1;
         }
