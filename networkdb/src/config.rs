@@ -15,7 +15,8 @@ pub struct Config {
     /// 600 ms.
     pub probe_period: Duration,
     /// Time a probed member has to answer before other members probe it indirectly. Larger values detect failures
-    /// later; values below the round-trip time cause indirect probes of healthy members. Default 250 ms.
+    /// later; smaller values probe slow members indirectly. This timeout, `probe_period`, `suspicion` and
+    /// `join_network_timeout` grow by themselves for members with a long round trip. Default 250 ms.
     pub probe_timeout: Duration,
     /// Number of members that probe indirectly when a direct probe times out, and number of members that each round of
     /// membership gossip reaches. Larger values cost packets; smaller values suspect more members after packet loss.
@@ -289,7 +290,7 @@ impl Config {
         }
     }
 
-    /// Returns a preset for links with round-trip times of up to a second.
+    /// Returns a preset for links that stall for seconds. A long round trip alone needs no preset.
     #[must_use]
     pub fn wan() -> Self {
         Self {

@@ -199,6 +199,9 @@ impl Engine {
         if !sessions.receive_exchange(id, part, view, io) {
             return;
         }
+        if let Some(took) = self.sessions.take_exchange_age(id, now) {
+            self.cluster.measure_exchange(took);
+        }
         let before = self.cluster.digest();
         let opened_to = self.sessions.opened_to(id);
         self.import_cluster(part, opened_to, now);

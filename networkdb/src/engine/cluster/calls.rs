@@ -8,17 +8,20 @@
 //! * A live member moves to a new address only if it does not answer at the old one. So a copy of its state directory
 //!   cannot displace it.
 //! * A process with this node's key or name at another address proves that it runs; see `refute.rs`.
+//! * A member that has not answered a ping is measured; see `round_trips.rs`.
 //!
-//! A call is sent twice within the timeout of a probe. Bounded by [`CALLS_MAX`]. Implements `docs/internals/protocol.md`, section
-//! "Calls".
+//! A call is sent twice within the timeout of a probe, and more often and for longer to a far node. The first call of a node
+//! cannot know how far that is. So an unanswered call continues as an *overdue* one: nothing waits for it, but its answer counts.
+//!
+//! Bounded by [`CALLS_MAX`] and [`OVERDUE_MAX`]. Implements `docs/internals/protocol.md`, section "Calls".
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 
-use super::{ClusterState, Node, Status};
+use super::{ClusterState, Node, Status, Wait};
 use crate::engine::context::{Event, Io};
 use crate::engine::deadlines::Deadline;
 use crate::engine::io::{JoinToken, Output};
@@ -30,6 +33,14 @@ use crate::wire::{Answer, Call, Message, Proof};
 
 /// Largest number of running calls. Further reasons are ignored, and the next exchange brings them again.
 const CALLS_MAX: usize = 4_096;
+/// Largest number of overdue calls. Further ones end at their timeout.
+const OVERDUE_MAX: usize = 256;
+/// Largest number of packets within the timeout of a call, and the number of those of an overdue one.
+const PACKETS_MAX: u32 = 8;
+/// Interval between the packets of an overdue call. A node that has challenged this one accepts those of the last 500 ms.
+const OVERDUE_PAUSE: Duration = Duration::from_millis(400);
+/// Bits of a nonce that number the packets of its call, so that an answer shows which one it measures.
+const PACKET_BITS: u8 = 0xf;
 /// Time for which a sign of life of a member outweighs what others say about it, and shortest interval between two calls for
 /// the same reason.
 const RECENT: Duration = Duration::from_secs(1);
@@ -49,6 +60,8 @@ pub(super) enum Reason {
     Duplicate(SignedNode),
     /// The node's current statement is missing here, or the address at which it sees this node.
     Fetch,
+    /// The member has not answered a ping in time.
+    Measure(Member),
 }
 
 impl Reason {
@@ -60,25 +73,39 @@ impl Reason {
             Self::Down(_) => 2,
             Self::Duplicate(_) => 3,
             Self::Fetch => 4,
+            Self::Measure(_) => 5,
+        }
+    }
+
+    fn wait(&self) -> Wait {
+        match self {
+            Self::Admit(_) | Self::Duplicate(_) | Self::Fetch => Wait::FirstCall,
+            Self::Move(_) | Self::Down(_) | Self::Measure(_) => Wait::Call,
         }
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Running {
     tag: NodeTag,
     to: SocketAddr,
     reason: Reason,
-    /// The second packet has been sent.
-    is_repeated: bool,
+    /// Times of its packets.
+    sent: Vec<Instant>,
+    /// Number of packets that remain, and the wait after each.
+    packets: u32,
+    pause: Duration,
+    is_overdue: bool,
 }
 
 /// The running calls, and the last signs of life of members.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     running: BTreeMap<u64, Running>,
-    /// Nonces of the running calls by node and reason.
+    /// Nonces of the running calls by node and reason, without the overdue ones.
     by_subject: BTreeMap<(NodeTag, u8), u64>,
+    /// Nodes and reasons of the overdue calls.
+    overdue: BTreeSet<(NodeTag, u8)>,
     heard: BTreeMap<NodeTag, Instant>,
     /// Joins whose exchange has ended, but whose nodes have not all answered.
     joins: Vec<JoinToken>,
@@ -105,13 +132,34 @@ impl Calls {
     fn remove(&mut self, nonce: u64, io: &mut Io) -> Option<Running> {
         let call = self.running.remove(&nonce)?;
         io.cancel_deadline(&Deadline::Call(nonce));
-        self.by_subject.remove(&(call.tag, call.reason.kind()));
+        let subject = (call.tag, call.reason.kind());
+        if call.is_overdue {
+            self.overdue.remove(&subject);
+        } else {
+            self.by_subject.remove(&subject);
+        }
         Some(call)
+    }
+
+    /// Continues a call that has timed out, unless its silence was the result, or an earlier one continues.
+    fn continue_overdue(&mut self, nonce: u64, call: &Running) {
+        if !matches!(call.reason, Reason::Move(_) | Reason::Down(_))
+            && self.overdue.len() < OVERDUE_MAX
+            && self.overdue.insert((call.tag, call.reason.kind()))
+        {
+            let overdue = Running {
+                packets: PACKETS_MAX,
+                pause: OVERDUE_PAUSE,
+                is_overdue: true,
+                ..call.clone()
+            };
+            self.running.insert(nonce, overdue);
+        }
     }
 
     fn is_admitting(&self) -> bool {
         let mut running = self.running.values();
-        running.any(|call| matches!(call.reason, Reason::Admit(_)))
+        running.any(|call| matches!(call.reason, Reason::Admit(_)) && !call.is_overdue)
     }
 }
 
@@ -134,16 +182,23 @@ impl ClusterState {
             }
             return;
         }
-        if self.calls.running.len() >= CALLS_MAX {
+        if self.calls.by_subject.len() >= CALLS_MAX {
             io.stats.refused_limit += 1;
             return;
         }
-        let nonce = io.rng.random();
+        let nonce = io.rng.random::<u64>() & !u64::from(PACKET_BITS);
+        let shortest = self.config.probe_timeout;
+        let timeout = shortest.max(self.wait_for(tag, reason.wait()));
+        let packets = u32::try_from(2 * timeout.as_nanos() / shortest.as_nanos());
+        let packets = packets.map_or(PACKETS_MAX, |packets| packets.min(PACKETS_MAX));
         let running = Running {
             tag,
             to,
             reason,
-            is_repeated: false,
+            sent: Vec::new(),
+            packets,
+            pause: timeout / packets,
+            is_overdue: false,
         };
         self.calls.by_subject.insert(subject, nonce);
         self.calls.running.insert(nonce, running);
@@ -161,44 +216,49 @@ impl ClusterState {
         }
     }
 
-    fn send_call(&self, nonce: u64, now: Instant, io: &mut Io) {
-        let Some(running) = self.calls.running.get(&nonce) else {
+    fn send_call(&mut self, nonce: u64, now: Instant, io: &mut Io) {
+        let Some(running) = self.calls.running.get_mut(&nonce) else {
             return;
         };
+        // Late timers add packets, which share the last number.
+        running.sent.truncate(PACKET_BITS.into());
+        let number = running.sent.len() as u64;
+        running.sent.push(now);
+        running.packets = running.packets.saturating_sub(1);
         let (epoch, prove, caller) = match &running.reason {
             Reason::Admit(signed) => (signed.epoch, false, Some(self.own.clone())),
             Reason::Move(signed) => (signed.epoch, false, None),
-            Reason::Down(member) => (member.epoch, false, None),
+            Reason::Down(member) | Reason::Measure(member) => (member.epoch, false, None),
             Reason::Duplicate(signed) => (signed.epoch, true, None),
             Reason::Fetch => (Epoch(0), false, None),
         };
         let call = Message::Call(Call {
-            nonce,
+            nonce: nonce | number,
             tag: running.tag,
             epoch,
             prove,
             caller,
         });
         io.send_gossip_to(running.tag, running.to, &call.encode());
-        let after = self.config.probe_timeout / 2;
-        io.set_deadline(after, Deadline::Call(nonce), now);
+        io.set_deadline(running.pause, Deadline::Call(nonce), now);
     }
 
     /// Repeats a call, or ends it without an answer.
     pub(crate) fn call_timer(&mut self, nonce: u64, due: Instant, now: Instant, io: &mut Io) {
-        let Some(running) = self.calls.running.get_mut(&nonce) else {
+        let Some(running) = self.calls.running.get(&nonce) else {
             return;
         };
         // After a pause of this node the answer may wait in its socket.
         let is_late = now.saturating_duration_since(due) > LATE;
-        if !running.is_repeated || is_late {
-            running.is_repeated = true;
+        if running.packets > 0 || is_late && !running.is_overdue {
             self.send_call(nonce, now, io);
             return;
         }
-        let Some(call) = self.calls.remove(nonce, io) else {
+        let Some(call) = self.calls.remove(nonce, io).filter(|call| !call.is_overdue) else {
             return;
         };
+        self.calls.continue_overdue(nonce, &call);
+        self.send_call(nonce, now, io);
         match call.reason {
             Reason::Admit(signed) => {
                 let known = self.nodes.get(&signed.node);
@@ -213,6 +273,7 @@ impl ClusterState {
                 self.detector(io, |detector| detector.declare_down(member));
             }
             Reason::Duplicate(signed) => self.end_duplicate_search(&signed, now, io),
+            Reason::Measure(_) => self.round_trips.set_cut(call.tag),
             Reason::Fetch => {}
         }
         self.finish_joins(io);
@@ -257,7 +318,8 @@ impl ClusterState {
 
     /// Handles the answer to a call.
     pub(crate) fn receive_answer(&mut self, answer: &Answer, now: Instant, io: &mut Io) {
-        let Some(call) = self.calls.remove(answer.nonce, io) else {
+        let number = answer.nonce.to_le_bytes()[0] & PACKET_BITS;
+        let Some(call) = self.calls.remove(answer.nonce ^ u64::from(number), io) else {
             return;
         };
         self.calls.heard(call.tag, now);
@@ -265,6 +327,11 @@ impl ClusterState {
         let newer = answer.statement.as_ref();
         let newer = newer.filter(|signed| signed.node.tag() == call.tag);
         match call.reason {
+            // It may have become a member at another address in the meantime, or have lost its place.
+            Reason::Admit(signed)
+                if call.is_overdue
+                    && (io.roster.addr(&signed.node).is_some()
+                        || !self.makes_room_for(&signed, now, io)) => {}
             Reason::Admit(signed) => {
                 // The node has just answered there, so a newer statement for the same address needs no call of its own.
                 let newer = newer.filter(|newer| {
@@ -277,11 +344,18 @@ impl ClusterState {
             Reason::Duplicate(signed) => {
                 self.judge_duplicate(&signed, answer, now, io);
             }
-            Reason::Move(_) | Reason::Down(_) | Reason::Fetch => {
+            Reason::Move(_) | Reason::Down(_) | Reason::Fetch | Reason::Measure(_) => {
                 if let Some(newer) = newer {
                     self.apply_node(&NodeRecord::new(newer.clone()), false, now, io);
                 }
             }
+        }
+        let known = self.nodes.with_tag(call.tag);
+        if known.is_some_and(|known| known.status == Status::Up && known.signed.addr == call.to)
+            && let Some(sent) = call.sent.get(usize::from(number))
+        {
+            let measured = now.saturating_duration_since(*sent);
+            self.round_trips.called(call.tag, measured);
         }
         self.finish_joins(io);
     }
@@ -318,6 +392,7 @@ impl ClusterState {
         self.calls.heard(id.tag(), now);
         io.emit(Event::Relay(record));
         if !was_up {
+            self.round_trips.remove(id.tag());
             let node = id.clone();
             io.emit(Event::Output(Output::MemberUp { node, addr }));
             for network in self.attachments.networks_of(&id) {

@@ -23,12 +23,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::ClusterState;
+use super::{ClusterState, Wait};
 use crate::config::Rule;
 use crate::engine::context::Io;
 use crate::engine::deadlines::Deadline;
 use crate::engine::io::{Output, TimerKind};
-use crate::engine::membership::{SwimSlot, SwimTimer};
+use crate::engine::membership::{Member, SwimSlot, SwimTimer};
 
 /// Lateness that a busy but healthy machine does not reach.
 const LATE: Duration = Duration::from_millis(200);
@@ -74,10 +74,13 @@ impl ClusterState {
 
     /// Returns the time after which a member that has failed is normally declared down.
     pub(crate) fn detection_time(&self) -> Duration {
-        self.config.probe_period * 3 + self.membership.suspicion()
+        let (longest, period) = (self.longest_round_trip(), self.config.probe_period);
+        let suspicion = self.membership.suspicion().max(Wait::Suspicion.at(longest));
+        let other_probes = period.max(Wait::ProbePeriod.at(longest)) * 2;
+        other_probes + period.max(Wait::Probe.at(longest)) + suspicion
     }
 
-    /// Sets a timer of the failure detector, later if this node runs late.
+    /// Sets a timer of the failure detector, later if this node runs late or the member is far.
     pub(super) fn set_detector_timer(
         &mut self,
         after: Duration,
@@ -85,13 +88,32 @@ impl ClusterState {
         now: Instant,
         io: &mut Io,
     ) {
-        let after = after * (self.health.score + 1);
-        if timer.suspect().is_some() && self.config.is_enabled(Rule::LateTimers) {
-            let probe_after = after.saturating_sub(self.config.probe_timeout);
+        let after = after.max(self.far_wait(&timer)) * (self.health.score + 1);
+        if let Some(suspect) = timer.suspect()
+            && self.config.is_enabled(Rule::LateTimers)
+        {
+            let probe_after = after.saturating_sub(self.answer_timeout(suspect));
             io.set_timer(probe_after, TimerKind::ProbeSuspect(timer));
         } else {
             self.schedule_detector(after, timer, now, io);
         }
+    }
+
+    /// Returns the time that a timer has to wait for the round trip of its member.
+    fn far_wait(&self, timer: &SwimTimer) -> Duration {
+        if let Some(suspect) = timer.suspect() {
+            return self.wait_for(suspect.tag, Wait::Suspicion);
+        }
+        match timer.slot() {
+            Some(SwimSlot::IndirectProbe) => Wait::Answer.at(self.round_trips.of_probe()),
+            Some(SwimSlot::Probe) => Wait::ProbePeriod.at(self.round_trips.of_probe()),
+            Some(_) | None => Duration::ZERO,
+        }
+    }
+
+    fn answer_timeout(&self, member: Member) -> Duration {
+        let far = self.wait_for(member.tag, Wait::Answer);
+        self.config.probe_timeout.max(far)
     }
 
     fn schedule_detector(&mut self, after: Duration, timer: SwimTimer, now: Instant, io: &mut Io) {
@@ -108,9 +130,8 @@ impl ClusterState {
     pub(crate) fn probe_suspect(&mut self, timer: SwimTimer, now: Instant, io: &mut Io) {
         if let Some(suspect) = timer.suspect() {
             self.detector(io, |detector| detector.call(suspect));
+            self.schedule_detector(self.answer_timeout(suspect), timer, now, io);
         }
-        let after = self.config.probe_timeout;
-        self.schedule_detector(after, timer, now, io);
     }
 
     fn begin_probe(&mut self, now: Instant, io: &mut Io) {
@@ -139,7 +160,14 @@ impl ClusterState {
     ) {
         let late = now.saturating_duration_since(due);
         if late <= LATE || !self.config.is_enabled(Rule::LateTimers) {
+            if timer.slot() == Some(SwimSlot::IndirectProbe) {
+                self.repeat_ping(now, io);
+            }
             if timer.is_probe() {
+                if let Some(left) = self.round_trips.probe_time_left(now) {
+                    self.schedule_detector(left, timer, now, io);
+                    return;
+                }
                 self.health.score = self.health.score.saturating_sub(1);
                 self.begin_probe(now, io);
                 self.renew_suspicions(now, io);

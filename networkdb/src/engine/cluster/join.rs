@@ -18,7 +18,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::calls::Calls;
 use super::roster::Scope;
-use super::{Attachments, ClusterState, Node, Nodes, RangeSums, Status, members, silent};
+use super::{Attachments, ClusterState, Node, Nodes, RangeSums, RoundTrips, Status, silent};
 use crate::engine::context::{Class, ClusterRecord, Event, Io};
 use crate::engine::io::{JoinToken, TimerKind};
 use crate::engine::membership::{Member, Membership};
@@ -260,7 +260,8 @@ impl ClusterState {
         let rng = StdRng::seed_from_u64(io.rng.random());
         self.membership = Membership::new(self.own_member(), self.config.clone(), rng);
         self.calls = Calls::default();
-        self.round_trips = members::RoundTrips::default();
+        self.round_trips = RoundTrips::default();
+        self.down_notices.clear();
         self.probes = silent::HostProbes::default();
         self.clock_differences.clear();
         self.bootstrap.addrs.clear();

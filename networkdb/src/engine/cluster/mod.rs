@@ -16,7 +16,7 @@
 //! Implements `docs/internals/protocol.md`, sections "Nodes", "Attachments" and "Cluster state".
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -48,6 +48,7 @@ mod nodes;
 mod refute;
 mod removal;
 pub(crate) mod roster;
+mod round_trips;
 mod silent;
 #[cfg(feature = "simulation")]
 mod simulation;
@@ -59,11 +60,13 @@ pub use attach::NetworkError;
 pub(crate) use exchange::{LastFrame, Requested};
 pub use members::{MemberState, MemberStatus};
 pub use removal::RemovalError;
+pub(crate) use round_trips::Wait;
 pub use silent::HostProbe;
 
 use attachments::Attachments;
 use calls::Reason;
 use nodes::{Node, Nodes, Status};
+use round_trips::RoundTrips;
 use sums::RangeSums;
 
 /// Knowledge that simulated nodes share until one of them changes it. Real nodes share nothing.
@@ -96,10 +99,12 @@ pub(crate) struct ClusterState {
     membership: Membership,
     calls: calls::Calls,
     checks: checks::Checks,
-    round_trips: members::RoundTrips,
+    round_trips: RoundTrips,
     clock_differences: members::ClockDifferences,
     health: health::Health,
     suspicions: suspicion::Suspicions,
+    /// Members that have said that this node is down, and were asked again.
+    down_notices: BTreeSet<NodeTag>,
     probes: silent::HostProbes,
     /// Members that have sent a stop notice, with its epoch.
     stopped: BTreeMap<NodeTag, Epoch>,
@@ -148,10 +153,11 @@ impl ClusterState {
             membership: Membership::new(me, config.clone(), rng),
             calls: calls::Calls::default(),
             checks: checks::Checks::default(),
-            round_trips: members::RoundTrips::default(),
+            round_trips: RoundTrips::default(),
             clock_differences: members::ClockDifferences::default(),
             health: health::Health::default(),
             suspicions: suspicion::Suspicions::default(),
+            down_notices: BTreeSet::new(),
             probes: silent::HostProbes::default(),
             stopped: BTreeMap::new(),
             bootstrap: join::Bootstrap::default(),
@@ -205,6 +211,9 @@ impl ClusterState {
         }
         self.calls.heard(sender.tag, now);
         self.stopped.remove(&sender.tag);
+        if !self.believes(sender, turn, io) {
+            return;
+        }
         if let Turn::Ack(number) = turn {
             self.round_trips.answered(sender.tag, number, now);
         }
@@ -343,7 +352,7 @@ impl ClusterState {
         self.stopped.remove(&id.tag());
         if was_up {
             io.roster.set_member(&id, None);
-            self.round_trips.remove(id.tag());
+            self.down_notices.remove(&id.tag());
             self.clock_differences.remove(&id.tag());
             let left = status != Status::Failed;
             io.emit(Event::Output(Output::MemberDown { node: id, left }));
@@ -495,6 +504,7 @@ impl ClusterState {
     /// Forgets a node and its attachments.
     fn remove_node(&mut self, id: &NodeId, io: &mut Io) {
         self.nodes.remove(id.tag());
+        self.round_trips.remove(id.tag());
         for network in self.attachments.networks_of(id) {
             self.attachments.remove(&network, id);
             self.update_owner_in(&network, id, io);

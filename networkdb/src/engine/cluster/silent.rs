@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::{ClusterState, Status};
+use super::{ClusterState, Status, Wait};
 use crate::config::Rule;
 use crate::engine::context::Io;
 use crate::id::{NetworkId, NodeId};
@@ -159,7 +159,7 @@ impl ClusterState {
                 if self.is_down(node) {
                     probe.returned = None;
                 }
-                if probe.is_due(timeout, now) {
+                if probe.is_due(timeout.max(self.wait_for(node.tag(), Wait::Answer)), now) {
                     due.push(name.clone());
                 }
                 if was_answering && !probe.is_answering() {

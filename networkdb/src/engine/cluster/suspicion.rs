@@ -10,15 +10,18 @@
 //! member that is alive refutes at once. A dead one is found by the next probe. The renewed suspicion again lasts that long
 //! before it is renewed, so a timer that is running by then can fire.
 //!
+//! A refuted suspicion is no failure. Releases up to 0.1.2 tell the suspect that it is down all the same. So a node that gets such
+//! a notice from a live member contacts that member, which repeats the notice only if it is true.
+//!
 //! Bounded by the members that are up. Implements `docs/internals/protocol.md`, section "Members".
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::ClusterState;
+use super::{ClusterState, Status, Wait};
 use crate::config::Rule;
 use crate::engine::context::Io;
-use crate::engine::membership::Member;
+use crate::engine::membership::{Member, Turn};
 
 /// Age at which a suspicion is renewed, as a multiple of its usual time.
 const PATIENCE: u32 = 2;
@@ -51,6 +54,32 @@ impl Suspicions {
 }
 
 impl ClusterState {
+    /// Returns false for the first notice of a live member that this node is down, and asks that member again.
+    pub(super) fn believes(&mut self, sender: Member, turn: Turn, io: &mut Io) -> bool {
+        match turn {
+            Turn::Down => {
+                let known = self.nodes.with_tag(sender.tag);
+                let is_up = known.is_some_and(|known| known.status == Status::Up);
+                if is_up && self.down_notices.insert(sender.tag) {
+                    self.detector(io, |detector| detector.call(sender));
+                    return false;
+                }
+            }
+            // Members that are down get these, too.
+            Turn::Announce => {}
+            Turn::Ping(_) | Turn::Ack(_) | Turn::Other => {
+                self.down_notices.remove(&sender.tag);
+            }
+        }
+        true
+    }
+
+    /// Returns the time that a member has to refute a suspicion.
+    pub(super) fn suspicion_of(&self, member: Member) -> Duration {
+        let far = self.wait_for(member.tag, Wait::Suspicion);
+        self.membership.suspicion().max(far)
+    }
+
     /// Renews suspicions that have lasted too long.
     pub(super) fn renew_suspicions(&mut self, now: Instant, io: &mut Io) {
         if !self.config.is_enabled(Rule::RepeatedSuspicion) {
@@ -58,9 +87,10 @@ impl ClusterState {
         }
         self.suspicions.update(self.membership.suspects(), now);
         // A node that runs late gives suspects more time to refute.
-        let patience = self.membership.suspicion() * PATIENCE * (self.health_score() + 1);
-        let is_due = |held: &Suspicion| now.saturating_duration_since(held.since) > patience;
-        let due = self.suspicions.0.iter().filter(|(_, held)| is_due(held));
+        let patience = PATIENCE * (self.health_score() + 1);
+        let due = self.suspicions.0.iter().filter(|(member, held)| {
+            now.saturating_duration_since(held.since) > self.suspicion_of(**member) * patience
+        });
         let due: Vec<(Member, u16)> = due
             .map(|(member, held)| (*member, held.incarnation))
             .collect();

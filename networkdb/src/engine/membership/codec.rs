@@ -35,6 +35,8 @@ pub(crate) enum Turn {
     Ack(u8),
     /// The sender considers this node down.
     Down,
+    /// The sender asks for a sign of life.
+    Announce,
     Other,
 }
 
@@ -263,11 +265,11 @@ impl Packet {
             Message::Ping(number) => Turn::Ping(number),
             Message::Ack(number) => Turn::Ack(number),
             Message::TurnUndead => Turn::Down,
+            Message::Announce => Turn::Announce,
             Message::PingReq { .. }
             | Message::IndirectPing { .. }
             | Message::IndirectAck { .. }
             | Message::ForwardedAck { .. }
-            | Message::Announce
             | Message::Feed
             | Message::Gossip
             | Message::Broadcast => Turn::Other,

@@ -217,7 +217,14 @@ impl Membership {
     }
 
     pub(crate) fn handle_timer(&mut self, timer: SwimTimer) -> Result<(), SwimError> {
+        let (suspect, earlier) = (timer.suspect(), self.runtime.0.len());
         let result = self.foca.handle_timer(timer.0, &mut self.runtime);
+        if suspect.is_some_and(|suspect| !self.has_declared_down(suspect)) {
+            // `foca` tells even a suspect that has refuted that it is down.
+            let mut outputs = self.runtime.0.split_off(earlier);
+            outputs.retain(|output| !matches!(output, SwimOutput::Send(..)));
+            self.runtime.0.append(&mut outputs);
+        }
         self.resize();
         result.map_err(SwimError)
     }
@@ -582,6 +589,22 @@ mod tests {
             !probes.is_empty(),
             "no other member has sent anything since"
         );
+    }
+
+    #[test]
+    fn only_a_suspect_that_has_not_refuted_is_told_that_it_is_down() {
+        for (incarnation, notices) in [(0, 1), (1, 0)] {
+            let (mut a, b) = pair();
+            let suspect = foca::Member::new(b.me(), incarnation, State::Alive);
+            a.apply(suspect, false).unwrap();
+            let end = foca::Timer::ChangeSuspectToDown {
+                member_id: b.me(),
+                incarnation: 0,
+                token: 0,
+            };
+            a.handle_timer(SwimTimer(end)).unwrap();
+            assert_eq!(sent(&mut a).len(), notices);
+        }
     }
 
     #[test]

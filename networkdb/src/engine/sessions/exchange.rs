@@ -9,6 +9,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use super::{PROTOCOL_BROKEN, Purpose, Sessions, View};
 use crate::engine::cluster::{LastFrame, Requested};
@@ -35,6 +36,8 @@ pub(super) struct Exchange {
     pub is_informed: bool,
     /// This node itself has answered.
     is_own: bool,
+    /// Time at which this node has opened it, until the first answer.
+    opened: Option<Instant>,
 }
 
 impl Exchange {
@@ -114,6 +117,7 @@ impl Sessions {
         let outbox = view.cluster.frames(&nothing, &[], last, view.now, io);
         let exchange = Exchange {
             joins: join.into_iter().collect(),
+            opened: Some(view.now),
             ..Exchange::default()
         };
         let opened = self.open_stream(to, Purpose::Exchange(exchange), outbox, view, io);
@@ -166,6 +170,12 @@ impl Sessions {
                 false
             }
         }
+    }
+
+    /// Returns the age of an exchange that this node has opened, but only once.
+    pub(crate) fn take_exchange_age(&mut self, id: StreamId, now: Instant) -> Option<Duration> {
+        let opened = self.streams.exchange(id)?.opened.take()?;
+        Some(now.saturating_duration_since(opened))
     }
 
     /// Answers a message of an exchange whose records were applied.

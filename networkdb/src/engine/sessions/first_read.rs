@@ -7,8 +7,9 @@
 //! is missing. A difference opens an exchange of the cluster state or a sync, and then the question is sent again. Networks
 //! that are joined within a moment share their questions.
 //!
-//! A question is repeated until the member answers or goes down, at the latest until `join_network_timeout` has passed. A
-//! member that answers none is asked over streams. It may run an earlier version, or receive no datagrams.
+//! A question is repeated until the member answers or goes down, at the latest until `join_network_timeout` has passed, or
+//! a longer time if a member is far. A member that answers none is asked over streams. It may run an earlier version, or receive
+//! no datagrams.
 //!
 //! Implements `docs/internals/protocol.md`, section "First read".
 
@@ -21,6 +22,7 @@ use super::progress::Progress;
 use super::stream::Stream;
 use super::{Purpose, Sessions, View};
 use crate::config::Rule;
+use crate::engine::cluster::Wait;
 use crate::engine::context::Io;
 use crate::engine::deadlines::Deadline;
 use crate::engine::io::{Output, StreamId};
@@ -36,6 +38,8 @@ const REPEAT_MIN: Duration = Duration::from_millis(10);
 const DOUBLINGS: u32 = 3;
 /// Unanswered questions after which a member is asked over streams.
 const SILENT_AFTER: u32 = 5;
+/// Part of the wait for a far member's answer after which a question is first repeated. Those before the streams outlast it.
+const FIRST_REPEAT_PART: u32 = 16;
 
 /// A search for the records that the peers had when it began.
 #[derive(Debug)]
@@ -44,7 +48,7 @@ pub(super) struct FirstRead {
     round: u64,
     /// Time of the first question.
     begins: Instant,
-    /// Time at which the search is given up.
+    /// Time at which the search is given up, unless a member is far.
     until: Instant,
     /// All live members count. Otherwise one attached peer is enough.
     pub needs_all: bool,
@@ -63,6 +67,12 @@ impl FirstRead {
         self.informed.clear();
         self.equal.clear();
         self.ready.clear();
+    }
+
+    /// Returns true if the search has to be given up.
+    fn is_late(&self, view: View<'_>) -> bool {
+        let far = || Wait::FirstRead.at(view.cluster.longest_round_trip());
+        view.now >= self.until && view.now >= self.begins + far()
     }
 
     /// Returns true if this node has the records of a peer that is ready.
@@ -238,7 +248,8 @@ impl Sessions {
         self.questions.round += u64::from(!open.is_empty());
         let pause = self.config.digest_delay.max(REPEAT_MIN);
         for (node, addr, networks, since) in open {
-            match self.questions.ask(node.tag(), since, pause, now) {
+            let far = view.cluster.wait_for(node.tag(), Wait::Answer) / FIRST_REPEAT_PART;
+            match self.questions.ask(node.tag(), since, pause.max(far), now) {
                 None => continue,
                 Some(false) => {}
                 Some(true) => self.ask_over_stream(&node, addr, &networks, view, io),
@@ -259,7 +270,7 @@ impl Sessions {
     fn end_first_reads(&mut self, members: &[(NodeId, SocketAddr)], view: View<'_>, io: &mut Io) {
         let ended = self.first_reads().filter_map(|(network, read)| {
             let is_complete = read.is_complete(network, members, view);
-            (is_complete || view.now >= read.until).then(|| (network.clone(), is_complete))
+            (is_complete || read.is_late(view)).then(|| (network.clone(), is_complete))
         });
         let ended: Vec<(NetworkId, bool)> = ended.collect();
         for (network, is_complete) in ended {

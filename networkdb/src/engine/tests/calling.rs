@@ -38,6 +38,8 @@ fn reported_node_becomes_a_member_when_it_answers() {
     assert_eq!(net.engines[0].cluster_records().0, 2);
     net.run(1_000);
     assert_eq!(net.engines[0].cluster_records().0, 1, "it was silent");
+    // The overdue call ends.
+    net.run(3_000);
     net.is_silent = None;
     net.run(1_000);
     net.receive(0, &Message::Node(record));

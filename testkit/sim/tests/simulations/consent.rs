@@ -14,7 +14,7 @@ use simulate::sim::{Conditions, Disk, Setup, Sim};
 use crate::common::{attached, key, network, table};
 
 /// Lets all nodes accept everything.
-fn set_rules(sim: &mut Sim) {
+pub(crate) fn set_rules(sim: &mut Sim) {
     for node in 0..sim.count() {
         let rule = ConsentRule::new(|_| Decision::Accept(Vec::new()));
         sim.with(node, |engine, _| {
@@ -23,14 +23,14 @@ fn set_rules(sim: &mut Sim) {
     }
 }
 
-fn propose(sim: &mut Sim, node: usize, number: usize) {
+pub(crate) fn propose(sim: &mut Sim, node: usize, number: usize) {
     let (name, value) = ((network(), table(), key(number)), Bytes::from_static(b"v"));
     sim.with(node, |engine, now| {
         engine.create_with_consent(name, value, 0, now)
     });
 }
 
-fn result(sim: &mut Sim, node: usize) -> Option<Result<Answers, ConsentError>> {
+pub(crate) fn result(sim: &mut Sim, node: usize) -> Option<Result<Answers, ConsentError>> {
     sim.take_consents(node).pop().map(|(_, result)| result)
 }
 

@@ -105,7 +105,7 @@ fn first_read_over_a_far_link_is_complete() {
         let new = sim.add_node();
         sim.set_far(&[new], &[0, 1], lossy(millis));
         sim.join(new, 0);
-        sim.run_until(BUDGET, |sim| sim.engine(new).members().len() > 1);
+        sim.run_until(BUDGET, |sim| sim.engine(new).roster().members().len() > 1);
         attach(&mut sim, new);
         sim.run_until(BUDGET, |sim| !sim.ready(new).is_empty());
         assert!(sim.ready(new)[0].1, "{millis} ms, seed {seed}");

@@ -4,6 +4,7 @@ mod churn;
 mod cluster;
 mod common;
 mod consent;
+mod far;
 mod first_read;
 mod fuzz_corpus;
 mod hostile;

@@ -1,0 +1,288 @@
+//! Round trips to the members, and the timeouts that follow them.
+//!
+//! The failure detector's probes measure them, from the ping to the answer with its number, and so do calls. Answers through
+//! other members are ignored. A ping without an answer in time is repeated, and the member is called. The call measures a way
+//! that has become longer than the timeout of a probe, or shows that the member answers only through others.
+//!
+//! The *expected* round trip is the shortest of the last [`SAMPLES`], so a pause of either node lengthens no timeout. A timeout
+//! is a multiple of it, and at least the configured one. So the settings alone count on a local network.
+//!
+//! Bounded by the known nodes. Implements `docs/internals/protocol.md`, section "Round trips".
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::calls::Reason;
+use super::{ClusterState, Status};
+use crate::engine::context::Io;
+use crate::engine::membership::ping_number;
+use crate::id::NodeTag;
+
+/// Measurements of which the shortest is expected.
+const SAMPLES: usize = 3;
+/// Longest expected round trip. It limits the time that a slow member can cost the others.
+const EXPECTED_MAX: Duration = Duration::from_millis(1_500);
+/// Weight of the earlier measurements in the round trip that users see, in eighths.
+const SMOOTHING: u32 = 7;
+/// Round trips from the opening of a stream to its first answer: TCP, the hellos and the request.
+const STREAM_TRIPS: u32 = 3;
+
+/// A wait for another node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Wait {
+    /// For the answer to a single packet.
+    Answer,
+    /// Between two probes, if the first one is answered. It ends after the wait for that answer.
+    ProbePeriod,
+    /// For the end of a probe. After the wait for an answer, a way through another member takes two round trips.
+    Probe,
+    /// For a member to answer a call.
+    Call,
+    /// The same for a node that may challenge this one, and is challenged in turn.
+    FirstCall,
+    /// For a suspect to refute.
+    Suspicion,
+    /// For a first read: questions, an exchange and a sync, with some lost packets.
+    FirstRead,
+}
+
+impl Wait {
+    /// Returns its length on a way with this round trip.
+    pub(crate) fn at(self, round_trip: Duration) -> Duration {
+        let quarters = match self {
+            Self::Answer => 6,
+            Self::ProbePeriod => 7,
+            Self::Call => 12,
+            Self::Probe => 18,
+            Self::FirstCall | Self::Suspicion => 20,
+            Self::FirstRead => 120,
+        };
+        round_trip * quarters / 4
+    }
+}
+
+/// The running probe and the round-trip times measured so far.
+#[derive(Debug, Default)]
+pub(super) struct RoundTrips {
+    /// A probe has begun, and its ping was not sent yet.
+    awaits_ping: bool,
+    /// The running probe, until the member itself answers it.
+    probe: Option<Probe>,
+    /// Number of pings in a row that were not answered.
+    unanswered: u32,
+    ways: BTreeMap<NodeTag, Way>,
+    /// Round trip of the last exchange that this node has opened. It is expected of nodes that were not measured.
+    of_exchange: Duration,
+}
+
+#[derive(Debug)]
+struct Probe {
+    to: NodeTag,
+    number: u8,
+    sent: Instant,
+    /// The ping, until it is repeated. An answer after that may belong to either, and measures nothing.
+    ping: Option<Bytes>,
+}
+
+/// Measurements of the direct way to a node.
+#[derive(Debug)]
+struct Way {
+    /// The last ones, the oldest first.
+    samples: [Duration; SAMPLES],
+    /// Average of the probes. Unlike a call, a probe is answered only by a node that has this one as a member.
+    smoothed: Option<Duration>,
+    /// A probe and the call after it got no answer.
+    is_cut: bool,
+}
+
+impl RoundTrips {
+    /// Begins a probe. The next ping belongs to it. Returns the number of pings in a row that were not answered.
+    pub(super) fn begin(&mut self) -> u32 {
+        self.awaits_ping = true;
+        self.unanswered += u32::from(self.probe.take().is_some());
+        self.unanswered
+    }
+
+    /// Checks whether a packet that is sent is the ping of the probe.
+    pub(super) fn sent(&mut self, to: NodeTag, packet: &Bytes, now: Instant) {
+        if !self.awaits_ping {
+            return;
+        }
+        if let Some(number) = ping_number(packet) {
+            self.awaits_ping = false;
+            self.probe = Some(Probe {
+                to,
+                number,
+                sent: now,
+                ping: Some(packet.clone()),
+            });
+        }
+    }
+
+    /// Measures the round trip if a member has answered the ping of the probe.
+    pub(super) fn answered(&mut self, from: NodeTag, number: u8, now: Instant) {
+        let is_same = |probe: &mut Probe| probe.to == from && probe.number == number;
+        let Some(probe) = self.probe.take_if(is_same) else {
+            return;
+        };
+        self.unanswered = 0;
+        if probe.ping.is_some() {
+            let measured = now.saturating_duration_since(probe.sent);
+            let known = self.record(from, measured).smoothed.get_or_insert(measured);
+            *known = (*known * SMOOTHING + measured) / (SMOOTHING + 1);
+        }
+    }
+
+    /// Records the round trip of a call to a member.
+    pub(super) fn called(&mut self, node: NodeTag, measured: Duration) {
+        self.unanswered = 0;
+        self.record(node, measured);
+    }
+
+    fn record(&mut self, node: NodeTag, measured: Duration) -> &mut Way {
+        let way = self.ways.entry(node).or_insert(Way {
+            samples: [measured; SAMPLES],
+            smoothed: None,
+            is_cut: false,
+        });
+        way.samples.rotate_left(1);
+        way.samples[SAMPLES - 1] = measured;
+        way.is_cut = false;
+        way
+    }
+
+    /// Records that the direct way to a member passes nothing.
+    pub(super) fn set_cut(&mut self, node: NodeTag) {
+        if let Some(way) = self.ways.get_mut(&node) {
+            way.is_cut = true;
+        }
+    }
+
+    /// Forgets the way to a node.
+    pub(super) fn remove(&mut self, node: NodeTag) {
+        self.ways.remove(&node);
+    }
+
+    /// Returns the average round trip of a member that answers this node's probes itself.
+    pub(super) fn smoothed(&self, node: NodeTag) -> Option<Duration> {
+        self.ways.get(&node).filter(|way| !way.is_cut)?.smoothed
+    }
+
+    /// Returns the round trip that is expected of a node.
+    pub(super) fn expected(&self, node: NodeTag) -> Duration {
+        let samples = self.ways.get(&node).into_iter().flat_map(|way| way.samples);
+        samples.min().unwrap_or(self.of_exchange).min(EXPECTED_MAX)
+    }
+
+    /// Returns the same for the member that is probed, and zero once it has answered.
+    pub(super) fn of_probe(&self) -> Duration {
+        let probe = self.probe.as_ref();
+        probe.map_or(Duration::ZERO, |probe| self.expected(probe.to))
+    }
+
+    /// Returns the time that an unanswered probe of a far member still needs.
+    pub(super) fn probe_time_left(&self, now: Instant) -> Option<Duration> {
+        let end = self.probe.as_ref()?.sent + Wait::Probe.at(self.of_probe());
+        (now < end).then(|| end - now)
+    }
+}
+
+impl ClusterState {
+    /// Returns the length of a wait for a node. The caller uses its configured timeout if that is longer.
+    pub(crate) fn wait_for(&self, node: NodeTag, wait: Wait) -> Duration {
+        wait.at(self.round_trips.expected(node))
+    }
+
+    /// Returns the longest round trip that is expected of another member.
+    pub(crate) fn longest_round_trip(&self) -> Duration {
+        let tags = self
+            .nodes
+            .with(&[Status::Up])
+            .map(|it| it.signed.node.tag());
+        let others = tags.filter(|tag| *tag != self.own.node.tag());
+        let expected = others.map(|tag| self.round_trips.expected(tag));
+        expected.max().unwrap_or_default()
+    }
+
+    /// Records the time until the first answer in an exchange that this node has opened.
+    pub(crate) fn measure_exchange(&mut self, took: Duration) {
+        self.round_trips.of_exchange = took / STREAM_TRIPS;
+    }
+
+    /// Repeats the ping of the probe and calls its member, unless that has answered.
+    pub(super) fn repeat_ping(&mut self, now: Instant, io: &mut Io) {
+        let probe = self.round_trips.probe.as_mut();
+        let Some((tag, ping)) = probe.and_then(|probe| Some((probe.to, probe.ping.take()?))) else {
+            return;
+        };
+        let known = self.nodes.with_tag(tag);
+        if let Some(known) = known.filter(|known| known.status == Status::Up) {
+            let (addr, member) = (known.signed.addr, known.member());
+            io.send_swim(tag, addr, &ping);
+            self.call(tag, addr, Reason::Measure(member), now, io);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeTag = NodeTag(1);
+
+    fn millis(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "some instant to count from")]
+    fn only_the_answer_to_the_last_ping_is_a_round_trip() {
+        let (start, mut trips) = (Instant::now(), RoundTrips::default());
+        let at = |passed| start + millis(passed);
+        let ping = |trips: &mut RoundTrips, number, is_repeated: bool| {
+            trips.probe = Some(Probe {
+                to: NODE,
+                number,
+                sent: start,
+                ping: (!is_repeated).then(Bytes::new),
+            });
+        };
+        ping(&mut trips, 7, false);
+        trips.answered(NODE, 6, at(1));
+        trips.answered(NodeTag(2), 7, at(1));
+        assert!(trips.ways.is_empty());
+        trips.answered(NODE, 7, at(8));
+        trips.answered(NODE, 7, at(800));
+        assert_eq!(trips.smoothed(NODE), Some(millis(8)));
+        ping(&mut trips, 8, false);
+        trips.answered(NODE, 8, at(16));
+        assert_eq!(trips.smoothed(NODE), Some(millis(9)));
+        ping(&mut trips, 9, true);
+        trips.answered(NODE, 9, at(260));
+        assert_eq!(trips.smoothed(NODE), Some(millis(9)));
+        trips.remove(NODE);
+        assert!(trips.ways.is_empty());
+        for unanswered in [0, 1, 2, 2] {
+            assert_eq!(trips.begin(), unanswered);
+            if unanswered < 2 {
+                ping(&mut trips, 9, false);
+            }
+        }
+        ping(&mut trips, 9, false);
+        trips.answered(NODE, 9, at(1));
+        assert_eq!(trips.begin(), 0);
+    }
+
+    #[test]
+    fn expected_round_trip_rises_after_three_measurements_and_falls_after_one() {
+        let mut trips = RoundTrips::default();
+        let expected = [1, 900, 700, 800, 9_000, 9_000, 9_000, 2].map(|measured| {
+            trips.called(NODE, millis(measured));
+            trips.expected(NODE).as_millis()
+        });
+        assert_eq!(expected, [1, 1, 1, 700, 700, 800, 1_500, 2]);
+        assert_eq!(trips.smoothed(NODE), None, "it has answered no probe");
+    }
+}
