@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use super::report::{TunnelReport, TunnelState};
 
-/// Time after which a probe without a reply is lost.
+/// Shortest and longest time after which a probe without a reply is lost. Between them it is twice that of the last reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
 /// Interval between probes of a host whose state or MTU is being determined.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,6 +62,9 @@ struct Host {
     /// State and largest size before the present turn; none if it was woken for another reason.
     before_turn: Option<(TunnelState, u32)>,
     in_flight: Option<InFlight>,
+    /// The last lost probe. A reply to it only lengthens the timeout.
+    expired: Option<InFlight>,
+    timeout: Duration,
     round_trip: Option<Duration>,
     sent: u64,
     lost: u64,
@@ -179,6 +183,11 @@ impl ProbeTable {
         let Some(host) = self.hosts.get_mut(&ip) else {
             return false;
         };
+        let mut recent = host.in_flight.into_iter().chain(host.expired);
+        if let Some(probe) = recent.find(|probe| probe.number == number) {
+            let took = now.saturating_duration_since(probe.sent);
+            host.timeout = (took * 2).clamp(REPLY_TIMEOUT, REPLY_TIMEOUT_MAX);
+        }
         let Some(probe) = host.in_flight.take_if(|probe| probe.number == number) else {
             return false;
         };
@@ -246,6 +255,8 @@ impl Host {
             size: Size::Small,
             before_turn: None,
             in_flight: None,
+            expired: None,
+            timeout: REPLY_TIMEOUT,
             round_trip: None,
             sent: 0,
             lost: 0,
@@ -259,7 +270,7 @@ impl Host {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let timeout = self.in_flight.map(|probe| probe.sent + REPLY_TIMEOUT);
+        let timeout = self.in_flight.map(|probe| probe.sent + self.timeout);
         timeout.or(self.next)
     }
 
@@ -324,10 +335,11 @@ impl Host {
 
     /// Records the outstanding probe as lost if its timeout is over, and repeats it at once.
     fn expire_probe(&mut self, mtu: u32, now: Instant) {
-        let is_late = |probe: &mut InFlight| now >= probe.sent + REPLY_TIMEOUT;
+        let is_late = |probe: &mut InFlight| now >= probe.sent + self.timeout;
         let Some(probe) = self.in_flight.take_if(is_late) else {
             return;
         };
+        self.expired = Some(probe);
         if probe.bytes == SMALL_BYTES {
             self.lost += 1;
             self.unanswered = self.unanswered.saturating_add(1);
@@ -418,6 +430,22 @@ mod tests {
         let other = "192.0.2.9".parse().unwrap();
         assert!(!table.record_reply(other, 7, 1_450, now));
         assert!(table.contains(HOST) && !table.contains(other));
+    }
+
+    #[test]
+    fn tunnel_with_a_round_trip_above_the_first_timeout_passes() {
+        let (mut table, start) = table(1_450);
+        let mut replies = BTreeSet::new();
+        // Steps of 100 ms.
+        for step in 0..100 {
+            let now = start + SEARCH_INTERVAL * step;
+            if replies.remove(&u64::from(step)) {
+                table.record_reply(HOST, step.into(), 1_450, now);
+            }
+            let due = table.start_due(now, 1, || u64::from(step) + 14);
+            replies.extend(due.iter().map(|probe| probe.number));
+        }
+        assert_eq!(table.resting(HOST), Some(TunnelState::Passing));
     }
 
     #[test]
