@@ -16,6 +16,8 @@ pub(super) const LIBRARY_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// A host that has just started or was declared down publishes its record within this many pauses.
 const PUBLISH_PAUSES: u32 = 15;
+/// Round trips that a far host needs in addition, because it first reads the tables of the cluster.
+const PUBLISH_TRIPS: u32 = 12;
 /// Pause between two looks at the records.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -32,7 +34,8 @@ impl Definitions {
         read(&self.node, &self.version).await
     }
 
-    /// Refuses a feature unless all hosts have a capability. Waits up to 1.5 s for the records of hosts that are up.
+    /// Refuses a feature unless all hosts have a capability. Waits up to 1.5 s for the records of hosts that are up, and
+    /// longer if one is far.
     pub async fn require(
         &self,
         capability: Capability,
@@ -40,8 +43,8 @@ impl Definitions {
         require(&self.node, capability).await
     }
 
-    /// Returns the hosts, for a decision that depends on their underlays. Waits up to 1.5 s for the records of hosts that have
-    /// just joined, but only once for each, because an old one never publishes any.
+    /// Returns the hosts, for a decision that depends on their underlays. Waits like [`Self::require`] for the records of hosts that
+    /// have just joined, but only once for each, because an old one never publishes any.
     pub(super) async fn settled_hosts(&self) -> Result<Hosts, Closed> {
         let (me, mut pauses) = (self.node.id(), 0);
         loop {
@@ -54,7 +57,8 @@ impl Definitions {
             // A new member is attached a moment after it has joined.
             let live = self.node.cluster_peers().into_iter().map(|peer| peer.id);
             let missing: BTreeSet<NodeId> = live.filter(|id| !with_record.contains(id)).collect();
-            if pauses == PUBLISH_PAUSES || missing.is_subset(&self.awaited.lock()) {
+            let is_awaited = missing.is_subset(&self.awaited.lock());
+            if is_awaited || has_waited(&self.node, pauses).await? {
                 *self.awaited.lock() = missing;
                 if let Some(host) = hosts.iter_mut().find(|host| host.id == *me) {
                     host.underlay = Some(own);
@@ -130,13 +134,26 @@ pub(super) async fn require(
     db: &NetworkDb,
     capability: Capability,
 ) -> Result<Result<(), UpgradeNeeded>, Closed> {
-    for _ in 0..PUBLISH_PAUSES {
-        match hosts(db).await?.require(capability) {
-            Err(needed) if needed.hosts.iter().all(|host| host.is_up) => sleep(PAUSE).await,
-            decided => return Ok(decided),
+    let mut pauses = 0;
+    loop {
+        let result = hosts(db).await?.require(capability);
+        let may_publish = |needed: &UpgradeNeeded| needed.hosts.iter().all(|host| host.is_up);
+        if !result.as_ref().is_err_and(may_publish) || has_waited(db, pauses).await? {
+            return Ok(result);
         }
+        pauses += 1;
+        sleep(PAUSE).await;
     }
-    Ok(hosts(db).await?.require(capability))
+}
+
+/// Returns true if the farthest host would have published its record within so many pauses.
+async fn has_waited(db: &NetworkDb, pauses: u32) -> Result<bool, Closed> {
+    let Some(more) = pauses.checked_sub(PUBLISH_PAUSES) else {
+        return Ok(false);
+    };
+    let members = db.members().await?.into_iter();
+    let longest = members.filter_map(|it| it.round_trip).max();
+    Ok(PAUSE * (more + 1) > longest.unwrap_or_default() * PUBLISH_TRIPS)
 }
 
 /// Returns the name of the table of all records. Every host writes its own one.

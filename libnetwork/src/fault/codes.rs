@@ -107,10 +107,10 @@ crate::codes! {
     label_on_swarm_service(label: Word, service: Word) in "service" after 1:
         "label {label} of the swarm service {service} has no effect, because its containers do not have it",
         "use --container-label, or in a stack file `labels` outside of `deploy`";
-    service_options_on_old_hosts(services: Text, hosts: Text) in "service" after 1:
+    service_options_on_old_hosts(services: Text, hosts: Text) in "service" after 5:
         "service {services} needs a newer version on some hosts for its addresses, ranges, scheduler or shared containers: {hosts}",
         "upgrade networkdb on those hosts";
-    features_on_old_hosts(networks: Text, hosts: Text) in "definition" after 1:
+    features_on_old_hosts(networks: Text, hosts: Text) in "definition" after 5:
         "network {networks} needs a newer version on some hosts for multicast or discovery: {hosts}", "upgrade networkdb on those hosts";
     container_without_multicast(container: Text, error: Text) in "endpoint" after 1:
         "container {container} cannot send multicast to its network: {error}", RETRIED_OR_RESTART;
@@ -125,7 +125,7 @@ crate::codes! {
         "programs of this host do not find the names of network {network}: {error}", RETRIED;
     ports_not_followed(network: Text, error: Text) in "service" after 1:
         "this host does not follow the published ports of network {network}: {error}", RETRIED;
-    ports_on_old_hosts(services: Text, hosts: Text) in "service" after 1:
+    ports_on_old_hosts(services: Text, hosts: Text) in "service" after 5:
         "the ports of service {services} are closed on hosts with an older version: {hosts}",
         "upgrade networkdb on those hosts";
 
