@@ -36,6 +36,9 @@ pub(crate) const FULL_MAX: Duration = Duration::from_secs(15);
 /// Time for one step of a change. A client waits a minute for all steps.
 const STEP_MAX: Duration = Duration::from_secs(12);
 
+/// Round trip from which on lost packets can use up the time in which a connection must open.
+const FAR: Duration = Duration::from_millis(100);
+
 /// Number of requests of other hosts that are served at once. Further ones wait.
 const SERVED_MAX: usize = 64;
 
@@ -185,12 +188,24 @@ pub(crate) async fn request<T: DeserializeOwned>(
         {
             return Ok(sent);
         }
-        send(db.open_channel(peer).await?).await
+        let opened = match db.open_channel(peer).await {
+            // The request was not sent, so it is not served twice.
+            Err(_) if is_far(db, peer).await => db.open_channel(peer).await,
+            opened => opened,
+        };
+        send(opened?).await
     });
     let sent = sent.await.map_err(|_| no_answer(limit))?;
     let (response, took, channel) =
         sent.map_err(|error: networkdb::internal::node::ChannelError| error.to_string())?;
     Ok((decode(&response)?, took, channel))
+}
+
+/// Returns true if a peer answers probes, with a long round trip.
+async fn is_far(db: &NetworkDb, peer: &Peer) -> bool {
+    // A node that is closed reaches no one.
+    let mut members = db.members().await.unwrap_or_default().into_iter();
+    members.any(|it| it.id == peer.id && it.round_trip >= Some(FAR))
 }
 
 pub(crate) fn no_answer(limit: Duration) -> String {

@@ -14,7 +14,7 @@ use agent::api::cluster::Cluster;
 use futures_util::future::join_all;
 use libnetwork::cluster;
 use libnetwork::hosts::Host;
-use networkdb::internal::node::{Closed, Peer};
+use networkdb::internal::node::{Closed, MemberStatus};
 use tokio::time::timeout;
 
 use self::merge::Answer;
@@ -27,6 +27,9 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 
 /// The same for a host that seems to be down or old. It answers if only UDP is blocked, or if it has just started.
 const UNLIKELY_MAX: Duration = Duration::from_millis(500);
+
+/// Round trips that a host gets in addition: three for the request, and the rest for packets that TCP repeats.
+const ROUND_TRIPS: u32 = 12;
 
 /// Asks all hosts for their reports. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -60,7 +63,7 @@ impl Survey {
         let answers = join_all(hosts.iter().map(async |host| {
             let member = members.binary_search_by(|it| it.id.cmp(&host.id));
             let member = member.ok().map(|at| &members[at]);
-            let answered = self.report_of(host, member.and_then(peer), depth).await;
+            let answered = self.report_of(host, member, depth).await;
             let measured = answered.as_ref().ok().and_then(|it| it.1);
             Answer {
                 host: host.into(),
@@ -84,7 +87,7 @@ impl Survey {
     async fn report_of(
         &self,
         host: &Host,
-        peer: Option<Peer>,
+        member: Option<&MemberStatus>,
         Depth { is_full, wait }: Depth,
     ) -> Result<(Arc<Report>, Option<Duration>), String> {
         let db = &self.rpc.parts.db;
@@ -98,11 +101,31 @@ impl Survey {
             let report = read.map_err(|_| no_answer(FULL_MAX))??;
             return Ok((Arc::new(report), None));
         }
-        let peer = peer.ok_or("its address is not known")?;
+        let peer = member.and_then(peer).ok_or("its address is not known")?;
+        let limit = with_round_trips(limit, member.and_then(|it| it.round_trip));
         let (report, round_trip) = match is_full {
             true => peers::report(db, &peer, None, true, limit).await?.0,
             false => self.reports.get(db, peer, limit, wait).await?,
         };
         Ok((report, Some(round_trip)))
+    }
+}
+
+/// Lengthens a time limit for a far host, by whole seconds because errors name it.
+fn with_round_trips(limit: Duration, round_trip: Option<Duration>) -> Duration {
+    let more = round_trip.unwrap_or_default() * ROUND_TRIPS;
+    (limit + Duration::from_secs(more.as_secs())).min(FULL_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_far_host_gets_more_time() {
+        let limit = |limit, millis| with_round_trips(limit, Some(Duration::from_millis(millis)));
+        assert_eq!(limit(UNLIKELY_MAX, 20), UNLIKELY_MAX);
+        assert_eq!(limit(UNLIKELY_MAX, 300), Duration::from_millis(3_500));
+        assert_eq!(limit(FULL_MAX, 700), FULL_MAX);
     }
 }
