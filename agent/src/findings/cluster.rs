@@ -144,6 +144,7 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
     };
     let (cause, ports) = match (facts.tcp.get(&addr), is_silent(member)) {
         (Some(TcpAnswer::Answers), true) => blocked(Protocol::Udp, Protocol::Tcp),
+        _ if is_unreachable(member, facts) => (codes::member_unreachable(id, ip, port), vec![port]),
         (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
             blocked(Protocol::Tcp, Protocol::Udp)
         }
@@ -155,9 +156,23 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
     Some(Cause::new(format!("{:?}", member.id), cause).about(Some(ip), &ports))
 }
 
+/// Returns true if a member is up only because other members reach it.
+fn is_unreachable(member: &MemberStatus, facts: &Facts) -> bool {
+    let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
+    let is_closed = matches!(answer, Some(TcpAnswer::Refuses | TcpAnswer::Silent));
+    is_closed && !is_silent(member) && member.round_trip.is_none()
+}
+
 /// Finds members that hold up new networks, services and addresses.
 fn silent(facts: &Facts, causes: &mut Vec<Cause>) {
     for node in &facts.node.silent {
+        // It gets no requests, so a restart would not help.
+        if facts
+            .others()
+            .any(|it| it.id == *node && is_unreachable(it, facts))
+        {
+            continue;
+        }
         causes.push(Cause::new(
             format!("{node:?}"),
             codes::member_silent(node.as_str()),

@@ -47,6 +47,9 @@ libnetwork::codes! {
     gossip_port_blocked(host: Id, address: Ip, open: Text, closed: Text, port: Number, advice: Text) in "port" after 5:
         "{host} at {address} answers over {open} but not over {closed}: {closed} port {port} is blocked between it and this host",
         "{advice}";
+    member_unreachable(host: Id, address: Ip, port: Number) in "port" after 5:
+        "{host} at {address} is up, but this host gets no answer from it over UDP or TCP port {port}",
+        "check the routes and firewalls between the two hosts, run: ping -c 3 {address}";
     agent_stopped(host: Id, address: Ip) in "down" after 10:
         "{host} at {address} is down: its host answers, but no agent runs there", "on {host} run: networkdb up";
     agent_hangs(host: Id, address: Ip) in "down" after 10:

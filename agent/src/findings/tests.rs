@@ -133,8 +133,18 @@ fn silent_members_are_told_apart() {
     ] {
         check(&silent(Some(answer)), &[expected]);
     }
+    let cut_off = found(|facts| {
+        let addr = facts.members[1].addr.unwrap();
+        facts.tcp.insert(addr, TcpAnswer::Silent);
+        facts.node.silent.push(facts.members[1].id.clone());
+    });
+    check(
+        &cut_off,
+        &[r#"port: "n2" at 192.0.2.2 is up, but this host gets no answer from it"#],
+    );
     let blocked = found(|facts| {
         let addr = facts.members[1].addr.unwrap();
+        facts.members[1].round_trip = Some(Duration::from_millis(1));
         facts.tcp.insert(addr, TcpAnswer::Silent);
     });
     check(
