@@ -20,7 +20,7 @@ use crate::engine::context::Io;
 use crate::engine::membership::ping_number;
 use crate::id::NodeTag;
 
-/// Measurements of which the shortest is expected.
+/// Number of measurements that are kept. The shortest one is expected.
 const SAMPLES: usize = 3;
 /// Longest expected round trip. It limits the time that a slow member can cost the others.
 const EXPECTED_MAX: Duration = Duration::from_millis(1_500);
@@ -91,8 +91,10 @@ struct Probe {
 struct Way {
     /// The last ones, the oldest first.
     samples: [Duration; SAMPLES],
-    /// Average of the probes. Unlike a call, a probe is answered only by a node that has this one as a member.
+    /// Average of the probes.
     smoothed: Option<Duration>,
+    /// The node has answered a repeated ping. Unlike a call, a ping is answered only by a node that has this one as a member.
+    has_answered_repeat: bool,
     /// A probe and the call after it got no answer.
     is_cut: bool,
 }
@@ -132,6 +134,8 @@ impl RoundTrips {
             let measured = now.saturating_duration_since(probe.sent);
             let known = self.record(from, measured).smoothed.get_or_insert(measured);
             *known = (*known * SMOOTHING + measured) / (SMOOTHING + 1);
+        } else if let Some(way) = self.ways.get_mut(&from) {
+            (way.has_answered_repeat, way.is_cut) = (true, false);
         }
     }
 
@@ -145,6 +149,7 @@ impl RoundTrips {
         let way = self.ways.entry(node).or_insert(Way {
             samples: [measured; SAMPLES],
             smoothed: None,
+            has_answered_repeat: false,
             is_cut: false,
         });
         way.samples.rotate_left(1);
@@ -167,7 +172,9 @@ impl RoundTrips {
 
     /// Returns the average round trip of a member that answers this node's probes itself.
     pub(super) fn smoothed(&self, node: NodeTag) -> Option<Duration> {
-        self.ways.get(&node).filter(|way| !way.is_cut)?.smoothed
+        let way = self.ways.get(&node).filter(|way| !way.is_cut)?;
+        let of_calls = way.has_answered_repeat.then(|| self.expected(node));
+        way.smoothed.or(of_calls)
     }
 
     /// Returns the round trip that is expected of a node.
@@ -264,6 +271,10 @@ mod tests {
         assert_eq!(trips.smoothed(NODE), Some(millis(9)));
         trips.remove(NODE);
         assert!(trips.ways.is_empty());
+        trips.called(NODE, millis(7));
+        ping(&mut trips, 9, true);
+        trips.answered(NODE, 9, at(260));
+        assert_eq!(trips.smoothed(NODE), Some(millis(7)));
         for unanswered in [0, 1, 2, 2] {
             assert_eq!(trips.begin(), unanswered);
             if unanswered < 2 {

@@ -10,7 +10,7 @@
 //! member that is alive refutes at once. A dead one is found by the next probe. The renewed suspicion again lasts that long
 //! before it is renewed, so a timer that is running by then can fire.
 //!
-//! A refuted suspicion is no failure. Releases up to 0.1.2 tell the suspect that it is down all the same. So a node that gets such
+//! A refuted suspicion is no failure. Releases up to 0.1.2 notify the suspect that it is down all the same. So a node that gets such
 //! a notice from a live member contacts that member, which repeats the notice only if it is true.
 //!
 //! Bounded by the members that are up. Implements `docs/internals/protocol.md`, section "Members".
@@ -54,7 +54,7 @@ impl Suspicions {
 }
 
 impl ClusterState {
-    /// Returns false for the first notice of a live member that this node is down, and asks that member again.
+    /// Returns false for the first notice of a live member that this node is down, and contacts the member.
     pub(super) fn believes(&mut self, sender: Member, turn: Turn, io: &mut Io) -> bool {
         match turn {
             Turn::Down => {

@@ -35,7 +35,7 @@ pub(crate) enum Turn {
     Ack(u8),
     /// The sender considers this node down.
     Down,
-    /// The sender asks for a sign of life.
+    /// The sender requests a sign of life.
     Announce,
     Other,
 }

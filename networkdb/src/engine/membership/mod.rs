@@ -220,7 +220,7 @@ impl Membership {
         let (suspect, earlier) = (timer.suspect(), self.runtime.0.len());
         let result = self.foca.handle_timer(timer.0, &mut self.runtime);
         if suspect.is_some_and(|suspect| !self.has_declared_down(suspect)) {
-            // `foca` tells even a suspect that has refuted that it is down.
+            // `foca` notifies even a suspect that has refuted that it is down.
             let mut outputs = self.runtime.0.split_off(earlier);
             outputs.retain(|output| !matches!(output, SwimOutput::Send(..)));
             self.runtime.0.append(&mut outputs);
