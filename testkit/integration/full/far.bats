@@ -13,9 +13,9 @@ far() {
 
 # Succeeds if `status --all` is good in 99 of 100 calls. Some hosts take turns: stays_good HOST...
 stays_good() {
-    local call hosts=("$@") bad=0
+    local call turns=("$@") bad=0
     for call in $(seq 100); do
-        on "${hosts[call % $#]}" networkdb status --all || bad=$((bad + 1))
+        on "${turns[call % $#]}" networkdb status --all || bad=$((bad + 1))
     done
     echo "# $bad of 100 calls were bad" >&3
     ((bad <= 1))
@@ -46,8 +46,11 @@ refutes() {
     on 1 networkdb up
     far 2
     join 2
+    # A range needs the record of each host, which shows that it is not too old.
+    on 1 networkdb network create ranged --subnet 10.60.0.0/24 --ip-range 10.60.0.0/25
     containers 1 2
     stays_good 1 2
+    no_findings 1 2
 }
 
 @test "status stays good with two near hosts and a far one" {

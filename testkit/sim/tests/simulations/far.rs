@@ -163,6 +163,18 @@ fn far_member_does_not_slow_the_detection_of_a_near_one() {
 }
 
 #[test]
+fn far_member_is_detected_in_the_time_that_the_manual_gives() {
+    for (millis, seed) in cases(20) {
+        let mut sim = spread(sealed(seed), 3, lossy(millis));
+        sim.run_for(Duration::from_millis(70 * seed));
+        sim.crash(1);
+        let limit = Duration::from_secs(if millis == 300 { 6 } else { 11 });
+        let detected = sim.run_until(limit, Sim::members_agree);
+        assert!(detected.is_some(), "{millis} ms, seed {seed}");
+    }
+}
+
+#[test]
 fn far_link_costs_no_more_idle_datagrams() {
     let datagrams = |millis| {
         let link = FarLink {
