@@ -351,7 +351,8 @@ impl Host {
             self.trial_losses = 0;
         }
         if self.trial_losses >= LOST_MAX {
-            self.trial_losses = 0;
+            // A lossy link can lose these by chance, so the first lost size gets one more probe before the search.
+            self.trial_losses = self.smallest_lost.map_or(LOST_MAX - 1, |_| 0);
             self.smallest_lost = Some(
                 self.smallest_lost
                     .map_or(probe.bytes, |known| known.min(probe.bytes)),
@@ -445,6 +446,23 @@ mod tests {
             let due = table.start_due(now, 1, || u64::from(step) + 14);
             replies.extend(due.iter().map(|probe| probe.number));
         }
+        assert_eq!(table.resting(HOST), Some(TunnelState::Passing));
+    }
+
+    #[test]
+    fn size_that_was_lost_by_chance_is_tried_again_before_the_search() {
+        let (mut table, start) = table(1_450);
+        let mut sizes = Vec::new();
+        for step in 0..100 {
+            let now = start + SEARCH_INTERVAL * step;
+            for probe in table.start_due(now, 1, || step.into()) {
+                sizes.extend((probe.bytes > SMALL_BYTES).then_some(probe.bytes));
+                if probe.bytes == SMALL_BYTES || sizes.len() > 3 {
+                    table.record_reply(HOST, probe.number, 1_450, now);
+                }
+            }
+        }
+        assert_eq!(sizes, [1_450; 4]);
         assert_eq!(table.resting(HOST), Some(TunnelState::Passing));
     }
 
