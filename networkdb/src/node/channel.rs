@@ -4,6 +4,7 @@
 //! gets one frame as its response. The database does not read them. Hello, gossip key and limits are those of all streams.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use super::host::{Host, Stream};
 use super::tcp::{self, ConnectionError, Context, Seals};
 use super::{Closed, NetworkDb, Peer};
 use crate::engine::StreamId;
+use crate::id::NodeTag;
 use crate::keyring::KeyId;
 use crate::wire::frame::FRAME_BYTES_MAX;
 
@@ -44,6 +46,8 @@ pub struct ChannelRequest {
     pub body: Bytes,
     /// The gossip key that has carried it, `None` without keys. That key can end before the request is served.
     pub key: Option<KeyId>,
+    /// Source address of its connection.
+    pub from: SocketAddr,
     response: oneshot::Sender<Bytes>,
 }
 
@@ -59,20 +63,51 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 impl NetworkDb {
     /// Connects to another node.
     pub async fn open_channel(&self, peer: &Peer) -> Result<Channel, ChannelError> {
+        self.open_channel_to(peer.addr, peer.id.tag(), true).await
+    }
+
+    /// Connects to the node at an address without the [tunnel](super::Tunnel). Without a tag, any node of the cluster may answer.
+    pub async fn open_channel_outside(
+        &self,
+        addr: SocketAddr,
+        tag: Option<NodeTag>,
+    ) -> Result<Channel, ChannelError> {
+        let tag = tag.unwrap_or_default();
+        self.open_channel_to(addr, tag, false).await
+    }
+
+    async fn open_channel_to(
+        &self,
+        addr: SocketAddr,
+        tag: NodeTag,
+        with_tunnel: bool,
+    ) -> Result<Channel, ChannelError> {
         let context = self.request(Command::Context).await.map_err(failed)?;
-        let tag = peer.id.tag();
         let (mut socket, mut seals): (Box<dyn Socket>, Seals) = match &context.host {
             Host::System => {
-                let connecting = context.source.connect(peer.addr);
+                let connecting = async {
+                    match with_tunnel {
+                        true => context.source.connect(addr).await,
+                        false => context.source.connect_outside(addr).await,
+                    }
+                };
                 let opened = tcp::open(connecting, tag, &context).await;
                 opened.map(|(socket, seals)| (Box::new(socket) as _, seals))
             }
             #[cfg(feature = "test-util")]
             Host::Memory(host) => {
-                let opened = tcp::open(host.connect(peer.addr), tag, &context).await;
+                let opened = tcp::open(host.connect(addr), tag, &context).await;
                 opened.map(|(socket, seals)| (Box::new(socket) as _, seals))
             }
         }
+        .inspect_err(|error| {
+            // A host whose tunnels have ended with its key learns that only here.
+            if let ConnectionError::Seal(error) = error
+                && !with_tunnel
+            {
+                context.refusals.report(addr, *error, now());
+            }
+        })
         .map_err(failed)?;
         let opening = seals.0.seal(OPENING);
         socket.write_all(&opening).await.map_err(failed)?;
@@ -132,7 +167,7 @@ fn failed(error: impl ToString) -> ChannelError {
 
 /// Passes the requests of a channel to the program, until either side or the node ends it.
 pub(super) async fn serve(
-    id: StreamId,
+    (id, from): (StreamId, SocketAddr),
     mut socket: impl Stream,
     mut seals: Seals,
     context: &Context,
@@ -143,7 +178,7 @@ pub(super) async fn serve(
             biased;
             () = context.events.closed() => return,
             () = context.key_removed(key) => return,
-            served = timeout(IDLE_TIMEOUT, serve_one(&mut socket, &mut seals, context)) => served,
+            served = timeout(IDLE_TIMEOUT, serve_one(&mut socket, from, &mut seals, context)) => served,
         };
         // A channel that has lost its place to another stream ends after its request.
         if !matches!(served, Ok(Ok(true))) || !context.admission.lock().frame(id, now()) {
@@ -155,6 +190,7 @@ pub(super) async fn serve(
 /// Serves one request. Returns false if there was none, or no response.
 async fn serve_one(
     socket: &mut impl Stream,
+    from: SocketAddr,
     (outgoing, incoming): &mut Seals,
     context: &Context,
 ) -> Result<bool, ConnectionError> {
@@ -169,6 +205,7 @@ async fn serve_one(
         let request = ChannelRequest {
             body,
             key,
+            from,
             response,
         };
         drop(requests.send(request).await);

@@ -49,6 +49,7 @@ mod table_limits;
 mod tcp;
 #[cfg(feature = "test-util")]
 pub mod test;
+mod tunnel;
 mod udp;
 mod watch;
 
@@ -68,6 +69,7 @@ pub use inspect::{NodeStatus, Timings};
 pub use refusals::RefusedNode;
 pub use start::StartError;
 pub use state_dir::StateDirError;
+pub use tunnel::Tunnel;
 pub use watch::{
     PENDING_BYTES_MAX, PENDING_EXACT, PENDING_MAX, Watch, WatchEvent, WatchFilter, WatchItem,
 };

@@ -12,13 +12,17 @@ use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::sync::Mutex;
+use super::tunnel::OpenTunnel;
+use crate::sync::{Mutex, RwLock};
 
 /// Time after which a connection is also tried from the address of the route.
 const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 
 /// Limit on the peers that are remembered to need the address of the route. Further ones get datagrams from the advertised address.
 const FALLBACKS_MAX: usize = 1_024;
+
+/// Bytes of a TCP segment that fits the smallest MTU of IPv6.
+const SMALL_SEGMENT: u32 = 1_220;
 
 /// The addresses from which a node sends.
 #[derive(Debug)]
@@ -29,6 +33,7 @@ pub(crate) struct Source {
     advertised: Option<IpAddr>,
     /// Peers whose last connection has come about only from the address of the route.
     fallbacks: Mutex<BTreeSet<IpAddr>>,
+    pub(super) tunnel: RwLock<Option<OpenTunnel>>,
 }
 
 impl Source {
@@ -37,6 +42,7 @@ impl Source {
             bound,
             advertised,
             fallbacks: Mutex::default(),
+            tunnel: RwLock::new(None),
         }
     }
 
@@ -47,13 +53,31 @@ impl Source {
             .filter(|ip| is_open && ip.is_ipv4() == to.is_ipv4())
     }
 
+    /// Returns the tunnel if it carries the packets for an address.
+    fn tunnel_to(&self, to: SocketAddr) -> Option<OpenTunnel> {
+        let tunnel = self.tunnel.read();
+        tunnel.as_ref().filter(|it| it.carries(to)).cloned()
+    }
+
     /// Opens a connection.
     pub(crate) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        match self.tunnel_to(to) {
+            Some(tunnel) => tunnel.connect(to).await,
+            None => self.connect_with(to, None).await,
+        }
+    }
+
+    /// Opens a connection that takes no tunnel. Its segments are small, because a home's line may drop large ones without an error.
+    pub(super) async fn connect_outside(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        self.connect_with(to, Some(SMALL_SEGMENT)).await
+    }
+
+    async fn connect_with(&self, to: SocketAddr, segment: Option<u32>) -> io::Result<TcpStream> {
         let Some(preferred) = self.preferred(to) else {
-            return connect_from(self.bound, to).await;
+            return connect_from(self.bound, to, segment).await;
         };
-        let mut first = std::pin::pin!(connect_from(preferred, to));
-        let second = connect_from(self.bound, to);
+        let mut first = std::pin::pin!(connect_from(preferred, to, segment));
+        let second = connect_from(self.bound, to, segment);
         let stream = match timeout(FALLBACK_DELAY, &mut first).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(_)) => second.await?,
@@ -79,6 +103,9 @@ impl Source {
         datagram: &[u8],
         to: SocketAddr,
     ) -> io::Result<usize> {
+        if let Some(tunnel) = self.tunnel_to(to) {
+            return tunnel.send(datagram, to);
+        }
         #[cfg(target_os = "linux")]
         if let Some(from) = self.preferred(to)
             && !self.fallbacks.lock().contains(&to.ip())
@@ -92,11 +119,15 @@ impl Source {
     }
 }
 
-async fn connect_from(from: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
+async fn connect_from(from: IpAddr, to: SocketAddr, segment: Option<u32>) -> io::Result<TcpStream> {
     let socket = match to {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
+    #[cfg(unix)]
+    if let Some(bytes) = segment {
+        socket2::SockRef::from(&socket).set_tcp_mss(bytes)?;
+    }
     if !from.is_unspecified() && from.is_ipv4() == to.is_ipv4() {
         socket.bind(SocketAddr::new(from, 0))?;
     }

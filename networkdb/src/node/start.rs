@@ -288,6 +288,8 @@ fn spawn(
         cluster,
         tag,
         source,
+        socket: Arc::clone(&socket),
+        accepted: 0.into(),
         keyring,
         events: events.clone(),
         refusals: Arc::clone(&refusals),

@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +23,7 @@ use super::driver::{Event, now};
 use super::host::{Host, Listener, Stream};
 use super::refusals::{Limit, Refusals};
 use super::source::Source;
+use super::udp::SealedSocket;
 use crate::engine::StreamId;
 use crate::id::NodeTag;
 use crate::keyring::{KeyId, Keyring};
@@ -48,6 +50,9 @@ pub(crate) struct Context {
     /// Tag of this node.
     pub tag: NodeTag,
     pub source: Arc<Source>,
+    pub socket: Arc<SealedSocket>,
+    /// Number of the connections that all listeners have accepted.
+    pub accepted: AtomicU64,
     pub keyring: watch::Sender<Option<Keyring>>,
     pub events: mpsc::Sender<Event>,
     pub refusals: Arc<Refusals>,
@@ -126,7 +131,6 @@ enum End {
 
 /// Accepts connections until the driver ends.
 pub(crate) async fn accept(mut listener: impl Listener, context: Arc<Context>) {
-    let mut number = 0;
     loop {
         let accepted = tokio::select! {
             biased;
@@ -135,7 +139,7 @@ pub(crate) async fn accept(mut listener: impl Listener, context: Arc<Context>) {
         };
         match accepted {
             Ok((socket, peer)) => {
-                number += 1;
+                let number = context.accepted.fetch_add(1, Ordering::Relaxed) + 1;
                 start_incoming(StreamId::Incoming(number), peer, socket, &context);
             }
             // Out of file descriptors: wait for other connections to close.
@@ -212,7 +216,7 @@ async fn run_incoming(
         let is_channel = matches!(ended, Ok(End::Channel));
         report_closed(id, ended, &context).await;
         if is_channel {
-            channel::serve(id, socket, seals, &context).await;
+            channel::serve((id, peer), socket, seals, &context).await;
         }
     }
 }

@@ -27,11 +27,16 @@ const RECEIVE_BYTES: usize = 65_536;
 /// Binds a UDP socket with large buffers.
 pub(crate) fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
+    UdpSocket::from_std(bind_socket(socket, addr)?.into())
+}
+
+/// Does the same with a socket that exists.
+pub(super) fn bind_socket(socket: Socket, addr: SocketAddr) -> io::Result<Socket> {
     socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
     socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
     socket.set_nonblocking(true)?;
     socket.bind(&addr.into())?;
-    UdpSocket::from_std(socket.into())
+    Ok(socket)
 }
 
 /// Socket that seals and opens its datagrams.
@@ -103,14 +108,19 @@ impl SealedSocket {
     /// Receives datagrams until the driver ends. Payloads that do not fit its queue are dropped and counted;
     /// anti-entropy repairs the loss.
     pub(crate) async fn receive(self: Arc<Self>, events: mpsc::Sender<Event>) {
+        self.receive_at(&self.socket, &events).await;
+    }
+
+    /// Does the same at any socket of the node.
+    pub(super) async fn receive_at(&self, socket: &DatagramSocket, events: &mpsc::Sender<Event>) {
         let mut buffer = vec![0; RECEIVE_BYTES];
         loop {
-            let Ok((bytes, from)) = self.socket.recv_from(&mut buffer).await else {
+            let Ok((bytes, from)) = socket.recv_from(&mut buffer).await else {
                 // Errors here are ICMP replies to an earlier send. The next call waits for a datagram.
                 tokio::task::yield_now().await;
                 continue;
             };
-            if !self.open(&buffer[..bytes], from, &events) {
+            if !self.open(&buffer[..bytes], from, events) {
                 return;
             }
         }

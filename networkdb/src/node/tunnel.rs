@@ -1,0 +1,114 @@
+//! Further sockets of a node, for members that its own ones do not reach.
+//!
+//! A program can give its node a [`Tunnel`]: another network stack in which the node has the same address. The node then has its ports
+//! in both, and the tunnel selects the one for each destination. Messages, seals and limits are the same.
+
+use std::fmt;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+
+use super::driver::Command;
+use super::host::DatagramSocket;
+use super::source::Source;
+use super::{NetworkDb, tcp, udp};
+
+/// Connections that wait to be accepted.
+const BACKLOG: i32 = 128;
+
+/// Another network stack, such as a namespace with a WireGuard device.
+pub trait Tunnel: fmt::Debug + Send + Sync {
+    /// Returns true if packets for an address take the tunnel now.
+    fn carries(&self, to: IpAddr) -> bool;
+
+    /// Creates a socket in the tunnel.
+    fn socket(&self, domain: Domain, kind: Type) -> io::Result<Socket>;
+}
+
+/// A tunnel with the node's socket for datagrams.
+#[derive(Clone, Debug)]
+pub(super) struct OpenTunnel {
+    tunnel: Arc<dyn Tunnel>,
+    udp: Arc<Socket>,
+}
+
+/// Takes the tunnel from the node when it is dropped.
+struct InUse<'a>(&'a Source);
+
+impl NetworkDb {
+    /// Opens the ports of this node in a tunnel, and uses it until this is dropped or the node stops.
+    pub async fn serve_tunnel(&self, tunnel: Arc<dyn Tunnel>) -> io::Result<()> {
+        let context = self.context().await?;
+        let any: IpAddr = match self.advertised {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let addr = SocketAddr::new(any, self.bound.port());
+        let open = |kind| tunnel.socket(Domain::for_address(addr), kind);
+        let udp = udp::bind_socket(open(Type::DGRAM)?, addr)?;
+        let listener = listen(open(Type::STREAM)?, addr)?;
+        let receiver = DatagramSocket::Udp(UdpSocket::from_std(udp.try_clone()?.into())?);
+        let udp = Arc::new(udp);
+        *context.source.tunnel.write() = Some(OpenTunnel { tunnel, udp });
+        let _in_use = InUse(&context.source);
+        tokio::select! {
+            () = context.socket.receive_at(&receiver, &context.events) => {}
+            () = tcp::accept(listener, Arc::clone(&context)) => {}
+        }
+        Ok(())
+    }
+
+    /// Lets a node that listens on IPv4 accept streams over IPv6, too, until this is dropped or the node stops.
+    pub async fn serve_ipv6(&self) -> io::Result<()> {
+        let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;
+        socket.set_only_v6(true)?;
+        let listener = listen(socket, (Ipv6Addr::UNSPECIFIED, self.bound.port()).into())?;
+        tcp::accept(listener, self.context().await?).await;
+        Ok(())
+    }
+
+    /// Connects to a port on the path that the streams of this node take.
+    pub async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        self.context().await?.source.connect(to).await
+    }
+
+    async fn context(&self) -> io::Result<Arc<tcp::Context>> {
+        let context = self.request(Command::Context).await;
+        context.map_err(io::Error::other)
+    }
+}
+
+impl OpenTunnel {
+    pub(super) fn carries(&self, to: SocketAddr) -> bool {
+        self.tunnel.carries(to.ip().to_canonical())
+    }
+
+    /// Sends a datagram. One for which the socket has no room is lost, because the caller could only wait for the other socket.
+    pub(super) fn send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<usize> {
+        let sent = self.udp.send_to(datagram, &to.into());
+        sent.map_err(io::Error::other)
+    }
+
+    pub(super) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        let socket = self.tunnel.socket(Domain::for_address(to), Type::STREAM)?;
+        socket.set_nonblocking(true)?;
+        TcpSocket::from_std_stream(socket.into()).connect(to).await
+    }
+}
+
+impl Drop for InUse<'_> {
+    fn drop(&mut self) {
+        *self.0.tunnel.write() = None;
+    }
+}
+
+fn listen(socket: Socket, addr: SocketAddr) -> io::Result<TcpListener> {
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&addr.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
