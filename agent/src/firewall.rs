@@ -1,5 +1,6 @@
 //! Passes the members to the firewall of this host, and keeps its rules.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use libnetwork::cluster::Definitions;
@@ -53,12 +54,17 @@ async fn follow(
         if peers != live || looks.is_multiple_of(LOOKS) {
             live = peers;
             let all = libnetwork::cluster::life::members(db).await?;
+            // Packets from inner addresses arrive only inside the tunnels.
+            let sites = definitions.sites().borrow().peers.clone().into_iter();
+            let inner = sites.filter(|it| it.site.as_ref().is_some_and(|site| site.is_inner));
+            let inner: Vec<IpAddr> = inner.map(|it| it.tunnel.ip()).collect();
             let addresses = |has_left: bool| {
                 let selected = all
                     .iter()
                     .filter(|it| (it.state == MemberState::Left) == has_left);
                 selected
                     .filter_map(|it| Some(it.addr?.ip().to_canonical()))
+                    .filter(|ip| !inner.contains(ip))
                     .collect()
             };
             (members.addresses, members.left) = (addresses(false), addresses(true));

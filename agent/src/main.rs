@@ -33,6 +33,7 @@ mod findings;
 mod firewall;
 mod keys;
 mod names;
+mod nat;
 mod parts;
 mod plugin;
 mod private_file;

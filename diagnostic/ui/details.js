@@ -49,12 +49,13 @@ function body(scene, item) {
  * @param {Host} host
  */
 function hostBody(scene, host) {
-  const { state, reason, address, version, round_trip_ms: roundTrip, wireguard, node } = host.json;
+  const { state, reason, address, version, path, relay, round_trip_ms: roundTrip, wireguard, node } = host.json;
   return [
     facts({
       State: statePill(state),
       Reason: reason,
       Address: address,
+      Path: relay === undefined ? path : `via ${relay}`,
       "Round trip": roundTrip !== undefined && `${roundTrip.toFixed(roundTrip < 10 ? 1 : 0)} ms`,
       Version: version,
       WireGuard: wireguard === "wireguard-go" ? "wireguard-go, slower than the kernel" : wireguard,

@@ -4,7 +4,7 @@
 /**
  * @typedef {{ to: string, network: string, state: string }} TunnelJson
  * @typedef {{ node: string, name: string, address?: string, version?: string, state: string, reason?: string,
- *   round_trip_ms?: number, containers?: number, wireguard?: string, broken_tunnels: TunnelJson[] }} HostJson
+ *   path?: string, relay?: string, round_trip_ms?: number, containers?: number, wireguard?: string, broken_tunnels: TunnelJson[] }} HostJson
  * @typedef {{ id: string, name: string, subnets: string[], encrypted?: boolean, node?: string }} NetworkJson
  * @typedef {{ name: string, network: string, vip?: string, ports: string[] }} ServiceJson
  * @typedef {{ name: string, node: string, network: string, addresses: string[], aliases: string[], ports: string[],

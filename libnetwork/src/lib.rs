@@ -52,6 +52,8 @@ pub mod resolvconf;
 pub mod sandbox;
 mod schedule;
 pub mod services;
+#[doc(hidden)]
+pub mod sites;
 pub mod underlay;
 
 pub use addresses::{Block, Subnets};

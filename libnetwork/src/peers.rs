@@ -17,11 +17,16 @@ use networkdb::internal::{LamportTime, NodeTag};
 use overlay_sync::kernel::wireguard::PublicKey;
 use serde::{Deserialize, Serialize};
 
+use crate::sites::Site;
+
 /// The statement that a host signs, in JSON.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Statement {
     /// `None` without a data path.
     pub(crate) wireguard: Option<Tunnel>,
+    /// `None` if it cannot reach hosts with inner addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) site: Option<Site>,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -46,6 +51,8 @@ pub(crate) struct Candidate<'a> {
 pub(crate) struct Selection {
     pub(crate) peers: BTreeMap<NodeTag, Tunnel>,
     pub(crate) conflicts: Vec<Conflict>,
+    /// The sites of all hosts with a gossip key of this one, also of those that are no peers.
+    pub(crate) sites: BTreeMap<NodeTag, Site>,
 }
 
 /// A live host claims the address or the WireGuard key of another one, and is no peer.
@@ -68,9 +75,13 @@ pub(crate) fn select<'a>(
     let key_holders = before.peers.iter().map(|(tag, it)| (it.key, *tag));
     let key_holders: BTreeMap<PublicKey, NodeTag> = key_holders.collect();
     let members = candidates.filter(|it| keyring.keys().any(|key| it.attestation.proves(key)));
+    let mut selection = Selection::default();
     let claims = members.filter_map(|it| {
         let statement: Statement = serde_json::from_slice(it.attestation.statement()).ok()?;
         let (tag, tunnel) = (it.attestation.tag(), statement.wireguard?);
+        selection
+            .sites
+            .extend(statement.site.map(|site| (tag, site)));
         let ip = tunnel.endpoint.ip();
         let is_holder = it.is_up
             && before
@@ -89,7 +100,6 @@ pub(crate) fn select<'a>(
     claims.sort_by_key(|(rank, ..)| *rank);
     let mut addresses = BTreeMap::from([(own.endpoint.ip(), (me, own))]);
     let mut keys = BTreeMap::from([(own.key, (me, own))]);
-    let mut selection = Selection::default();
     for (_, is_up, tag, tunnel) in claims {
         let ip = tunnel.endpoint.ip();
         match addresses.get(&ip).or(keys.get(&tunnel.key)) {
@@ -132,7 +142,11 @@ mod tests {
 
     fn attest((host, tunnel, keys, _): &Claim<'_>) -> Attestation {
         let wireguard = Some(*tunnel);
-        let statement = serde_json::to_vec(&Statement { wireguard }).unwrap();
+        let statement = serde_json::to_vec(&Statement {
+            wireguard,
+            site: None,
+        })
+        .unwrap();
         let ring = Keyring::parse(keys).ok();
         let encoded = NodeKey::from_secret([*host; 32]).attest("", ring.as_ref(), &statement);
         Attestation::decode(&encoded, "").unwrap()

@@ -10,6 +10,7 @@ use ipnet::{IpNet, Ipv4Net};
 use overlay_sync::kernel::exposed;
 use overlay_sync::kernel::routes::Route;
 use overlay_sync::kernel::wireguard;
+use overlay_sync::relay::is_inner;
 use serde::{Deserialize, Serialize};
 
 use crate::addresses::{Subnets, overlap};
@@ -66,9 +67,12 @@ pub struct HiddenRoute<'a> {
 }
 
 impl Underlay {
-    /// Returns the largest MTU of a container in a network, in bytes.
+    /// Returns the largest MTU of a container in a network, in bytes. A host with an inner address has no plain ones.
     pub(crate) fn mtu_for(&self, network: &NetworkDefinition) -> Option<u32> {
-        Some(self.mtu?.saturating_sub(self.encryption(network)))
+        let mtu = self
+            .mtu
+            .filter(|_| network.is_encrypted() || !self.address.is_some_and(is_inner))?;
+        Some(mtu.saturating_sub(self.encryption(network)))
     }
 
     /// Returns the bytes that encryption adds to the packets of a network.

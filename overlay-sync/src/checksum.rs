@@ -1,4 +1,4 @@
-//! The checksum of TCP and ICMPv6 (RFC 1071).
+//! The checksum of TCP and ICMP (RFC 1071).
 
 use std::net::IpAddr;
 
@@ -8,12 +8,17 @@ pub(crate) fn checksum(addresses: [IpAddr; 2], protocol: u8, message: &[u8]) -> 
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     });
-    let bytes = [&addresses.concat(), message].concat();
+    let length = u16::try_from(message.len()).expect("a short message");
+    let header = [length.to_be_bytes(), [0, protocol]].concat();
+    plain_checksum(&[&addresses.concat(), &header, message].concat())
+}
+
+/// Returns the checksum of some bytes alone.
+pub(crate) fn plain_checksum(bytes: &[u8]) -> u16 {
     let words = bytes
         .chunks(2)
         .map(|word| u16::from_be_bytes([word[0], *word.get(1).unwrap_or(&0)]));
-    let length = u32::try_from(message.len()).expect("a short message");
-    let mut sum = words.map(u32::from).sum::<u32>() + length + u32::from(protocol);
+    let mut sum = words.map(u32::from).sum::<u32>();
     while let carry @ 1.. = sum >> 16 {
         sum = (sum & 0xffff) + carry;
     }

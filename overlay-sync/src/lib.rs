@@ -19,6 +19,8 @@ pub mod probe;
 pub mod program;
 pub mod reconcile;
 pub mod record;
+#[doc(hidden)]
+pub mod relay;
 pub mod service;
 pub mod shim;
 pub mod vni;

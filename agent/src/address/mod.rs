@@ -4,6 +4,7 @@
 //! new address, the data path creates its tunnels again, and [`OwnAddress::move_records`] moves the records of the containers.
 
 mod choice;
+mod paths;
 mod stored;
 mod view;
 
@@ -13,15 +14,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use networkdb::internal::node::{MemberState, NetworkDb, NodeConfig};
-use networkdb::{Raw, TableName};
+use networkdb::{Raw, StopReason, TableName};
 use overlay_sync::kernel::host_addresses::AddressWatch;
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+#[cfg(test)]
+pub(crate) use self::choice::Local;
 pub(crate) use self::choice::{Address, Choice, HostView, Wanted};
-pub(crate) use self::stored::Stored;
+pub(crate) use self::paths::{Move, PathSettings};
+pub(crate) use self::stored::{Inner, Stored};
 
 /// Pause after a change of the addresses, in which their routes follow. Also the interval between checks while the address is
 /// lost, because routes are not watched.
@@ -48,9 +52,14 @@ pub(crate) struct OwnAddress {
     settings: AddressSettings,
     state_dir: Option<PathBuf>,
     stored: Stored,
-    /// `None` if the node listens on one address only, which it also advertises.
+    /// `None` if the node listens on one address only, which it also advertises, or has an inner one.
     address: Option<Address>,
+    inner: Option<Inner>,
+    has_run: bool,
+    is_upgraded: bool,
     state: watch::Sender<AddressState>,
+    /// Carries the requests of the task for the paths. The receiver is taken while it waits.
+    moves: (mpsc::Sender<Move>, Option<mpsc::Receiver<Move>>),
 }
 
 /// State of the address, for findings.
@@ -59,6 +68,8 @@ pub(crate) struct AddressState {
     pub(crate) trouble: Option<Trouble>,
     /// The addresses of the host when they last changed.
     pub(crate) host: HostView,
+    /// The address exists only inside the tunnels.
+    pub(crate) is_inner: bool,
 }
 
 /// Why the address of this run is not right.
@@ -77,19 +88,34 @@ impl OwnAddress {
     pub(crate) fn select(settings: AddressSettings, node: &mut NodeConfig) -> Result<Self> {
         let state_dir = node.state_dir.clone();
         let stored = state_dir.as_deref().map(Stored::read).unwrap_or_default();
+        let has_run = state_dir
+            .as_ref()
+            .is_some_and(|dir| dir.join("node.json").exists());
+        let (moves, moved) = mpsc::channel(1);
         let mut own = Self {
+            inner: stored
+                .inner
+                .clone()
+                .filter(|it| it.wanted == settings.wanted),
+            has_run,
+            is_upgraded: stored.is_upgraded.unwrap_or(has_run || state_dir.is_none()),
+            moves: (moves, Some(moved)),
             settings,
             state_dir,
             stored,
             address: None,
             state: watch::Sender::default(),
         };
+        own.publish(None, own.view([])?);
+        if let Some(inner) = &own.inner {
+            use_inner(inner, node);
+            return Ok(own);
+        }
         if own.settings.wanted.is_none() && !node.bind.ip().is_unspecified() {
             return Ok(own);
         }
         // A member that has lost the file must not move its traffic to the default route.
-        let has_run = |dir: &PathBuf| dir.join("node.json").exists();
-        let is_lost = own.stored.address.is_none() && own.state_dir.as_ref().is_some_and(has_run);
+        let is_lost = own.stored.address.is_none() && has_run;
         let seeds = node.join.iter().filter(|_| is_lost);
         let seeds = seeds.filter_map(|it| Some(it.parse::<SocketAddr>().ok()?.ip()));
         let (host, wanted) = (own.view(seeds)?, own.settings.wanted.as_ref());
@@ -110,6 +136,22 @@ impl OwnAddress {
             Some(own) => own.interface.is_none(),
             None => HostView::read([])?.find(ip).is_none(),
         })
+    }
+
+    /// Returns what the paths need. `relay` is the value of `--relay`, and `seeds` are those of `--join`.
+    pub(crate) fn for_paths(&self, relay: Option<bool>, seeds: Vec<String>) -> PathSettings {
+        let is_fixed =
+            self.settings.bind.is_some() || matches!(self.settings.wanted, Some(Wanted::Ip(_)));
+        PathSettings {
+            inner: self.inner.as_ref().map(|it| it.number),
+            may_move: self.state_dir.is_some() && !is_fixed,
+            is_new: !self.has_run,
+            is_upgraded: self.is_upgraded,
+            relay,
+            seeds,
+            state: self.state(),
+            moves: self.moves.0.clone(),
+        }
     }
 
     /// Returns true if an agent with a data path has used the state directory before. Call it before [`Self::move_records`].
@@ -149,8 +191,14 @@ impl OwnAddress {
             }
         }
         self.store(Stored {
-            address: self.address.clone(),
+            address: self
+                .inner
+                .as_ref()
+                .map_or(&self.address, |_| &self.stored.address)
+                .clone(),
             tunnel: tunnel.or(self.stored.tunnel),
+            inner: self.inner.clone(),
+            is_upgraded: Some(self.is_upgraded),
         });
         Ok(())
     }
@@ -179,9 +227,19 @@ impl OwnAddress {
             };
             if !is_lost || lost_for > OVERDUE {
                 let period = if is_lost { LOST_PERIOD } else { PERIOD };
-                tokio::select! {
-                    _ = timeout(period, changes.changed()) => {}
-                    () = self.await_translation(db) => {}
+                let mut moves = self.moves.1.take().expect("it is put back");
+                let asked = tokio::select! {
+                    _ = timeout(period, changes.changed()) => None,
+                    () = self.await_translation(db) => None,
+                    asked = moves.recv() => asked,
+                };
+                self.moves.1 = Some(moves);
+                match asked {
+                    Some(Move::To(inner)) if self.store_inner(inner.clone()) => return Ok(()),
+                    Some(Move::Copy(addr)) => {
+                        return Err(StopReason::DuplicateNodeId { addr }.into());
+                    }
+                    Some(Move::To(_)) | None => {}
                 }
             }
             sleep(SETTLE).await;
@@ -210,9 +268,12 @@ impl OwnAddress {
                     new.ip != old.ip || new.interface.is_some() != old.interface.is_some();
                 // A route comes and goes with its address.
                 new.has_default_route |= old.has_default_route && new.interface == old.interface;
-                let (address, tunnel) = (Some(new.clone()), self.stored.tunnel);
+                let address = Some(new.clone());
                 let is_replaced = matches!(wanted, Some(Wanted::Ip(ip)) if *ip != new.ip);
-                self.store(Stored { address, tunnel });
+                self.store(Stored {
+                    address,
+                    ..self.stored.clone()
+                });
                 if !is_moved || self.state_dir.is_none() {
                     self.address = Some(new.clone());
                     is_replaced.then_some(Trouble::Replaced(new))
@@ -225,8 +286,17 @@ impl OwnAddress {
             }
         };
         let is_lost = matches!(trouble, Some(Trouble::Lost(_)));
-        self.state.send_replace(AddressState { trouble, host });
+        self.publish(trouble, host);
         Ok(Some(is_lost))
+    }
+
+    fn publish(&self, trouble: Option<Trouble>, host: HostView) {
+        let is_inner = self.inner.is_some();
+        self.state.send_replace(AddressState {
+            trouble,
+            host,
+            is_inner,
+        });
     }
 
     /// Returns the new public address of a host behind a NAT: members see it there, and no longer reach it at the present one.
@@ -255,6 +325,21 @@ impl OwnAddress {
                 return;
             }
         }
+    }
+
+    /// Stores the inner address for the next run. Returns false if the disk has not taken it.
+    fn store_inner(&mut self, mut inner: Inner) -> bool {
+        inner.wanted.clone_from(&self.settings.wanted);
+        inner
+            .members
+            .extend(self.inner.iter().flat_map(|it| &it.members));
+        info!(address = %inner.ip(), "this host needs an address inside the tunnels; starting again");
+        let inner = Some(inner);
+        self.store(Stored {
+            inner: inner.clone(),
+            ..self.stored.clone()
+        });
+        self.stored.inner == inner
     }
 
     /// Returns true if the next run selects an address. That may fail on a full disk.
@@ -291,6 +376,21 @@ impl OwnAddress {
                 "cannot store the address of this host"
             ),
         }
+    }
+}
+
+/// Completes the settings of a node with an inner address. Inside the tunnels, it has only the IP version of that one.
+fn use_inner(inner: &Inner, node: &mut NodeConfig) {
+    node.advertise = Some(inner.ip());
+    if inner.is_v6 {
+        node.bind.set_ip(Ipv6Addr::UNSPECIFIED.into());
+    }
+    node.join.retain(|it| {
+        !it.parse::<SocketAddr>()
+            .is_ok_and(|it| it.is_ipv6() != inner.is_v6)
+    });
+    if node.join.is_empty() {
+        node.join = inner.members.iter().map(ToString::to_string).collect();
     }
 }
 

@@ -1,13 +1,14 @@
 //! The file in the state directory that has the last address of this host.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use overlay_sync::relay::Number;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::choice::Address;
+use super::choice::{Address, Wanted};
 use crate::private_file::{read_secret, write_private};
 
 /// Content of the file.
@@ -17,6 +18,39 @@ pub(crate) struct Stored {
     pub(crate) address: Option<Address>,
     /// Tunnel address in the records of this host's containers.
     pub(crate) tunnel: Option<IpAddr>,
+    /// The address that the host has in the cluster, if the members do not reach its own one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) inner: Option<Inner>,
+    /// The host has run a release without relays. `None` if only such a one has written the file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) is_upgraded: Option<bool>,
+}
+
+/// An address that exists only inside the tunnels.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Inner {
+    pub(super) number: Number,
+    pub(super) is_v6: bool,
+    /// Gossip addresses of members. The seeds may have another IP version.
+    pub(super) members: Vec<SocketAddr>,
+    /// The setting of the host at that time. With another one, it tries its own address again.
+    pub(super) wanted: Option<Wanted>,
+}
+
+impl Inner {
+    pub(crate) fn new(number: Number, is_v6: bool, members: Vec<SocketAddr>) -> Self {
+        let wanted = None;
+        Self {
+            number,
+            is_v6,
+            members,
+            wanted,
+        }
+    }
+
+    pub(crate) fn ip(&self) -> IpAddr {
+        self.number.inner_address(self.is_v6)
+    }
 }
 
 impl Stored {

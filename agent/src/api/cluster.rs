@@ -52,6 +52,14 @@ pub struct ClusterHost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub round_trip_ms: Option<f64>,
+    /// The way to it from the host that has asked: `direct`, `relayed` or `none`. Absent for that host, and if it is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub path: Option<String>,
+    /// The name of the host that relays on that way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub relay: Option<String>,
     /// Number of its containers; absent if it did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]

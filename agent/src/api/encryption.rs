@@ -1,4 +1,4 @@
-//! Resources of `/v1/encryption` and `/v1/keys`, and the requests for them.
+//! Resources of `/v1/encryption`, `/v1/contacts` and `/v1/keys`, and the requests for them.
 
 use diagnostic::{Call, Method};
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,24 @@ pub struct Encryption {
 pub struct EncryptionSettings {
     /// True if every new network of the cluster must be encrypted.
     pub new_networks: bool,
+}
+
+/// The ways into the cluster.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Contacts {
+    /// True if the other hosts reach this one only through WireGuard.
+    pub inner_address: bool,
+    /// The addresses and ports, of both IP versions, at which a new host can join. Those of live members come first.
+    pub addresses: Vec<String>,
+}
+
+impl Contacts {
+    /// Returns the request.
+    #[must_use]
+    pub fn get() -> Call<Self> {
+        Call::get(&["contacts"])
+    }
 }
 
 /// A request to replace the gossip key.

@@ -40,6 +40,10 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
                 host.state.to_string(),
                 libnetwork::hosts::numbered(&host.version),
                 or_dash(host.round_trip_ms.map(|it| format!("{it:.1} ms"))),
+                match &host.relay {
+                    Some(relay) => format!("via {relay}"),
+                    None => or_dash(host.path.as_ref()),
+                },
                 host.containers.map_or("?".to_owned(), |it| it.to_string()),
                 host.node.clone(),
             ]
@@ -50,6 +54,7 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
             "STATE",
             "VERSION",
             "ROUND TRIP",
+            "PATH",
             "CONTAINERS",
             "ID",
         ];

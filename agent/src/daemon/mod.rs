@@ -6,6 +6,7 @@
 mod settings;
 
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ use crate::routes::server::DiagnosticServer;
 use crate::rpc::Rpc;
 use crate::settings::args::AgentArgs;
 use crate::survey::Survey;
-use crate::{encryption, firewall, keys, routes};
+use crate::{encryption, firewall, keys, nat, routes};
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -104,23 +105,17 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let loading = systemd::Loading::begin();
     let mut settings = Settings::read(flags)?;
     let log = Log::start(settings.log_level, settings.log_format);
-    let info = AgentInfo::new(settings.shown, log.recent());
-    if let Some(path) = &settings.data_path {
-        path.lock_host()?;
-    }
-    // Creates /run/networkdb, in which the data path has its namespaces.
-    let socket = settings.socket.bind()?;
-    if let Some(path) = &settings.data_path {
-        path.check()?;
-    }
+    let info = AgentInfo::new(settings.shown.clone(), log.recent());
+    let socket = reserve_host(&settings)?;
     let server = match &settings.diagnostic {
         Some(settings) => Some((settings, settings.bind().await?)),
         None => None,
     };
     let mut signals = Signals::listen()?;
-    let join = settings.node.join.clone();
+    let seeds = settings.node.join.clone();
     let losses = settings.node.state_dir.as_deref().map(Losses::find);
     let mut address = OwnAddress::select(settings.address, &mut settings.node)?;
+    let join = settings.node.join.clone();
     let db = NetworkDb::start(settings.node).await.map_err(name_flags)?;
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
     let path = settings.data_path.as_ref();
@@ -130,7 +125,6 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
     let known = open_definitions(&db, has_lost_state, settings.expiry).await?;
     let loaded = loading.end();
-    data_path.iter().for_each(|path| path.follow(&known));
     let (started, receiver) = watch::channel(Started::default());
     let parts = Parts {
         db: db.clone(),
@@ -141,12 +135,17 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
         socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
     };
+    let paths = nat::start(parts.clone(), address.for_paths(settings.relay, seeds));
+    data_path
+        .iter()
+        .for_each(|it| it.follow(&parts.definitions));
     let for_containers = |it: &mut RunningDataPath| (it.parts.path.clone(), it.take_shim());
     let path = data_path.as_mut().map(for_containers);
     let (mut running, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
     let joining = (join.clone(), settings.networks, attached);
     let serving = join_and_serve(parts.clone(), joining, path, started);
     running.spawn(named("start", serving));
+    running.spawn(named("paths", paths));
     running.spawn(named("firewall", firewall::run(parts.clone())));
     let encryption = encryption::run(parts.clone(), settings.encrypted);
     running.spawn(named("encryption", encryption));
@@ -172,6 +171,19 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     diagnostic::release_memory();
     loaded.report(parts.ready());
     agent.serve(flags, &mut signals, address).await
+}
+
+/// Takes the data path of this host, and the Unix socket.
+fn reserve_host(settings: &Settings) -> Result<Option<diagnostic::Server<PathBuf>>> {
+    if let Some(path) = &settings.data_path {
+        path.lock_host()?;
+    }
+    // Creates /run/networkdb, in which the data path has its namespaces.
+    let socket = settings.socket.bind()?;
+    if let Some(path) = &settings.data_path {
+        path.check()?;
+    }
+    Ok(socket)
 }
 
 async fn open_definitions(

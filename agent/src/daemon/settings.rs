@@ -34,6 +34,8 @@ pub(super) struct Settings {
     pub(super) key_file: Option<PathBuf>,
     /// True if new networks of the cluster must be encrypted; `None` to change nothing.
     pub(super) encrypted: Option<bool>,
+    /// The value of `--relay`.
+    pub(super) relay: Option<bool>,
     /// Time down after which the other hosts remove this one.
     pub(super) expiry: Option<Duration>,
     /// The TCP address of the diagnostic server; `None` if it is off.
@@ -97,6 +99,7 @@ impl Settings {
             networks: args.network,
             key_file: args.key_file,
             encrypted: args.encrypted,
+            relay: args.relay,
             log_level: args.log_level.unwrap_or_default(),
             log_format: args.log_format.unwrap_or_default(),
         })

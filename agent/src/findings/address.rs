@@ -47,6 +47,7 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) -> Reach {
             causes.push(Cause::new("host", cause));
             return Reach::Possible;
         }
+        None if state.is_inner => return Reach::Possible,
         None => match not_reached(facts) {
             Some(cause) => cause,
             None => {

@@ -85,7 +85,7 @@ libnetwork::codes! {
         "members see this host at {seen}, and do not reach it at its advertised address {address}",
         "run: networkdb up --advertise-addr {seen}";
     behind_nat(seen: Ip, address: Ip, ports: Text) in "alone" after 4:
-        "this host is behind a NAT: members see it at {seen}, and do not reach it at {address}. It cannot be a member behind a NAT that forwards no ports",
+        "this host is behind a NAT: members see it at {seen}, and do not reach it at {address}. It joins without forwarded ports only if it has no fixed address, and all members run this release",
         "forward {ports} of {seen} to this host, unless the NAT is 1:1, then run: networkdb up --advertise-addr {seen}";
     nat_closed(address: Ip, ports: Text) in "alone" after 4:
         "this host is behind a NAT that forwards no ports: members do not reach it at {address}",

@@ -201,7 +201,10 @@ impl Facts {
 
 impl Reader {
     pub(super) fn new(db: NetworkDb, join: Vec<String>, source: Option<DataPathParts>) -> Self {
-        let tcp = Some(TcpProbes::new(db.advertised_addr().ip()));
+        let tcp = Some(TcpProbes::new(
+            db.clone(),
+            source.as_ref().map(|it| it.wireguard.clone()),
+        ));
         Self {
             db,
             lives: life::Cache::default(),

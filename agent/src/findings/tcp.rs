@@ -3,18 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use networkdb::internal::node::MemberStatus;
+use networkdb::internal::node::{MemberStatus, NetworkDb};
+use overlay_sync::kernel::wireguard::WireGuard;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::facts::is_silent;
 
-/// Time for each of the two steps.
+/// Time for each of the two steps, in addition to two round trips.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Smallest number of updates in which each member that answers is called once.
@@ -37,7 +37,7 @@ pub(super) enum TcpAnswer {
 }
 
 /// The last answers, and the running connections.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct TcpProbes {
     answers: BTreeMap<SocketAddr, TcpAnswer>,
     running: JoinSet<(SocketAddr, TcpAnswer)>,
@@ -45,15 +45,22 @@ pub(super) struct TcpProbes {
     /// All members. The one that was called last is at the end.
     turns: Vec<SocketAddr>,
     updates: usize,
-    /// The advertised address. The firewalls of other hosts may admit no other one.
-    source: Option<IpAddr>,
+    /// Connects as its streams do: from the advertised address, or through WireGuard.
+    db: NetworkDb,
+    /// Looks for a relay to a member that is silent.
+    wireguard: Option<WireGuard>,
 }
 
 impl TcpProbes {
-    pub(super) fn new(source: IpAddr) -> Self {
+    pub(super) fn new(db: NetworkDb, wireguard: Option<WireGuard>) -> Self {
         Self {
-            source: Some(source),
-            ..Self::default()
+            answers: BTreeMap::new(),
+            running: JoinSet::new(),
+            calling: BTreeSet::new(),
+            turns: Vec::new(),
+            updates: 0,
+            db,
+            wireguard,
         }
     }
 
@@ -63,6 +70,13 @@ impl TcpProbes {
             let (addr, answer) = ended.expect("a call is not aborted and does not panic");
             self.calling.remove(&addr);
             self.answers.insert(addr, answer);
+            if let Some(wireguard) = self
+                .wireguard
+                .as_ref()
+                .filter(|_| answer == TcpAnswer::Silent)
+            {
+                wireguard.doubt(addr.ip());
+            }
         }
         let is_silent = |member: &&&MemberStatus| {
             let answer = member.addr.and_then(|addr| self.answers.get(&addr));
@@ -91,26 +105,18 @@ impl TcpProbes {
         for addr in chosen {
             self.turns.push(addr);
             self.calling.insert(addr);
-            let source = self.source;
+            let member = others.iter().find(|it| it.addr == Some(addr));
+            let (db, round_trip) = (self.db.clone(), member.and_then(|it| it.round_trip));
+            let limit = TIMEOUT + 2 * round_trip.unwrap_or_default();
             self.running
-                .spawn(async move { (addr, call(source, addr).await) });
+                .spawn(async move { (addr, call(&db, addr, limit).await) });
         }
         self.answers.clone()
     }
 }
 
-async fn connect(source: Option<IpAddr>, addr: SocketAddr) -> std::io::Result<TcpStream> {
-    let socket = match addr {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    // Behind a NAT no interface has that address, and the route selects one.
-    drop(source.map(|ip| socket.bind((ip, 0).into())));
-    socket.connect(addr).await
-}
-
-async fn call(source: Option<IpAddr>, addr: SocketAddr) -> TcpAnswer {
-    let mut stream = match timeout(TIMEOUT, connect(source, addr)).await {
+async fn call(db: &NetworkDb, addr: SocketAddr, limit: Duration) -> TcpAnswer {
+    let mut stream = match timeout(limit, db.connect(addr)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
             return TcpAnswer::Refuses;
@@ -122,7 +128,7 @@ async fn call(source: Option<IpAddr>, addr: SocketAddr) -> TcpAnswer {
         stream.shutdown().await?;
         stream.read(&mut [0]).await
     };
-    match timeout(TIMEOUT, closed).await {
+    match timeout(limit, closed).await {
         Ok(_) => TcpAnswer::Answers,
         Err(_) => TcpAnswer::Hangs,
     }
@@ -130,7 +136,7 @@ async fn call(source: Option<IpAddr>, addr: SocketAddr) -> TcpAnswer {
 
 #[cfg(test)]
 mod tests {
-    use networkdb::internal::node::{NetworkDb, NodeConfig};
+    use networkdb::internal::node::NodeConfig;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -142,14 +148,17 @@ mod tests {
             ..NodeConfig::default()
         };
         let db = NetworkDb::start(config).await.unwrap();
-        assert_eq!(call(None, db.gossip_addr()).await, TcpAnswer::Answers);
+        assert_eq!(
+            call(&db, db.gossip_addr(), TIMEOUT).await,
+            TcpAnswer::Answers
+        );
         let stats = db.stats().await.unwrap();
         assert_eq!((stats.refused_connections, stats.refused_seal), (0, 0));
         // Accepts nothing, like a stopped process.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        assert_eq!(call(None, addr).await, TcpAnswer::Hangs);
+        assert_eq!(call(&db, addr, TIMEOUT).await, TcpAnswer::Hangs);
         drop(listener);
-        assert_eq!(call(None, addr).await, TcpAnswer::Refuses);
+        assert_eq!(call(&db, addr, TIMEOUT).await, TcpAnswer::Refuses);
     }
 }

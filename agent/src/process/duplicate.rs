@@ -64,13 +64,10 @@ impl Identity {
         }
         let node = node
             .with_context(|| format!("{error}, and this copy cannot become a node of its own"))?;
-        // The new node has no records of containers.
-        let address = Stored::read(dir).address;
-        Stored {
-            address,
-            tunnel: None,
-        }
-        .write(dir)?;
+        // The new node has no records of containers, and the original keeps the inner address.
+        let mut stored = Stored::read(dir);
+        (stored.tunnel, stored.inner) = (None, None);
+        stored.write(dir)?;
         warn!(original = %addr, %node, "this host is a copy of another one; starting again as a node of its own");
         Ok(())
     }

@@ -488,6 +488,7 @@ pub(super) fn change_problem(error: ChangeError) -> Problem {
         ChangeError::Config(error) => Problem::shape(error),
         ChangeError::Service(error @ ServiceConflict::Ports(_)) => Problem::shape(error),
         ChangeError::Service(error) => Problem::defined(error),
+        ChangeError::Plain(_) => Problem::shape(error),
         ChangeError::Upgrade(error) => Problem::upgrade_needed(error),
         ChangeError::Write(error) => error.into(),
         ChangeError::Attach(error) => error.into(),

@@ -1,11 +1,12 @@
-//! `/v1/encryption`, `/v1/keys`, and the encryption of a network that exists.
+//! `/v1/encryption`, `/v1/contacts`, `/v1/keys`, and the encryption of a network that exists.
 
-use agent::api::encryption::{Encryption, EncryptionSettings, Rotation, RotationRequest};
+use agent::api::encryption::{Contacts, Encryption, EncryptionSettings, Rotation, RotationRequest};
 use agent::api::networks::NetworkDetails;
 use axum::extract::State;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use libnetwork::NetworkDefinition;
+use libnetwork::sites::Site;
 use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use serde::Deserialize;
@@ -34,6 +35,7 @@ pub(super) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(get_encryption, put_encryption))
         .routes(routes!(rotate))
+        .routes(routes!(get_contacts))
         .route_layer(from_fn(no_query))
         .routes(routes!(encrypt_network))
         .with_state(rpc.clone())
@@ -67,6 +69,26 @@ async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Prob
         }
     }
     Ok(Json(state))
+}
+
+/// Returns the addresses at which a new host can join.
+#[utoipa::path(get, path = "/v1/contacts", tag = "definitions", operation_id = "getContacts", responses(
+    (status = 200, description = "The addresses.", body = Contacts)
+))]
+async fn get_contacts(State(rpc): State<Rpc>) -> Json<Contacts> {
+    let mut view = rpc.parts.definitions.sites().borrow().clone();
+    view.peers.sort_by_key(|it| !it.is_up);
+    let sites = view
+        .own
+        .iter()
+        .chain(view.peers.iter().filter_map(|it| it.site.as_ref()));
+    let mut contacts = Contacts::default();
+    contacts.inner_address = rpc.parts.definitions.is_inner();
+    contacts.addresses = sites
+        .flat_map(Site::doors)
+        .map(|it| it.to_string())
+        .collect();
+    Json(contacts)
 }
 
 /// Selects whether every new network of the cluster is encrypted.

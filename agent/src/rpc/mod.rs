@@ -8,16 +8,18 @@ pub(crate) mod probe;
 pub(crate) mod published;
 mod report;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use libnetwork::cluster::rotation::Step;
+use libnetwork::cluster::sites::Knock;
 use libnetwork::services::{PortRule, Ports};
 use networkdb::NodeId;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
-use networkdb::internal::tasks;
+use networkdb::internal::{NodeTag, tasks};
 use overlay_sync::record::{PortConfig, Protocol};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -56,6 +58,9 @@ pub(crate) enum Request {
     PortUsers(Vec<PortConfig>, Vec<PortRule>),
     /// Returns the [`published::State`] of a port.
     Published(Protocol, u16),
+    Knock(Knock),
+    /// Returns true if the member with this tag accepts a connection.
+    Answers(u64),
 }
 
 /// Asks other hosts, and answers them. Cheap to clone.
@@ -94,6 +99,10 @@ impl Rpc {
 
     async fn respond(&self, request: ChannelRequest) {
         let response = match serde_json::from_slice(&request.body) {
+            Ok(Request::Knock(knock)) => {
+                let source = request.from.ip().to_canonical();
+                encode(&self.parts.definitions.answer_knock(knock, source).await)
+            }
             Ok(known) => self.answer(known, request.key).await,
             Err(_) => encode::<()>(&Err("its version does not know the request".to_owned())),
         };
@@ -115,6 +124,8 @@ impl Rpc {
                     .await;
                 encode(&users.map_err(|it| it.to_string()))
             }
+            Request::Knock(_) => encode::<()>(&Err("a host does not knock at itself".to_owned())),
+            Request::Answers(tag) => encode(&Ok(answers(&self.parts.db, NodeTag(tag)).await)),
             Request::Published(protocol, port) => {
                 encode(&published::observe(&self.parts, (protocol, port)).await)
             }
@@ -162,6 +173,17 @@ impl Rpc {
     }
 }
 
+async fn answers(db: &NetworkDb, tag: NodeTag) -> bool {
+    let members = db.members().await.unwrap_or_default();
+    let member = members
+        .iter()
+        .find(|it| it.id.tag() == tag && it.id != *db.id() && it.round_trip.is_some());
+    match member.and_then(peer) {
+        Some(peer) => db.open_channel(&peer).await.is_ok(),
+        None => false,
+    }
+}
+
 /// Returns the peer for a member whose address is known.
 pub(crate) fn peer(member: &MemberStatus) -> Option<Peer> {
     let (id, addr) = (member.id.clone(), member.addr?);
@@ -206,6 +228,22 @@ async fn is_far(db: &NetworkDb, peer: &Peer) -> bool {
     // A node that is closed reaches no one.
     let mut members = db.members().await.unwrap_or_default().into_iter();
     members.any(|it| it.id == peer.id && it.round_trip >= Some(FAR))
+}
+
+/// Sends a request to any member at an address, outside of WireGuard. The caller limits the time.
+pub(crate) async fn request_outside<T: DeserializeOwned>(
+    db: &NetworkDb,
+    addr: SocketAddr,
+    request: &Request,
+) -> Result<T, String> {
+    let body = serde_json::to_vec(request).expect("a request has no maps");
+    let sent = async {
+        db.open_channel_outside(addr, None)
+            .await?
+            .request(&body)
+            .await
+    };
+    decode(&sent.await.map_err(|it| it.to_string())?.0)
 }
 
 pub(crate) fn no_answer(limit: Duration) -> String {

@@ -16,6 +16,7 @@ use overlay_sync::kernel::RowKey;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::reconcile::rows::RowReport;
 use overlay_sync::record::Protocol;
+use overlay_sync::relay::paths::Route;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use simple_dns::rdata::RData;
@@ -100,6 +101,9 @@ pub(crate) struct Side {
     pub(crate) tunnel_port: u16,
     /// UDP port of WireGuard, if that carries the network.
     pub(crate) wireguard_port: Option<u16>,
+    /// The hosts that it reaches through WireGuard and a relay, each with that relay, by their tunnel addresses.
+    #[serde(default)]
+    pub(crate) relays: BTreeMap<IpAddr, IpAddr>,
     pub(crate) listeners: Vec<(Protocol, SocketAddr)>,
     /// Port of the sockets for the exchange; `None` if the container lacks its address.
     pub(crate) socket: Option<u16>,
@@ -272,6 +276,14 @@ impl Prober {
             .as_ref()
             .filter(|it| it.wireguard.carries(&endpoint.network));
         side.wireguard_port = carrier.map(|it| it.wireguard_port);
+        for (host, path) in carrier
+            .map(|it| it.wireguard.paths().borrow().clone())
+            .unwrap_or_default()
+        {
+            if let Route::Via(relay) = path.route {
+                side.relays.insert(host, relay);
+            }
+        }
         match self.rows(&endpoint, peer).await {
             Ok(rows) => side.rows = rows,
             Err(error) => side.no_rows = Some(format!("{error:#}")),

@@ -130,6 +130,10 @@ pub(crate) struct AgentArgs {
     /// Make every new network of the cluster encrypted, as soon as all members can encrypt; false ends that [default: no change]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) encrypted: Option<bool>,
+    /// With false, this host neither relays the traffic of others nor uses a relay. True also lets the reachable hosts of a cluster
+    /// from an earlier release use relays
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) relay: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]
     pub(crate) data_path_probe: Option<Switch>,
@@ -272,6 +276,7 @@ impl AgentArgs {
             data_path_port: self.data_path_port.or(file.data_path_port),
             wireguard_port: self.wireguard_port.or(file.wireguard_port),
             encrypted: self.encrypted.or(file.encrypted),
+            relay: self.relay.or(file.relay),
             ephemeral: self.ephemeral.or(file.ephemeral),
             data_path_hold: self.data_path_hold.or(file.data_path_hold),
             data_path_dir: self.data_path_dir.or(file.data_path_dir),

@@ -13,6 +13,8 @@ use libnetwork::hosts::Host;
 use libnetwork::services::ports_text;
 use libnetwork::{Networks, ServiceDefinition};
 use networkdb::NetworkId;
+use overlay_sync::relay::is_inner;
+use overlay_sync::relay::paths::{Path, Route};
 
 use super::common::{self, Reported};
 use crate::directory::Directory;
@@ -28,6 +30,8 @@ type Held<'a> = &'a dyn Fn(&NetworkId) -> BTreeSet<u32>;
 pub(super) struct Answer {
     pub(super) host: Asked,
     pub(super) round_trip: Option<Duration>,
+    /// The path that this host has chosen to it.
+    pub(super) path: Option<Path>,
     pub(super) report: Result<Arc<Report>, String>,
 }
 
@@ -124,6 +128,21 @@ fn host(
     host.name = directory.host(&asked.node).to_owned();
     (host.address, host.version) = (asked.addresses[0], asked.version.clone());
     host.round_trip_ms = answer.round_trip.map(|it| it.as_micros() as f64 / 1e3);
+    let path = match answer.path.map(|it| (it.route, it.works)) {
+        Some((_, Some(false))) if answer.report.is_err() => Some("none"),
+        Some((Route::Via(relay), Some(true))) => {
+            host.relay = Some(
+                node_at(relay)
+                    .map_or_else(|| relay.to_string(), |it| directory.host(&it).to_owned()),
+            );
+            Some("relayed")
+        }
+        Some((Route::Direct, Some(true))) if asked.addresses[0].is_some_and(is_inner) => {
+            Some("direct")
+        }
+        Some(_) | None => answer.round_trip.map(|_| "direct"),
+    };
+    host.path = path.map(str::to_owned);
     match &answer.report {
         Ok(report) => {
             let names: BTreeSet<&str> = report
@@ -276,6 +295,7 @@ mod tests {
         Answer {
             host,
             round_trip: None,
+            path: None,
             report,
         }
     }

@@ -68,6 +68,9 @@ impl Survey {
             Answer {
                 host: host.into(),
                 round_trip: measured.and(member.and_then(|it| it.round_trip).or(measured)),
+                path: host
+                    .address
+                    .and_then(|ip| Some(*definitions.wireguard()?.paths().borrow().get(&ip)?)),
                 report: answered.map(|it| it.0),
             }
         }));

@@ -4,23 +4,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use networkdb::internal::identity::Attestation;
 use networkdb::internal::node::{MemberState, MemberStatus, WatchFilter};
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
 use networkdb::{Closed, GossipKey, Key, Keyring, NodeId, TableName, WriteError};
 use overlay_sync::kernel::wireguard::{Config, WireGuard, WireGuardError};
+use overlay_sync::relay::Topology;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::{debug, error};
 
 use super::life::lives;
+use super::sites::View;
 use super::{Definitions, SECURITY, each_record, table, table_name};
 use crate::definitions::NetworkDefinition;
 use crate::fault::{Fault, Subject, codes};
-use crate::life::Lives;
 use crate::peers::{self, Candidate, Selection, Statement, Tunnel};
+use crate::sites::{self, Neighbour, Site};
 
 /// Table of the attestations, by the tags of their nodes.
 pub(super) const KEYS: &str = "keys";
@@ -50,6 +53,7 @@ struct Keeper {
     definitions: Definitions,
     tunnel: Option<Tunnel>,
     selection: Selection,
+    view: View,
     /// The records that were checked, because a signature takes some time.
     checked: BTreeMap<Key, (Vec<u8>, Option<Attestation>)>,
     /// The keyring with which a revoked host keeps away from the others.
@@ -76,7 +80,11 @@ impl Revocations {
     /// Returns true if a node is revoked.
     #[must_use]
     pub fn contains(&self, node: &NodeId) -> bool {
-        !self.0.is_empty() && self.0.contains_key(&node.tag().to_string())
+        self.has_tag(node.tag())
+    }
+
+    pub(super) fn has_tag(&self, tag: NodeTag) -> bool {
+        !self.0.is_empty() && self.0.contains_key(&tag.to_string())
     }
 
     /// Returns true if a revoked host had an address.
@@ -133,6 +141,8 @@ impl Definitions {
             members: true,
         };
         let mut members = db.watch(only_members).await?;
+        let mut site = self.sites.own.subscribe();
+        let mut observed = device.as_ref().map(|(wireguard, _)| wireguard.observed());
         let tunnel = device.map(|(wireguard, endpoint)| {
             self.wireguard.get_or_init(|| wireguard);
             let key = db.key().exchange_key(WIREGUARD).public();
@@ -142,6 +152,7 @@ impl Definitions {
             definitions: self,
             tunnel,
             selection: Selection::default(),
+            view: View::default(),
             checked: BTreeMap::new(),
             isolation: None,
         };
@@ -150,12 +161,15 @@ impl Definitions {
             let checked = keeper.check(ring).await;
             let checked = checked
                 .inspect_err(|error| debug!(%error, "could not keep the keys; trying again"));
+            let observed = async { observed.as_mut()?.changed().await.ok() };
             tokio::select! {
                 biased;
                 changed = keys.changed() => changed?,
                 changed = security.changed() => changed?,
                 changed = networks.changed() => changed?,
                 changed = keyring.changed() => changed.map_err(|_| Closed)?,
+                _ = site.changed() => {}
+                Some(()) = observed => {}
                 event = members.next() => drop(event.ok_or(Closed)?),
                 () = sleep(if checked.is_ok() { PERIOD } else { RETRY_PAUSE }) => {}
             }
@@ -172,37 +186,56 @@ impl Keeper {
         let members = db.members().await.map_err(|_| WriteError::Closed)?;
         let revoked = Revocations::read(&db);
         let lives = lives(&db).await.map_err(|_| WriteError::Closed)?;
-        self.configure(keyring.as_ref(), (&members, &lives), &revoked);
+        let uptime = db.status().await.map_err(|_| WriteError::Closed)?.uptime;
+        let introduced = self.definitions.introductions(uptime);
+        let times = self.read(&introduced);
+        let is_introduced = |tag| introduced.iter().any(|it| it.0 == tag);
+        // A host that was removed while it was cut off comes back with a knock.
+        let ended = lives
+            .iter()
+            .filter(|(id, life)| life.has_ended() && !is_introduced(id.tag()));
+        let ended: BTreeSet<NodeTag> = ended.map(|(id, _)| id.tag()).collect();
+        let is_out = |tag| ended.contains(&tag) || revoked.has_tag(tag);
+        self.configure(keyring.as_ref(), (&members, &times), is_out);
         if revoked.contains(db.id()) {
             return self.isolate(keyring).await;
         }
         let statement = Statement {
             wireguard: self.tunnel,
+            site: self.view.own.clone(),
         };
         let statement = serde_json::to_vec(&statement).expect("numbers and an address are JSON");
         let value = db
             .key()
             .attest(&db.protocol().cluster, keyring.as_ref(), &statement);
+        self.view.attestation.clone_from(&value);
+        let view = &self.definitions.sites.view;
+        view.send_if_modified(|held| std::mem::replace(held, self.view.clone()) != *held);
         if published.is_none_or(|it| it.value != value) {
             records.unsynced().put(&own, &value).await?;
         }
         Ok(())
     }
 
-    /// Reads the records, and passes the peers to the device.
-    fn configure(
-        &mut self,
-        keyring: Option<&Keyring>,
-        (members, lives): (&[MemberStatus], &Lives),
-        revoked: &Revocations,
-    ) {
-        let (definitions, db) = (&self.definitions, &self.definitions.node);
-        let (mut before, mut times) = (std::mem::take(&mut self.checked), BTreeMap::new());
+    /// Checks the records, and the attestations that are `introduced` in their place. Returns their times.
+    fn read(&mut self, introduced: &[(NodeTag, Vec<u8>)]) -> BTreeMap<Key, LamportTime> {
+        let db = &self.definitions.node;
+        let (mut values, mut times) = (BTreeMap::new(), BTreeMap::new());
         for entry in table(db, KEYS).iter() {
             times.insert(entry.key.clone(), entry.full_version().time);
-            let same = before.remove(&entry.key).filter(|it| it.0 == entry.value);
-            let checked = same.map_or_else(|| decode(db, &entry.key, &entry.value), |it| it.1);
-            self.checked.insert(entry.key, (entry.value, checked));
+            values.insert(entry.key, entry.value);
+        }
+        for (tag, value) in introduced {
+            values.insert(
+                Key::new(tag.to_string()).expect("a short key"),
+                value.clone(),
+            );
+        }
+        let mut before = std::mem::take(&mut self.checked);
+        for (key, value) in values {
+            let same = before.remove(&key).filter(|it| it.0 == value);
+            let checked = same.map_or_else(|| decode(db, &key, &value), |it| it.1);
+            self.checked.insert(key, (value, checked));
         }
         // A host that was cut off may have taken a live one for dead. That one is about to publish its key again.
         let live = db.cluster_peers();
@@ -210,48 +243,125 @@ impl Keeper {
             live.iter()
                 .any(|it| it.id.tag().to_string() == key.as_str())
         });
-        times.extend(before.keys().map(|key| (key.clone(), Default::default())));
         self.checked.append(&mut before);
+        times
+    }
+
+    /// Passes the peers to the device.
+    fn configure(
+        &mut self,
+        keyring: Option<&Keyring>,
+        (members, times): (&[MemberStatus], &BTreeMap<Key, LamportTime>),
+        is_out: impl Fn(NodeTag) -> bool,
+    ) {
+        let definitions = self.definitions.clone();
         let Some((wireguard, own)) = definitions.wireguard().zip(self.tunnel) else {
             return;
         };
+        let db = &definitions.node;
         let members: BTreeMap<_, _> = members.iter().map(|it| (it.id.tag(), it)).collect();
-        let ended = lives.iter().filter(|(_, life)| life.has_ended());
-        let ended: BTreeSet<NodeTag> = ended.map(|(id, _)| id.tag()).collect();
+        let is_up = |tag| {
+            matches!(
+                members.get(&tag).map(|it| it.state),
+                Some(MemberState::Alive | MemberState::Suspect)
+            )
+        };
         let candidates = self.checked.iter().filter_map(|(key, (_, attestation))| {
-            let attestation = attestation.as_ref()?;
-            let member = members.get(&attestation.tag());
-            let state = member.map(|it| it.state);
-            let is_out = ended.contains(&attestation.tag()) || revoked.0.contains_key(key.as_str());
-            (!is_out).then(|| Candidate {
+            let attestation = attestation.as_ref().filter(|it| !is_out(it.tag()))?;
+            Some(Candidate {
                 attestation,
-                is_up: matches!(state, Some(MemberState::Alive | MemberState::Suspect)),
-                address: member.and_then(|it| Some(it.addr?.ip())),
-                time: times[key],
+                is_up: is_up(attestation.tag()),
+                address: members
+                    .get(&attestation.tag())
+                    .and_then(|it| Some(it.addr?.ip())),
+                time: times.get(key).copied().unwrap_or_default(),
             })
         });
+        let mut topology = None;
+        if let Some(keyring) = keyring {
+            self.selection =
+                peers::select(candidates, (db.id().tag(), own), keyring, &self.selection);
+            topology = self.find_sites(own.endpoint, is_up);
+        }
+        let has_inner = topology.as_ref().is_some_and(Topology::has_inner);
         let has_networks = || {
             definitions
                 .known_networks()
                 .iter()
                 .any(NetworkDefinition::is_encrypted)
         };
-        if let Some(keyring) = keyring {
-            let own = (db.id().tag(), own);
-            self.selection = peers::select(candidates, own, keyring, &self.selection);
-        }
-        let is_needed = definitions.encrypts_new_networks() || has_networks();
+        let is_needed = has_inner || definitions.encrypts_new_networks() || has_networks();
         let conflicts = self.selection.conflicts.iter().filter(|_| is_needed);
-        let faults = conflicts.map(|it| (conflict_fault(it, &members), Duration::ZERO));
-        definitions.faults.replace("wireguard", faults);
+        let unable = has_inner.then(|| definitions.unable(members.values().copied(), &self.view));
+        let unable = unable
+            .flatten()
+            .map(|it| codes::inner_address_unreachable(it).of(subject()));
+        let faults = conflicts
+            .map(|it| conflict_fault(it, &members))
+            .chain(unable);
+        definitions
+            .faults
+            .replace("wireguard", faults.map(|it| (it, Duration::ZERO)));
         let peers = self.selection.peers.values();
         let config = keyring.map(|_| Config {
             key: db.key().exchange_key(WIREGUARD),
             local: own.endpoint,
             peers: peers.map(|it| (it.key, it.endpoint)).collect(),
             is_needed,
+            topology,
         });
-        wireguard.configure(config.ok_or(WireGuardError::NoGossipKey));
+        if config.is_none() || !definitions.sites.is_held.load(Ordering::Relaxed) {
+            wireguard.configure(config.ok_or(WireGuardError::NoGossipKey));
+        }
+    }
+
+    /// Updates the view of the sites, and returns the topology.
+    fn find_sites(
+        &mut self,
+        tunnel: SocketAddr,
+        is_up: impl Fn(NodeTag) -> bool,
+    ) -> Option<Topology> {
+        let (me, known) = (self.definitions.node.id().tag(), &self.selection.sites);
+        let peers = self.selection.peers.iter().map(|(tag, it)| Neighbour {
+            tag: *tag,
+            tunnel: it.endpoint,
+            is_up: is_up(*tag),
+            site: known.get(tag).cloned(),
+        });
+        self.view.peers = peers.collect();
+        let mut own: Site = self.definitions.sites.own.borrow().clone()?;
+        // The record of the last run has the number, and the endpoints at which hosts wait after a reboot of this one.
+        if let Some(last) = self.view.own.take().or_else(|| known.get(&me).cloned()) {
+            own.number = if own.is_inner {
+                own.number
+            } else {
+                last.number
+            };
+            own.observed = last.observed;
+        }
+        own.observed
+            .extend(self.definitions.wireguard()?.observed().borrow().clone());
+        let peers = &self.view.peers;
+        let is_kept = |ip: &IpAddr, at: &SocketAddr| {
+            peers.iter().any(|it| it.tunnel.ip() == *ip)
+                && sites::observes((me, &own), peers, at.ip())
+        };
+        own.observed = own
+            .observed
+            .iter()
+            .filter(|(ip, at)| is_kept(ip, at))
+            .map(|(ip, at)| (*ip, *at))
+            .collect();
+        let number = sites::number((me, &own), known.iter().map(|(tag, it)| (*tag, it)));
+        match own.is_inner {
+            true => self.view.next_number = Some(number).filter(|it| *it != own.number),
+            false => own.number = number,
+        }
+        Some(sites::topology(
+            (me, self.view.own.insert(own)),
+            tunnel,
+            peers,
+        ))
     }
 
     /// Replaces the gossip keys of a revoked host by one that no other host has. It may have got a current token.
@@ -272,8 +382,11 @@ fn conflict_fault(conflict: &peers::Conflict, members: &BTreeMap<NodeTag, &Membe
         member.map_or_else(|| "a host that is down".to_owned(), |it| it.id.to_string())
     };
     let (claimant, holder) = (name(conflict.claimant), name(conflict.holder));
-    codes::wireguard_claimed(claimant, holder, conflict.address)
-        .of(Subject::Program("WireGuard".to_owned()))
+    codes::wireguard_claimed(claimant, holder, conflict.address).of(subject())
+}
+
+fn subject() -> Subject {
+    Subject::Program("WireGuard".to_owned())
 }
 
 /// Decodes a record. Any member can write any key, so only the signature identifies the node.

@@ -21,6 +21,8 @@ mod networks;
 pub mod rotation;
 mod service_records;
 mod services;
+#[doc(hidden)]
+pub mod sites;
 mod underlay;
 mod upkeep;
 mod vips;
@@ -99,6 +101,7 @@ pub struct Definitions {
     awaited: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The device for encrypted networks, if this host has a data path.
     wireguard: Arc<OnceLock<WireGuard>>,
+    sites: Arc<sites::Sites>,
     /// The faults of this host.
     #[doc(hidden)]
     pub faults: Registry,
@@ -200,6 +203,12 @@ pub enum ChangeError {
     /// The data path cannot use the changed network.
     #[error(transparent)]
     Config(#[from] NetworkConfigError),
+    /// The network is plain, and the other hosts reach this one only through WireGuard.
+    #[error(
+        "network {0} is not encrypted, and the other hosts reach this one only through WireGuard. To use the network here, run: \
+         networkdb network update {0} --encrypted"
+    )]
+    Plain(Name),
     /// The record cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -262,6 +271,7 @@ impl Definitions {
             local: watch::Sender::new(None),
             awaited: Arc::default(),
             wireguard: Arc::default(),
+            sites: Arc::default(),
             faults: Registry::default(),
             knowledge: Arc::new(Mutex::new(Knowledge::resume(node))),
             expiry: Some(node.protocol().node_reap_interval),

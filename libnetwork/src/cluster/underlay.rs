@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use networkdb::internal::engine::MemberState;
-use networkdb::{Closed, NetworkId};
-use overlay_sync::kernel::KernelError;
+use networkdb::{Closed, NetworkId, WriteError};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
+use overlay_sync::kernel::{KernelError, wireguard};
 use overlay_sync::network::overlay_mtu;
 use overlay_sync::pace::until_beat;
+use overlay_sync::relay;
 use overlay_sync::{DataPath, NetworkConfig};
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
@@ -49,19 +50,32 @@ pub(crate) struct Local {
 }
 
 impl Local {
-    /// Reads the kernel. `peers` are the tunnel addresses of the other hosts, and `subnets` those of all networks.
+    /// Reads the kernel. `peers` are the tunnel addresses of the other hosts, and `subnets` those of all networks. A host with
+    /// an `inner` address gives its first outer one.
     fn read(
         (address, port): (IpAddr, u16),
+        inner: Option<Option<IpAddr>>,
         peers: &BTreeSet<IpAddr>,
         subnets: &[IpNet],
     ) -> Result<Self, KernelError> {
         let mut routes = Routes::open()?;
         let (own, outside) = (routes.mtu_of(address), routes.default_mtu());
-        let peers = peers.iter().take(PEERS_MAX);
+        let peers = peers
+            .iter()
+            .filter(|it| !relay::is_inner(**it))
+            .take(PEERS_MAX);
         let to_peers = peers.filter_map(|peer| routes.mtu_to(*peer, Some(address)));
         // An address on the loopback device says nothing about the way to future members.
         let first = outside.filter(|_| own.is_none_or(|own| own > u16::MAX.into()));
-        let smallest = to_peers.min().or(first).into_iter().chain(own).min();
+        let mut smallest = to_peers.min().or(first).into_iter().chain(own).min();
+        if let Some(outer) = inner {
+            // The reader subtracts the overhead of the cluster's IP version.
+            let (link, overhead) = (
+                outer.and_then(|it| routes.mtu_of(it)),
+                wireguard::overhead(address.is_ipv6()),
+            );
+            smallest = Some(relay::inner_mtu(link.or(outside).unwrap_or(u32::MAX)) + overhead);
+        }
         let inside = |mtu| overlay_mtu(mtu, address.is_ipv6(), 0);
         let mut underlay = Underlay {
             address: Some(address),
@@ -72,7 +86,7 @@ impl Local {
         underlay.set_routes(&routes.list()?, subnets);
         Ok(Self {
             underlay,
-            implied_mtu: own.map(inside),
+            implied_mtu: own.filter(|_| inner.is_none()).map(inside),
             outside_mtu: outside.or(smallest),
         })
     }
@@ -146,6 +160,32 @@ impl Definitions {
         }
     }
 
+    /// Lowers the default MTUs that do not fit this host, if it has an inner address. Each such host needs the same, small one.
+    pub(super) async fn fit_networks(&self) -> Result<(), WriteError> {
+        let Some(local) = self.local.borrow().clone().filter(|_| self.is_inner()) else {
+            return Ok(());
+        };
+        for (record, network) in self
+            .known_networks()
+            .iter()
+            .filter_map(|it| self.network_record(it.id().as_str()).ok())
+        {
+            let fitting = local
+                .underlay
+                .mtu_for(&network)
+                .filter(|it| *it >= network.mtu_min());
+            if fitting
+                .zip(network.default_mtu())
+                .is_some_and(|(fitting, mtu)| fitting < mtu)
+            {
+                self.networks
+                    .update_if(&record, &network.with_default_mtu(fitting).encode())
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the faults of networks of this host whose subnets hide its routes.
     #[must_use]
     pub fn hidden_routes(&self, networks: &[Network]) -> Vec<Fault> {
@@ -189,7 +229,14 @@ impl Definitions {
         networks: &Networks,
     ) -> Local {
         let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();
-        let read = blocking(move || Local::read(tunnel, &peers, &subnets)).await;
+        let inner = self
+            .sites
+            .own
+            .borrow()
+            .as_ref()
+            .filter(|it| it.is_inner)
+            .map(|it| it.addresses.first().copied());
+        let read = blocking(move || Local::read(tunnel, inner, &peers, &subnets)).await;
         read.unwrap_or_else(|error| {
             warn!(%error, "could not read the network of this host; trying again after its next change");
             self.local.borrow().clone().unwrap_or_default()

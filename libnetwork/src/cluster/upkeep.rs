@@ -134,6 +134,13 @@ impl Definitions {
             self.network_record(id.as_str())?;
         }
         self.correct_plain_network(&id).await?;
+        if self.is_inner()
+            && !self
+                .network_record(id.as_str())
+                .map_or(network.is_encrypted(), |it| it.1.is_encrypted())
+        {
+            return Err(ChangeError::Plain(network.name.clone()));
+        }
         match self.node.join_network(&id).await {
             // Missing entries arrive later.
             Ok(())
@@ -165,7 +172,8 @@ impl Definitions {
         self.node.typed_table(network, &table_name(COPY_TABLE))
     }
 
-    /// Copies the definitions of the networks that this host is attached to, and writes those again that were removed.
+    /// Copies the definitions of the networks that this host is attached to, and writes those again that were removed. Makes all
+    /// networks fit this host.
     ///
     /// It may not use the `resumed` ones: after a restored backup, it is attached to networks that it has left since.
     async fn keep_used_networks(&self, resumed: &BTreeSet<NetworkId>) -> Result<(), WriteError> {
@@ -188,7 +196,7 @@ impl Definitions {
                 (Some(_) | None, _) => {}
             }
         }
-        Ok(())
+        self.fit_networks().await
     }
 }
 

@@ -8,6 +8,8 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 
 use ipnet::Ipv6Net;
+use overlay_sync::kernel::host_addresses;
+use overlay_sync::relay::is_inner;
 
 use super::{AttachError, DetachError, Endpoint, GATEWAY, Host, NewNetwork, Stored};
 use crate::addresses::Subnets;
@@ -22,9 +24,15 @@ const IPV6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd6e, 0x9c41, 0x27d3, 
 pub(super) const INTERFACE: &str = "gw0";
 
 impl Host {
-    /// Adds IPv6 to a new gateway network if the cluster uses it. The host may have no other way out.
+    /// Adds IPv6 to a new gateway network if this host uses it to reach the cluster. It may have no other way out.
     pub(super) fn add_gateway_subnet(&self, network: &Name, subnets: Subnets) -> Subnets {
-        let is_needed = network.as_str() == GATEWAY && self.db.advertised_addr().is_ipv6();
+        let own = self.db.advertised_addr().ip();
+        let lacks_ipv4 = || {
+            let mut all = host_addresses::list().unwrap_or_default().into_iter();
+            !all.any(|it| it.has_default_route && it.net.addr().is_ipv4())
+        };
+        let is_needed =
+            network.as_str() == GATEWAY && (own.is_ipv6() || is_inner(own) && lacks_ipv4());
         let both = Subnets::new(subnets.iter().chain([IPV6.into()]));
         both.ok().filter(|_| is_needed).unwrap_or(subnets)
     }

@@ -54,6 +54,28 @@ crate::codes! {
         "host {claimant} claims the WireGuard address or key of {holder} at {address}, so this host exchanges no encrypted traffic with it",
         "give each host a tunnel address of its own, or remove the one that is not yours or no longer exists: networkdb key rotate --remove HOST";
 
+    // Hosts with inner addresses, and relays.
+    inner_address_refused(hosts: Text, source: Ip) in "address" after 4:
+        "the members do not reach this host at its address, and those at {hosts} cannot reach it through WireGuard either",
+        "upgrade networkdb there, and run it with a data path and without --data-path-addr; or let your router forward the ports of this host, and run: networkdb up --advertise-addr {source}";
+    inner_address_needs_encryption(member: Ip, network: Word) in "address" after 1:
+        "the member at {member} can reach this host only through WireGuard, and this host uses the plain network {network}",
+        "run: networkdb network update {network} --encrypted";
+    inner_address_unreachable(hosts: Text) in "address" after 10:
+        "the members at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
+        "upgrade networkdb there, and run it with a data path and without --data-path-addr";
+    udp_blocked(endpoints: Text) in "port" after 5:
+        "a member answers this host over TCP, but WireGuard gets no answer from {endpoints}",
+        "open that UDP port on the member, and let the network of this host send UDP to it";
+    path_needs_relay(address: Ip) in "tunnel" after 10:
+        "this host has no direct path to the one at {address}, and one of the two has --relay=false",
+        "on that one of them run: networkdb up --relay";
+    path_missing(address: Ip, port: Number) in "tunnel" after 10:
+        "this host has no path to the one at {address}, neither direct nor through a relay",
+        "both must reach UDP port {port} of one member that does not have --relay=false; to see the paths, run: networkdb node ls";
+    relay_failed(error: Text) in "tunnel" after 3:
+        "this host cannot use relays, or reach hosts behind a NAT: {error}", RETRIED;
+
     // Services.
     backend_not_announced(container: Text, error: Text) in "service" after 1:
         "container {container} is not in its service: {error}", RETRIED;

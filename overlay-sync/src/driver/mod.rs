@@ -22,7 +22,7 @@ use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks::spawn_thread;
 use networkdb::{NetworkId, NodeId, NodeName, Raw, Table, TableName};
 use tokio::runtime::Builder;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tracing::error;
 
 use self::probes::{SharedTargets, TunnelReports};
@@ -64,6 +64,9 @@ fn is_internal(network: &NetworkId) -> bool {
 /// Limit on the queued requests; callers wait while the queue is full.
 const REQUESTS_MAX: usize = 64;
 
+/// Limit on the lost probes that wait for a listener; the oldest are forgotten.
+const LOSSES_MAX: usize = 256;
+
 /// The data path of a node. Cheap to clone; the thread ends when [`DataPath::stop`] is called or the node stops.
 #[derive(Clone, Debug)]
 pub struct DataPath {
@@ -74,6 +77,7 @@ pub struct DataPath {
     targets: SharedTargets,
     /// Results of the probes; none if probes are off.
     tunnels: Option<TunnelReports>,
+    losses: broadcast::Sender<IpAddr>,
     balancing: Balancing,
     /// Counts the changes of containers' interfaces.
     interfaces: watch::Receiver<u64>,
@@ -196,6 +200,7 @@ impl DataPath {
             requests,
             targets: SharedTargets::default(),
             tunnels: None,
+            losses: broadcast::Sender::new(LOSSES_MAX),
             balancing: balancing.clone(),
             interfaces,
             source_needs,
@@ -225,9 +230,16 @@ impl DataPath {
     /// namespaces.
     pub fn start_probes(&mut self, dir: PathBuf) -> io::Result<()> {
         let prober = (self.db.clone(), self.requests.clone());
-        let targets = SharedTargets::clone(&self.targets);
+        let targets = (SharedTargets::clone(&self.targets), self.losses.clone());
         self.tunnels = Some(probes::start(self.local, dir, prober, targets)?);
         Ok(())
+    }
+
+    /// Returns the host of each probe that is lost from now on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lost_probes(&self) -> broadcast::Receiver<IpAddr> {
+        self.losses.subscribe()
     }
 
     /// Returns the state of all networks.

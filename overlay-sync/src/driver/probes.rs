@@ -22,7 +22,7 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::mpsc;
+use tokio::sync::{broadcast, mpsc};
 use tracing::{debug, warn};
 
 use super::hosts::{HostProber, Owners};
@@ -127,6 +127,8 @@ pub(super) struct Prober {
     /// Reports the sockets with packets, by the VNIs of their tunnels.
     pub(super) epoll: OwnedFd,
     pub(super) reports: TunnelReports,
+    /// Gets the host of each lost probe.
+    losses: broadcast::Sender<IpAddr>,
     clock: Clock,
     rng: StdRng,
     has_warned: bool,
@@ -137,7 +139,7 @@ pub(super) fn start(
     local: IpAddr,
     dir: PathBuf,
     (db, requests): (NetworkDb, mpsc::Sender<Request>),
-    targets: SharedTargets,
+    (targets, losses): (SharedTargets, broadcast::Sender<IpAddr>),
 ) -> io::Result<TunnelReports> {
     let reports = TunnelReports::default();
     let prober = Prober {
@@ -153,6 +155,7 @@ pub(super) fn start(
         probes: Probes::default(),
         epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
         reports: reports.clone(),
+        losses,
         clock: clock(),
         rng: StdRng::try_from_rng(&mut SysRng).map_err(io::Error::other)?,
         has_warned: false,
@@ -363,7 +366,23 @@ impl Prober {
             if let Some((tunnel, table)) = found {
                 let is_silent = |host| tunnel.hosts.is_answering(host, now);
                 let results = (table.report(is_silent), tunnel.tcp_limit.get());
-                self.reports.0.lock().insert(network, results);
+                let mut reports = self.reports.0.lock();
+                let before = reports.get(&network).into_iter().flat_map(|it| &it.0);
+                let before: BTreeMap<&str, u64> =
+                    before.map(|it| (it.host.as_str(), it.lost)).collect();
+                let has_lost = |it: &&TunnelReport| {
+                    it.lost > before.get(it.host.as_str()).copied().unwrap_or(0)
+                };
+                for host in results
+                    .0
+                    .iter()
+                    .filter(has_lost)
+                    .filter_map(|it| it.host.parse().ok())
+                {
+                    // An error means that no part listens.
+                    drop(self.losses.send(host));
+                }
+                reports.insert(network, results);
             }
         }
     }

@@ -179,7 +179,10 @@ impl<'a> Observed<'a> {
                 ),
                 false => ok(
                     step,
-                    &format!("packets pass between {from} and {to} in both directions, {how}"),
+                    &format!(
+                        "packets pass between {from} and {to} in both directions, {how}, {}",
+                        self.way(path, self.sides(step, path)?)
+                    ),
                 ),
             };
         }
@@ -218,6 +221,27 @@ impl<'a> Observed<'a> {
             return self.fail(step, ends[0], text, &remedy);
         }
         self.blocked(path, (sender, receiver), lost.len() == 2)
+    }
+
+    /// Names the relays between two hosts. Each direction can have its own.
+    fn way(&self, path: &Path<'a>, sides: [&Side; 2]) -> String {
+        let (hosts, ends) = (&self.cluster.hosts, self.ends(path));
+        let [there, back] = DIRECTIONS.map(|(from, to)| {
+            let to = hosts.iter().find(|it| it.node == ends[to].node);
+            let Some(relay) = to.and_then(|it| sides[from].relays.get(&it.address?)) else {
+                return "direct".to_owned();
+            };
+            let named = hosts.iter().find(|it| it.address == Some(*relay));
+            format!(
+                "via {}",
+                named.map_or_else(|| relay.to_string(), |it| it.name.clone())
+            )
+        });
+        if there == back {
+            there
+        } else {
+            format!("{there} and back {back}")
+        }
     }
 
     /// Explains a tunnel that loses all packets of a direction, or of both.

@@ -21,8 +21,9 @@ pub(crate) struct UpArgs {
     /// Gossip key from `networkdb keygen`, the same on all hosts. It never replaces a key that was rotated. No token is printed
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     pub(crate) key_file: Option<PathBuf>,
-    /// Host of the cluster, which may be this one or may not be up yet. Give the same ones on all hosts [default port: 7947]
-    #[arg(long = "peer", value_name = "HOST[:PORT]", value_delimiter = ',', requires = "key_file", value_parser = peer)]
+    /// Host of the cluster, which may be this one or may not be up yet. Give the same ones on all hosts. Needs --key-file, unless
+    /// this host is a member that calls a server from behind a NAT [default port: 7947]
+    #[arg(long = "peer", value_name = "HOST[:PORT]", value_delimiter = ',', conflicts_with = "join", value_parser = peer)]
     pub(crate) peers: Vec<String>,
     /// Address at which the other hosts reach this one, or the interface or subnet that has it. Behind 1:1 NAT, the public
     /// address [default: the present one, at first the source address of the route to the cluster]
@@ -43,6 +44,10 @@ pub(crate) struct UpArgs {
     /// Let the other hosts remove this one after ten minutes down, as for autoscaling. It joins again if it was only cut off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) ephemeral: Option<bool>,
+    /// With false, this host neither relays the traffic of others nor uses a relay. True also lets the reachable hosts of a cluster
+    /// from an earlier release use relays
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) relay: Option<bool>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
@@ -131,6 +136,7 @@ impl UpArgs {
             self.data_path_port
                 .map(|it| format!("--data-path-port={it}")),
             self.encrypted.map(|it| format!("--encrypted={it}")),
+            self.relay.map(|it| format!("--relay={it}")),
             self.ephemeral.map(|it| format!("--ephemeral={it}")),
             self.wireguard_port
                 .map(|it| format!("--wireguard-port={it}")),

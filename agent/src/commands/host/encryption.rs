@@ -1,6 +1,6 @@
 //! The part of `networkdb up` that turns encryption on, and says what is encrypted.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use agent::api::definitions::overlay;
 use agent::api::encryption::Encryption;
@@ -8,22 +8,10 @@ use agent::api::networks::NetworkList;
 use anyhow::{Result, bail};
 use diagnostic::ClientError;
 use diagnostic::api::Node;
-use ipnet::IpNet;
+use libnetwork::sites::is_public;
 
 use super::Home;
 use crate::process::print_error;
-
-/// Addresses that the Internet does not route: those of RFC 1918, 3927, 4193, 4291 and 6598.
-const PRIVATE: [&str; 8] = [
-    "10.0.0.0/8",
-    "100.64.0.0/10",
-    "127.0.0.0/8",
-    "169.254.0.0/16",
-    "172.16.0.0/12",
-    "192.168.0.0/16",
-    "fc00::/7",
-    "fe80::/10",
-];
 
 /// Limit on the plain networks that are named.
 const NAMED_MAX: usize = 5;
@@ -66,9 +54,11 @@ pub(super) async fn set_up(
         true => "Traffic of new networks",
         false => "Traffic of containers",
     };
+    let is_inner = super::contacts(home).await?.inner_address;
     lines.push(match (state.new_networks, is_public(ip)) {
         _ if state.unknown => "Until it reaches a member, this host does not know whether the cluster encrypts, and creates no plain network.".to_owned(),
         (true, _) => "Traffic of new networks between hosts is encrypted.".to_owned(),
+        (false, _) if is_inner => "It can use only encrypted networks. To encrypt all new ones, run: networkdb up --encrypted".to_owned(),
         (false, false) => format!("{subject} between hosts is not encrypted."),
         (false, true) => format!(
             "{subject} between hosts is not encrypted, and the address of this host is public. To encrypt it, run: networkdb up --encrypted"
@@ -85,15 +75,15 @@ pub(super) async fn set_up(
             "That of {named}{more} is not. To encrypt a network, run: networkdb network update NAME --encrypted"
         ));
     }
-    describe_device(&state, lines);
+    describe_device(&state, is_inner, lines);
     Ok(before
         .is_some_and(|it| (it.new_networks, it.unknown) != (state.new_networks, state.unknown)))
 }
 
-fn describe_device(state: &Encryption, lines: &mut Vec<String>) {
+fn describe_device(state: &Encryption, is_inner: bool, lines: &mut Vec<String>) {
     if let Some(port) = state
         .port
-        .filter(|_| state.wireguard.is_some() || state.error.is_some())
+        .filter(|_| !is_inner && (state.wireguard.is_some() || state.error.is_some()))
     {
         lines.push(format!(
             "WireGuard uses UDP port {port}, which the other hosts must reach."
@@ -109,11 +99,4 @@ fn describe_device(state: &Encryption, lines: &mut Vec<String>) {
             "this host refuses the containers of encrypted networks: {error}"
         ));
     }
-}
-
-fn is_public(ip: IpAddr) -> bool {
-    let mut private = PRIVATE
-        .iter()
-        .map(|net| net.parse::<IpNet>().expect("a valid subnet"));
-    !private.any(|net| net.contains(&ip))
 }

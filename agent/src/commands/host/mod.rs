@@ -5,18 +5,22 @@
 mod add;
 mod encryption;
 mod home;
+mod joining;
 mod prepared;
 mod service;
 mod token;
 mod token_input;
 mod up;
 
+use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use agent::api::CodedStatus;
+use agent::api::encryption::Contacts;
 use anyhow::{Context as _, Result, ensure};
 use diagnostic::api::{Member, Members, Node, StateName};
 use diagnostic::{Call, ClientError};
+use overlay_sync::relay::is_inner;
 use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
@@ -87,16 +91,43 @@ async fn members(home: &Home) -> Result<(String, Vec<Member>), ClientError> {
     Ok((own, others))
 }
 
-/// Returns a token with this host and some other live members.
+/// Returns the ways into the cluster. An agent of an earlier release has none.
+async fn contacts(home: &Home) -> Result<Contacts, ClientError> {
+    match home.client().call(&Contacts::get()).await {
+        Err(ClientError::Refused(problem)) if problem.status() == 404 => Ok(Contacts::default()),
+        contacts => contacts,
+    }
+}
+
+/// Returns a token with this host and some other live members, as far as a new host can reach them.
 async fn current_token(home: &Home) -> Result<JoinToken> {
     let (own, others) = members(home).await.context("the agent does not answer")?;
     let live = others.into_iter().filter(|it| it.state == StateName::Alive);
+    let (is_v6, contacts) = (own.starts_with('['), contacts(home).await?.addresses);
+    let is_hidden = |addr: &String| {
+        addr.parse::<SocketAddr>().is_ok_and(|it| is_inner(it.ip())) && !contacts.contains(addr)
+    };
     let members = [own].into_iter().chain(live.filter_map(|it| it.addr));
+    let mut members: Vec<String> = members
+        .filter(|it| contacts.is_empty() || !is_hidden(it))
+        .take(MEMBERS_MAX)
+        .collect();
+    let of_version = |is_v6| {
+        contacts
+            .iter()
+            .filter(move |it| it.starts_with('[') == is_v6)
+            .take(MEMBERS_MAX)
+            .cloned()
+    };
+    if members.is_empty() {
+        members.extend(of_version(is_v6));
+    }
     let ring = home.read_keys()?;
     Ok(JoinToken {
         keys: ring.lines(),
         former: ring.former,
-        members: members.take(MEMBERS_MAX).collect(),
+        members,
+        others: of_version(!is_v6).collect(),
         settings: home::shared(&home.read_config()?.unwrap_or_default()),
     })
 }

@@ -55,6 +55,7 @@ impl PreparedKey {
             keys: self.0.lines(),
             former: self.0.former.clone(),
             members: Vec::new(),
+            others: Vec::new(),
             settings: serde_json::Map::new(),
         }
     }

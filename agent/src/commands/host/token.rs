@@ -10,6 +10,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::home::Config;
+use crate::address::HostView;
 
 /// Version of the format, the first character of a token.
 const VERSION: char = '1';
@@ -27,6 +28,8 @@ pub(crate) struct JoinToken {
     pub(crate) keys: Vec<String>,
     /// Addresses with ports.
     pub(crate) members: Vec<String>,
+    /// Addresses of members that have the other IP version, too.
+    pub(super) others: Vec<String>,
     /// Keys of the config file that should be equal on all hosts.
     pub(super) settings: Config,
     /// Ids of earlier keys of the cluster.
@@ -46,6 +49,9 @@ struct Data {
     /// 86a5d80 ignores them.
     #[prost(fixed32, repeated, tag = "4")]
     former: Vec<u32>,
+    /// 9e4c7d8 ignores them.
+    #[prost(string, repeated, tag = "5")]
+    others: Vec<String>,
 }
 
 /// A token that cannot be used.
@@ -61,6 +67,20 @@ impl JoinToken {
         self.members.iter().filter_map(|member| member.parse().ok())
     }
 
+    /// Takes the members of the other IP version, if this host has a route only to these.
+    pub(super) fn for_this_host(mut self) -> anyhow::Result<Self> {
+        let has_route = |members: &[String]| {
+            let addrs = members
+                .iter()
+                .filter_map(|it| it.parse::<SocketAddr>().ok());
+            HostView::read(addrs.map(|it| it.ip())).map(|it| !it.routes.is_empty())
+        };
+        if !has_route(&self.members)? && has_route(&self.others)? {
+            std::mem::swap(&mut self.members, &mut self.others);
+        }
+        Ok(self)
+    }
+
     /// Decodes the characters of a token after its version.
     fn decode(encoded: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
@@ -70,6 +90,7 @@ impl JoinToken {
         is_usable.then_some(Self {
             keys: data.keys.iter().map(|key| STANDARD.encode(key)).collect(),
             members: data.members,
+            others: data.others,
             former: data.former,
             settings: match data.settings.as_str() {
                 "" => Config::new(),
@@ -109,6 +130,7 @@ impl fmt::Display for JoinToken {
         let data = Data {
             keys: keys.collect(),
             members: self.members.clone(),
+            others: self.others.clone(),
             former: self.former.clone(),
             settings: match self.settings.is_empty() {
                 true => String::new(),
@@ -164,6 +186,7 @@ mod tests {
         JoinToken {
             keys: vec![STANDARD.encode([7; 32]), STANDARD.encode([255; 16])],
             members: vec!["10.0.0.1:7946".to_owned(), "[fd00::1]:7947".to_owned()],
+            others: Vec::new(),
             settings: Config::from_iter([("data-path-port".to_owned(), 4_790.into())]),
             former: vec![1, u32::MAX],
         }

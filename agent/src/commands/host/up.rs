@@ -17,6 +17,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::home::{self, Config, Home};
+use super::joining::{Wait, check_peers, has_member, not_joined};
 use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
@@ -34,9 +35,8 @@ const JOIN_MAX: Duration = Duration::from_secs(10);
 /// Longest wait for one of the peers, which need not be up yet.
 const PEERS_MAX: Duration = Duration::from_secs(5);
 
-/// Intervals between two requests in these times.
+/// Interval between two requests while the agent starts.
 const PERIOD: Duration = Duration::from_millis(20);
-const JOIN_PERIOD: Duration = Duration::from_millis(100);
 
 /// Longest wait for the findings.
 const STATUS_MAX: Duration = Duration::from_secs(5);
@@ -45,7 +45,14 @@ const STATUS_MAX: Duration = Duration::from_secs(5);
 pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     let token = token_input::token(args)?;
     check_root("up")?;
-    let home = Home::default();
+    let (home, token) = (
+        Home::default(),
+        token.map(JoinToken::for_this_host).transpose()?,
+    );
+    if !args.peers.is_empty() && args.key_file.is_none() && !home.config().exists() {
+        print_error("--peer needs --key-file on a host that is no member yet");
+        return Ok(ExitCode::from(2));
+    }
     if home::is_observer()
         && token
             .as_ref()
@@ -56,12 +63,24 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
         super::remove()?;
     }
     let peers = prepared::addresses(&args.peers).await;
+    let mut wait = Wait {
+        was_inner: Stored::read(home.dir()).inner.is_some(),
+        ignored: Vec::new(),
+    };
+    let calls_server = !args.peers.is_empty() && args.key_file.is_none();
+    if calls_server {
+        check_peers(&home, &peers).await?;
+        wait.ignored = other_members(&home).await;
+        wait.ignored.retain(|it| !peers.contains(it));
+    }
     let has_started = start(&home, args, token.as_ref(), &peers).await?;
-    let has_joined = match &token {
-        Some(_) => wait_for_member(&home, JOIN_MAX).await,
+    let has_joined = if token.is_some() || calls_server {
+        wait.for_member(&home, JOIN_MAX).await
+    } else if has_started && (wait.was_inner || !args.peers.is_empty()) {
         // The next command must not miss the networks of a cluster that exists.
-        None if has_started && !args.peers.is_empty() => wait_for_member(&home, PEERS_MAX).await,
-        None => true,
+        wait.for_member(&home, PEERS_MAX).await
+    } else {
+        true
     };
     let mut report = report(&home, args).await?;
     report.changed |= has_started;
@@ -78,13 +97,7 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
         .iter()
         .for_each(|it| print_error(&it.to_string()));
     if let Some(token) = token.filter(|_| !has_joined) {
-        let members = token.members.join(" or ");
-        print_error(&match report.findings.is_empty() {
-            false => "this host has not joined yet. The agent keeps trying".to_owned(),
-            true => format!(
-                "no member has answered yet. The agent keeps trying; check that UDP and TCP reach {members}"
-            ),
-        });
+        print_error(&not_joined(&token, &report.address, &report.findings));
         return Ok(ExitCode::FAILURE);
     }
     ensure!(
@@ -186,7 +199,7 @@ pub(super) async fn start(
     let of_key = key.as_ref().map(PreparedKey::token);
     let with_keys = token.or(of_key.as_ref());
     let is_left_out = with_keys.is_some_and(|token| home.is_left_out(token));
-    let is_member = is_running && !is_left_out && has_member(home).await;
+    let is_member = is_running && !is_left_out && has_member(home, &[]).await;
     let joining = token.filter(|_| !is_member);
     let config = match &before {
         Some(config) => config.clone(),
@@ -276,6 +289,9 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     if let Some(port) = args.wireguard_port {
         config.insert("wireguard-port".to_owned(), json!(port));
     }
+    if let Some(relays) = args.relay {
+        config.insert("relay".to_owned(), json!(relays));
+    }
     if let Some(is_ephemeral) = args.ephemeral {
         config.insert("ephemeral".to_owned(), json!(is_ephemeral));
     }
@@ -319,7 +335,7 @@ async fn select_address(
         .any(|it| it.is_ipv4() == address.ip.is_ipv4());
     if let Some(member) = members.first().filter(|_| !has_family && token.is_some()) {
         bail!(
-            "this host would have {}, but the cluster has addresses such as {member}: all hosts need the same IP version",
+            "this host would have {}, but the cluster has addresses such as {member}: select an address of that IP version",
             address.ip
         );
     }
@@ -336,7 +352,8 @@ fn check_routes(host: &HostView, members: &[IpAddr]) -> Result<()> {
         None => format!("this host has no route to the member at {member}"),
     };
     bail!(
-        "{reason}. This host has {}. On the member, select an address that this host reaches, and use the new token: networkdb up \
+        "{reason}. This host has {}. If it has another IP version, one member needs both. Else select an address on the member that this host \
+         reaches, and use the new token: networkdb up \
          --advertise-addr IP|INTERFACE|CIDR",
         host.list(|_| true)
     )
@@ -355,6 +372,11 @@ async fn other_members(home: &Home) -> Vec<IpAddr> {
 pub(super) async fn describe_address(home: &Home) -> Result<String> {
     let node = home.client().call(&Node::get()).await?;
     let ip = node.advertised_addr.parse::<SocketAddr>()?.ip();
+    if super::contacts(home).await?.inner_address {
+        return Ok(format!(
+            "The members cannot connect to it, because it is behind a NAT or has another IP version. They reach it through WireGuard, at {ip}."
+        ));
+    }
     let host = HostView::read([])?;
     let Some(own) = host.find(ip) else {
         return Ok(format!(
@@ -427,21 +449,4 @@ async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
         sleep(PERIOD).await;
         waited += PERIOD;
     }
-}
-
-/// Returns true as soon as the host is a member, false if that takes too long.
-async fn wait_for_member(home: &Home, limit: Duration) -> bool {
-    let joined = async {
-        while !has_member(home).await {
-            sleep(JOIN_PERIOD).await;
-        }
-    };
-    timeout(limit, joined).await.is_ok()
-}
-
-/// Returns true if another member answers probes. It does so only after it has reached this host at its address.
-async fn has_member(home: &Home) -> bool {
-    let members = home.client().call(&Members::get()).await;
-    let mut members = members.into_iter().flat_map(|it| it.members);
-    members.any(|it| it.state == StateName::Alive && it.round_trip_ms.is_some())
 }

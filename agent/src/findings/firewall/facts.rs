@@ -12,6 +12,7 @@ use overlay_sync::kernel::firewall::{Obstacle, OtherRules, Refused, generation};
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::program;
 use overlay_sync::record::Protocol;
+use overlay_sync::relay::is_inner;
 use rustix::process::geteuid;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
@@ -173,6 +174,15 @@ fn tunnels(facts: &Facts) -> impl Iterator<Item = (IpAddr, bool)> {
 }
 
 fn needed_ports(own: SocketAddr, source: Option<&DataPathParts>, facts: &Facts) -> Vec<Ports> {
+    // Such a host begins all its flows.
+    if facts.address.state.is_inner {
+        return Vec::new();
+    }
+    let outer = |(ip, has_trouble): (IpAddr, bool)| {
+        let endpoint = || facts.data_path.as_ref()?.wireguard.peers.get(&ip)?.endpoint;
+        let outer = if is_inner(ip) { endpoint()?.ip() } else { ip };
+        Some((outer, has_trouble))
+    };
     let members = facts
         .others()
         .filter_map(|it| Some((it.addr?.ip(), is_silent(it))));
@@ -180,7 +190,7 @@ fn needed_ports(own: SocketAddr, source: Option<&DataPathParts>, facts: &Facts) 
     let members: Vec<(IpAddr, bool)> = members.chain(seeds).collect();
     let gossip = Ports {
         local: own.ip(),
-        peers: select(members.iter().copied()),
+        peers: select(members.iter().copied().filter(|(ip, _)| !is_inner(*ip))),
         ports: vec![(Protocol::Tcp, own.port()), (Protocol::Udp, own.port())],
     };
     let vxlan = source.map(|source| {
@@ -195,7 +205,7 @@ fn needed_ports(own: SocketAddr, source: Option<&DataPathParts>, facts: &Facts) 
             .map(|_| source.wireguard_port);
         Ports {
             local,
-            peers: select(tunnels(facts).chain(members)),
+            peers: select(tunnels(facts).chain(members).filter_map(outer)),
             ports: plain
                 .into_iter()
                 .chain(encrypted)

@@ -11,7 +11,8 @@ use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 
-use super::plan::plan;
+use super::plan::{Tries, plan};
+use super::relay::{self, Rules};
 use super::{
     Config, Implementation, PeerState, WireGuardError, available, netlink, overhead, userspace,
 };
@@ -20,6 +21,7 @@ use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{Request, RequestError, Socket};
 use crate::kernel::sys::{addresses, netns};
 use crate::record::Protocol;
+use crate::relay::inner_mtu;
 
 /// Name of the device. The unit of `wireguard-go` has it, too.
 const NAME: &str = "networkdb-wg";
@@ -49,6 +51,8 @@ pub(super) struct Device {
     generic: Socket,
     /// Probes in a row that `wireguard-go` has failed.
     failures: u32,
+    /// The rules for relays that the namespace has; `None` if that is not known.
+    rules: Option<Option<Rules>>,
 }
 
 impl Device {
@@ -64,6 +68,7 @@ impl Device {
             inside,
             generic,
             failures: 0,
+            rules: None,
         })
     }
 
@@ -73,6 +78,10 @@ impl Device {
             None => links::get_named(&mut self.inside, &self.own_name),
             found => Ok(found),
         }
+    }
+
+    pub(super) fn namespace(&self) -> &File {
+        &self.namespace
     }
 
     pub(super) fn is_in(&self, namespace: &File) -> bool {
@@ -89,15 +98,12 @@ impl Device {
     /// Repairs what differs. Returns the peers if it has read them, as it does `with_peers` and for a link that was down.
     pub(super) fn repair(
         &mut self,
-        config: &Config,
+        (config, tries): (&Config, &Tries),
         is_translated: bool,
         with_peers: bool,
     ) -> Result<(Implementation, Option<Peers>), WireGuardError> {
         let (local, port) = (config.local.ip(), config.local.port());
-        let underlay = addresses::underlay_mtu(&mut self.host, local, is_translated)?;
-        let mtu = underlay
-            .min(PACKET_MAX)
-            .saturating_sub(overhead(local.is_ipv6()));
+        let mtu = self.mtu(config, is_translated)?;
         let link = self.link(mtu, port)?;
         let implementation = match link.is_wireguard() {
             true => Implementation::Kernel,
@@ -106,8 +112,8 @@ impl Device {
         if implementation == Implementation::WireguardGo {
             self.probe(&link.name)?;
         }
-        let peers =
-            (with_peers || !link.is_up).then(|| self.configure(implementation, &link.name, config));
+        let peers = (with_peers || !link.is_up)
+            .then(|| self.configure(implementation, &link.name, (config, tries)));
         let peers = peers.transpose()?;
         if !link.is_up || link.mtu != mtu {
             let up = links::set_up(link.index, vec![LinkAttribute::Mtu(mtu)]);
@@ -121,6 +127,40 @@ impl Device {
             opened.or_else(|error| self.remove().map_err(Into::into).and(Err(error)))?;
         }
         Ok((implementation, peers))
+    }
+
+    /// Writes the rules for relays if they have changed. Also compares them with the kernel `with_check`.
+    pub(super) fn repair_relay(
+        &mut self,
+        rules: Option<Rules>,
+        with_check: bool,
+    ) -> Result<(), RequestError> {
+        if self.rules.as_ref() == Some(&rules) && !(with_check && rules.is_some()) {
+            return Ok(());
+        }
+        let name = self.find()?.map_or_else(|| NAME.to_owned(), |it| it.name);
+        let held = self.rules.take().flatten();
+        relay::repair((&self.namespace, &name), rules.as_ref(), held.as_ref())?;
+        self.rules = Some(rules);
+        Ok(())
+    }
+
+    /// Returns the MTU that the link needs.
+    fn mtu(&mut self, config: &Config, is_translated: bool) -> Result<u32, RequestError> {
+        let (local, own) = (
+            config.local.ip(),
+            config.topology.as_ref().map(|it| &it.own),
+        );
+        let inner = own.filter(|it| it.is_inner);
+        let outer = inner.and_then(|it| Some(it.endpoints.first()?.ip()));
+        let underlay =
+            addresses::underlay_mtu(&mut self.host, outer.unwrap_or(local), is_translated)?;
+        Ok(match inner {
+            Some(_) => inner_mtu(underlay),
+            None => underlay
+                .min(PACKET_MAX)
+                .saturating_sub(overhead(local.is_ipv6())),
+        })
     }
 
     /// Probes `wireguard-go`, and ends one that keeps failing. The next check starts another one.
@@ -200,7 +240,7 @@ impl Device {
         &mut self,
         implementation: Implementation,
         name: &str,
-        config: &Config,
+        (config, tries): (&Config, &Tries),
     ) -> Result<Peers, WireGuardError> {
         let actual = match implementation {
             Implementation::Kernel => netlink::read(&mut self.generic, name)?,
@@ -210,7 +250,7 @@ impl Device {
                 Err(error) => return self.remove().and(Err(error)).map_err(Into::into),
             },
         };
-        let changes = plan(config, &actual);
+        let changes = plan(config, tries, &actual);
         if !changes.is_empty() {
             let written = match implementation {
                 Implementation::Kernel => netlink::write(&mut self.generic, name, &changes),
@@ -219,9 +259,13 @@ impl Device {
             written.map_err(|error| WireGuardError::of_port(error, config.local.port()))?;
         }
         let peers = config.peers.iter().map(|(key, endpoint)| {
-            let handshake = actual.peers.get(key).and_then(|it| it.handshake);
-            let port = endpoint.port();
-            (endpoint.ip(), PeerState { port, handshake })
+            let peer = actual.peers.get(key);
+            let state = PeerState {
+                port: endpoint.port(),
+                handshake: peer.and_then(|it| it.handshake),
+                endpoint: peer.and_then(|it| it.endpoint),
+            };
+            (endpoint.ip(), state)
         });
         Ok(peers.collect())
     }

@@ -6,11 +6,14 @@
 //! Inside the tunnel each host has its tunnel address again. So rows and probes are those of a plain network.
 //!
 //! `plan` compares the configuration with the device, `device` keeps the link, and `netlink` and `userspace` speak to the kernel's
-//! WireGuard and to `wireguard-go`.
+//! WireGuard and to `wireguard-go`. `paths`, `pings` and `relay` are the I/O of [`crate::relay`].
 
 mod device;
 mod netlink;
+mod paths;
+mod pings;
 mod plan;
+mod relay;
 mod userspace;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,15 +29,17 @@ use networkdb::internal::identity::ExchangeKey;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use self::device::Device;
 use super::KernelError;
-use super::sys::netns::{self, Namespaces};
+use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, kernel_error};
+use crate::relay::Topology;
+use crate::relay::paths::{Path, Paths};
 
 /// Interval between two checks of the link. No notification reports a change of the peers.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -63,6 +68,8 @@ pub struct Config {
     pub peers: BTreeMap<PublicKey, SocketAddr>,
     /// The device is needed although this host is in no encrypted network, so that its first container does not wait.
     pub is_needed: bool,
+    /// The hosts among which paths are chosen; `None` if this one has only fixed paths.
+    pub topology: Option<Topology>,
 }
 
 /// A program that implements WireGuard.
@@ -102,6 +109,10 @@ pub struct State {
     pub device: Option<Result<Implementation, WireGuardError>>,
     /// The peers by their tunnel addresses.
     pub peers: BTreeMap<IpAddr, PeerState>,
+    /// Why the rules for relays are not in place.
+    pub relay_error: Option<String>,
+    /// Why pings and gossip have no sockets inside the tunnels.
+    pub socket_error: Option<String>,
 }
 
 /// State of a peer.
@@ -112,6 +123,8 @@ pub struct PeerState {
     pub port: u16,
     /// Unix time of the last handshake.
     pub handshake: Option<Duration>,
+    /// The place to which the device sends its packets.
+    pub endpoint: Option<SocketAddr>,
 }
 
 /// The WireGuard device of this host. Cheap to clone.
@@ -129,6 +142,14 @@ struct Shared {
     /// Locked during a check.
     device: Mutex<Option<Device>>,
     state: Mutex<State>,
+    /// `None` while all paths are fixed.
+    paths: Mutex<Option<Paths>>,
+    /// The paths may need a ping earlier than they have said.
+    paths_due: Notify,
+    /// The namespace, while there are paths to choose.
+    active: watch::Sender<Option<NamespaceId>>,
+    chosen: watch::Sender<BTreeMap<IpAddr, Path>>,
+    observed: watch::Sender<BTreeMap<IpAddr, SocketAddr>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -150,6 +171,11 @@ impl WireGuard {
             changed: Notify::new(),
             device: Mutex::default(),
             state: Mutex::default(),
+            paths: Mutex::default(),
+            paths_due: Notify::new(),
+            active: watch::Sender::default(),
+            chosen: watch::Sender::default(),
+            observed: watch::Sender::default(),
         }))
     }
 
@@ -284,20 +310,30 @@ impl WireGuard {
         let is_needed =
             !wanted.networks.is_empty() || (*config).as_ref().is_ok_and(|it| it.is_needed);
         if !is_needed {
-            *self.0.state.lock() = State::default();
+            (*self.0.state.lock(), *self.0.paths.lock()) = Default::default();
+            self.publish_paths(None, &BTreeMap::new());
             return;
         }
         let before = self.0.state.lock().device.clone();
         let with_peers = with_peers || !matches!(before, Some(Ok(_)));
         let repaired = (*config).as_ref().map_err(Clone::clone).and_then(|config| {
             let device = self.open(&mut device)?;
-            device.repair(config, self.0.is_translated, with_peers)
+            let (rules, tries) = self.update_paths(config, device.namespace());
+            let with_peers = with_peers || !tries.is_empty();
+            let repaired = device.repair((config, &tries), self.0.is_translated, with_peers)?;
+            let relayed = device.repair_relay(rules, with_peers);
+            self.0.state.lock().relay_error = relayed.err().map(|it| it.to_string());
+            Ok(repaired)
         });
         let mut state = self.0.state.lock();
         state.device = Some(repaired.map(|(implementation, peers)| {
             state.peers = peers.unwrap_or_else(|| std::mem::take(&mut state.peers));
             implementation
         }));
+        let namespace = device
+            .as_ref()
+            .and_then(|it| netns::id_of(it.namespace()).ok());
+        self.publish_paths(namespace, &state.peers);
         match state.device.as_ref().filter(|_| state.device != before) {
             Some(Ok(implementation)) => info!(%implementation, "WireGuard device is up"),
             Some(Err(error)) => warn!(%error, "encrypted networks do not leave this host"),

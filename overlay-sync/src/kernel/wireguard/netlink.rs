@@ -1,6 +1,5 @@
 //! Reads and changes a device of the kernel's WireGuard. The messages contain the private key: never log one.
 
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -64,6 +63,8 @@ fn read_peer(WireguardPeer(attributes): &WireguardPeer, actual: &mut Actual) {
         } else if let PeerAttribute::LastHandshake(time) = attribute {
             let seconds = u64::try_from(time.seconds).ok().filter(|it| *it > 0);
             peer.handshake = seconds.map(Duration::from_secs);
+        } else if let PeerAttribute::PersistentKeepalive(seconds) = attribute {
+            peer.keepalive = *seconds;
         } else if let PeerAttribute::AllowedIps(all) = attribute {
             peer.allowed.extend(all.iter().filter_map(read_allowed));
         }
@@ -112,27 +113,30 @@ pub(super) fn write(
 
 fn peer((key, change): &(PublicKey, PeerChange)) -> WireguardPeer {
     let mut attributes = vec![PeerAttribute::PublicKey(*key)];
-    match *change {
+    match change {
         PeerChange::Remove => attributes.push(PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)),
-        PeerChange::Endpoint(endpoint) => attributes.push(PeerAttribute::Endpoint(endpoint)),
-        PeerChange::All(endpoint) => attributes.extend([
-            PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
-            PeerAttribute::Endpoint(endpoint),
-            PeerAttribute::AllowedIps(vec![allowed(endpoint)]),
-        ]),
+        PeerChange::Set(settings) => {
+            let replace = PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps);
+            attributes.extend(settings.is_replaced.then_some(replace));
+            attributes.extend(settings.endpoint.map(PeerAttribute::Endpoint));
+            attributes.extend(settings.keepalive.map(PeerAttribute::PersistentKeepalive));
+            attributes.push(PeerAttribute::AllowedIps(
+                settings.allowed.iter().map(allowed).collect(),
+            ));
+        }
     }
     WireguardPeer(attributes)
 }
 
-fn allowed(endpoint: SocketAddr) -> WireguardAllowedIp {
-    let (family, prefix) = match endpoint.ip() {
-        IpAddr::V4(_) => (WireguardAddressFamily::Ipv4, 32),
-        IpAddr::V6(_) => (WireguardAddressFamily::Ipv6, 128),
+fn allowed(net: &IpNet) -> WireguardAllowedIp {
+    let family = match net {
+        IpNet::V4(_) => WireguardAddressFamily::Ipv4,
+        IpNet::V6(_) => WireguardAddressFamily::Ipv6,
     };
     WireguardAllowedIp(vec![
         AllowedAttribute::Family(family),
-        AllowedAttribute::IpAddr(endpoint.ip()),
-        AllowedAttribute::Cidr(prefix),
+        AllowedAttribute::IpAddr(net.addr()),
+        AllowedAttribute::Cidr(net.prefix_len()),
     ])
 }
 

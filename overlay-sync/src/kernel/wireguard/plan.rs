@@ -4,12 +4,18 @@
 //! These types have no `Debug`, because they contain the private key.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::{Config, PublicKey};
+
+/// Seconds after which a host with an inner address sends a packet to each peer. Routers forget a silent flow after 30 s.
+const KEEPALIVE: u16 = 20;
+
+/// Endpoints to set once, by the tunnel addresses of their peers.
+pub(super) type Tries = BTreeMap<IpAddr, SocketAddr>;
 
 /// State of the device.
 #[derive(Clone, Default, Eq, PartialEq)]
@@ -26,6 +32,8 @@ pub(super) struct ActualPeer {
     pub(super) allowed: Vec<IpNet>,
     /// Unix time of the last handshake.
     pub(super) handshake: Option<Duration>,
+    /// Interval of keepalives in seconds, or 0.
+    pub(super) keepalive: u16,
 }
 
 /// Changes of the device, in their order.
@@ -36,13 +44,21 @@ pub(super) struct Changes {
     pub(super) peers: Vec<(PublicKey, PeerChange)>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) enum PeerChange {
     Remove,
-    /// Sets the endpoint.
-    Endpoint(SocketAddr),
-    /// Sets the endpoint, and makes its address the only allowed one.
-    All(SocketAddr),
+    /// Creates the peer if it is missing, and sets what is given.
+    Set(Settings),
+}
+
+#[derive(Clone, Default, Eq, PartialEq)]
+pub(super) struct Settings {
+    pub(super) endpoint: Option<SocketAddr>,
+    pub(super) keepalive: Option<u16>,
+    /// The allowed addresses are removed first. That drops packets for a moment.
+    pub(super) is_replaced: bool,
+    /// Further allowed addresses.
+    pub(super) allowed: Vec<IpNet>,
 }
 
 impl Changes {
@@ -52,18 +68,14 @@ impl Changes {
 }
 
 /// Lists the changes that give the device its configuration.
-pub(super) fn plan(config: &Config, actual: &Actual) -> Changes {
+pub(super) fn plan(config: &Config, tries: &Tries, actual: &Actual) -> Changes {
     let surplus = actual
         .peers
         .keys()
         .filter(|key| !config.peers.contains_key(*key));
-    let wrong = config.peers.iter().filter_map(|(key, endpoint)| {
-        let allowed = [IpNet::from(endpoint.ip())];
-        match actual.peers.get(key).filter(|it| it.allowed == allowed) {
-            None => Some((*key, PeerChange::All(*endpoint))),
-            Some(peer) if peer.endpoint == Some(*endpoint) => None,
-            Some(_) => Some((*key, PeerChange::Endpoint(*endpoint))),
-        }
+    let wrong = config.peers.iter().filter_map(|(key, tunnel)| {
+        let settings = settings(config, tries, *tunnel, actual.peers.get(key));
+        (settings != Settings::default()).then_some((*key, PeerChange::Set(settings)))
     });
     Changes {
         secret: Some(config.key.secret()).filter(|it| actual.secret != Some(*it)),
@@ -75,6 +87,44 @@ pub(super) fn plan(config: &Config, actual: &Actual) -> Changes {
     }
 }
 
+/// Returns what differs for the peer with a tunnel address and a port.
+fn settings(
+    config: &Config,
+    tries: &Tries,
+    tunnel: SocketAddr,
+    actual: Option<&ActualPeer>,
+) -> Settings {
+    let (ip, actual) = (tunnel.ip(), actual.cloned().unwrap_or_default());
+    let topology = config.topology.as_ref().filter(|it| it.has_choices());
+    let (own, site) = (
+        topology.map(|it| &it.own),
+        topology.and_then(|it| it.peers.get(&ip)),
+    );
+    let is_inner = own.is_some_and(|it| it.is_inner);
+    let endpoint = match site.filter(|it| it.is_inner || is_inner) {
+        Some(site) => tries
+            .get(&ip)
+            .or(actual.endpoint.as_ref())
+            .or(site.endpoints.first())
+            .copied(),
+        None => Some(tunnel),
+    };
+    let relay = own
+        .and_then(|it| it.number)
+        .and(site.and_then(|it| it.number));
+    let aliases = relay.map(|it| it.aliases(ip.is_ipv6()));
+    let mut allowed: Vec<IpNet> = aliases.into_iter().chain([ip.into()]).collect();
+    let is_replaced = actual.allowed.iter().any(|it| !allowed.contains(it));
+    allowed.retain(|it| is_replaced || !actual.allowed.contains(it));
+    let keepalive = if is_inner { KEEPALIVE } else { 0 };
+    Settings {
+        endpoint: endpoint.filter(|it| actual.endpoint != Some(*it)),
+        keepalive: Some(keepalive).filter(|it| actual.keepalive != *it),
+        is_replaced,
+        allowed,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use networkdb::internal::NodeKey;
@@ -82,6 +132,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::relay::{Number, Site, Topology};
 
     fn endpoint((host, port): (u8, u16)) -> SocketAddr {
         ([192, 0, 2, host], port).into()
@@ -94,18 +145,71 @@ mod tests {
         for (key, change) in changes.peers {
             match change {
                 PeerChange::Remove => drop(actual.peers.remove(&key)),
-                PeerChange::Endpoint(to) => {
-                    actual.peers.entry(key).or_default().endpoint = Some(to)
-                }
-                PeerChange::All(to) => {
+                PeerChange::Set(settings) => {
                     for peer in actual.peers.values_mut() {
-                        peer.allowed.retain(|net| net.addr() != to.ip());
+                        peer.allowed.retain(|net| !settings.allowed.contains(net));
                     }
                     let peer = actual.peers.entry(key).or_default();
-                    (peer.endpoint, peer.allowed) = (Some(to), vec![to.ip().into()]);
+                    peer.endpoint = settings.endpoint.or(peer.endpoint);
+                    peer.keepalive = settings.keepalive.unwrap_or(peer.keepalive);
+                    peer.allowed.retain(|_| !settings.is_replaced);
+                    peer.allowed.extend(settings.allowed);
                 }
             }
         }
+    }
+
+    /// Returns the configuration of host 9 with peers that have a key and a port.
+    fn config(peers: &BTreeMap<u8, (u8, u16)>) -> Config {
+        Config {
+            key: NodeKey::from_secret([1; 32]).exchange_key("test"),
+            local: endpoint((9, 1)),
+            peers: peers
+                .iter()
+                .map(|(host, (key, port))| ([*key; 32], endpoint((*host, *port))))
+                .collect(),
+            is_needed: true,
+            topology: None,
+        }
+    }
+
+    #[test]
+    fn peer_behind_a_nat_keeps_the_endpoint_that_it_sends_from() {
+        let mut config = config(&[(1, (1, 1))].into());
+        let (peer, none, mut actual) = (endpoint((1, 1)).ip(), Tries::new(), Actual::default());
+        let changes = plan(&config, &none, &actual);
+        apply(&mut actual, changes);
+        let site = |number, is_inner| Site {
+            number: Some(Number::wrapping(number)),
+            is_inner,
+            is_up: true,
+            endpoints: vec![endpoint((50, 1))],
+        };
+        config.topology = Some(Topology {
+            address: config.local.ip(),
+            own: site(9, false),
+            peers: [(peer, site(1, true))].into(),
+            relays_all: false,
+        });
+        actual.peers.get_mut(&[1; 32]).unwrap().endpoint = Some(endpoint((60, 7)));
+        let changes = plan(&config, &none, &actual);
+        let allowed = vec![Number::wrapping(1).aliases(false)];
+        let added = Settings {
+            allowed,
+            ..Settings::default()
+        };
+        assert!(matches!(&changes.peers[..], [(_, PeerChange::Set(it))] if *it == added));
+        let changes = plan(&config, &[(peer, endpoint((50, 1)))].into(), &actual);
+        apply(&mut actual, changes);
+        assert!(actual.peers[&[1; 32]].endpoint == Some(endpoint((50, 1))));
+
+        config.topology.as_mut().unwrap().own.number = None;
+        let changes = plan(&config, &none, &actual);
+        apply(&mut actual, changes);
+        assert!(
+            actual.peers[&[1; 32]].allowed == [peer.into()],
+            "without relays"
+        );
     }
 
     proptest! {
@@ -115,21 +219,16 @@ mod tests {
             found in btree_map(0..6_u8, ((0..4_u8, 1..3_u16), vec(0..4_u8, 0..3)), 0..5),
             port in 0..2_u16,
         ) {
-            let config = Config {
-                key: NodeKey::from_secret([1; 32]).exchange_key("test"),
-                local: endpoint((9, 1)),
-                peers: wanted.iter().map(|(host, (key, port))| ([*key; 32], endpoint((*host, *port)))).collect(),
-                is_needed: true,
-            };
+            let (config, none) = (config(&wanted), Tries::new());
             let peers = found.iter().map(|(key, (at, allowed))| {
                 let allowed = allowed.iter().map(|host| endpoint((*host, 0)).ip().into()).collect();
                 let (endpoint, handshake) = (Some(endpoint(*at)), Some(Duration::ZERO));
-                ([*key; 32], ActualPeer { endpoint, allowed, handshake })
+                ([*key; 32], ActualPeer { endpoint, allowed, handshake, keepalive: at.1 - 1 })
             });
             let mut actual = Actual { secret: None, port, peers: peers.collect() };
-            let changes = plan(&config, &actual);
+            let changes = plan(&config, &none, &actual);
             apply(&mut actual, changes);
-            prop_assert!(plan(&config, &actual).is_empty());
+            prop_assert!(plan(&config, &none, &actual).is_empty());
             prop_assert!(actual.secret == Some(config.key.secret()) && actual.port == 1);
             prop_assert!(actual.peers.keys().eq(config.peers.keys()));
             for (key, peer) in &actual.peers {

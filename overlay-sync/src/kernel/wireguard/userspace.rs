@@ -8,7 +8,6 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ipnet::IpNet;
 use tracing::{info, warn};
 
 use super::WireGuardError;
@@ -92,14 +91,22 @@ pub(super) fn write(name: &str, changes: &Changes) -> Result<(), RequestError> {
     );
     for (key, change) in &changes.peers {
         lines.push(format!("public_key={}", hex(key)));
-        lines.push(match *change {
-            PeerChange::Remove => "remove=true".to_owned(),
-            PeerChange::Endpoint(endpoint) => format!("endpoint={endpoint}"),
-            PeerChange::All(endpoint) => {
-                let allowed = IpNet::from(endpoint.ip());
-                format!("endpoint={endpoint}\nreplace_allowed_ips=true\nallowed_ip={allowed}")
-            }
-        });
+        let PeerChange::Set(settings) = change else {
+            lines.push("remove=true".to_owned());
+            continue;
+        };
+        lines.extend(settings.endpoint.map(|it| format!("endpoint={it}")));
+        lines.extend(
+            settings
+                .keepalive
+                .map(|it| format!("persistent_keepalive_interval={it}")),
+        );
+        lines.extend(
+            settings
+                .is_replaced
+                .then(|| "replace_allowed_ips=true".to_owned()),
+        );
+        lines.extend(settings.allowed.iter().map(|it| format!("allowed_ip={it}")));
     }
     request(name, &(lines.join("\n") + "\n"))?;
     // A port that is in use ends its request, and must not keep a former host among the peers.
@@ -164,6 +171,9 @@ fn parse(lines: &[String]) -> Option<Actual> {
             (("public_key", value), _) => current = Some(parse_key(value)?),
             // An endpoint that it has learned can have the name of an interface as its scope.
             (("endpoint", value), Some(peer)) => peer.endpoint = value.parse().ok(),
+            (("persistent_keepalive_interval", value), Some(peer)) => {
+                peer.keepalive = value.parse().ok()?
+            }
             (("allowed_ip", value), Some(peer)) => peer.allowed.push(value.parse().ok()?),
             (("last_handshake_time_sec", value), Some(peer)) => {
                 let seconds = Some(value.parse().ok()?).filter(|it| *it > 0);

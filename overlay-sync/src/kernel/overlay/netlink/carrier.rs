@@ -57,6 +57,13 @@ impl NetlinkKernel {
         if !is_encrypted && !self.carried(network, true)?.is_empty() {
             return Err(KernelError::Encrypted(network.clone()));
         }
+        if !is_encrypted && self.translated.is_some_and(crate::relay::is_inner) {
+            return Err(KernelError::Refused {
+                operation: format!("start the plain network {network}"),
+                reason: "the other hosts reach this one only through WireGuard".to_owned(),
+                errno: 0,
+            });
+        }
         match &self.wireguard {
             Some(wireguard) => wireguard.set_carried(network, is_encrypted),
             None if is_encrypted => return Err(KernelError::NoEncryption(network.clone())),

@@ -1,0 +1,116 @@
+//! The part of `networkdb up` that waits for other members, and gives advice if none answers.
+
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::time::Duration;
+
+use agent::api::Finding;
+use agent::api::definitions::overlay;
+use agent::api::endpoints::AttachedEndpoints;
+use agent::api::networks::NetworkList;
+use anyhow::{Context as _, Result, bail};
+use diagnostic::api::{Members, StateName};
+use libnetwork::sites::is_public;
+use overlay_sync::relay::is_inner;
+use tokio::time::{sleep, timeout};
+
+use super::home::Home;
+use super::token::JoinToken;
+use crate::address::Stored;
+
+/// Interval between two requests for the members.
+const PERIOD: Duration = Duration::from_millis(100);
+
+/// The state of a host before its agent started.
+pub(super) struct Wait {
+    pub(super) was_inner: bool,
+    /// The addresses of the members that do not count.
+    pub(super) ignored: Vec<IpAddr>,
+}
+
+impl Wait {
+    /// Returns true as soon as the host is a member, false if that takes too long.
+    pub(super) async fn for_member(&self, home: &Home, limit: Duration) -> bool {
+        let mut joined = pin!(async {
+            while !has_member(home, &self.ignored).await {
+                sleep(PERIOD).await;
+            }
+        });
+        let has_joined = timeout(limit, &mut joined).await.is_ok();
+        // The agent may have started again, with an inner address or as a copy. A member that it has heard may be far.
+        let is_inner = self.was_inner || Stored::read(home.dir()).inner.is_some();
+        let others = super::members(home).await.unwrap_or_default().1;
+        if !is_inner && (has_joined || others.iter().all(|it| it.state != StateName::Alive)) {
+            return has_joined;
+        }
+        let has_joined = has_joined || timeout(limit, joined).await.is_ok();
+        let is_ready = agent::call(&home.client(), &AttachedEndpoints::get())
+            .await
+            .is_ok();
+        has_joined && is_ready
+    }
+}
+
+/// Returns true if another member answers probes. It does so only after it has reached this host at its address.
+pub(super) async fn has_member(home: &Home, ignored: &[IpAddr]) -> bool {
+    let members = home.client().call(&Members::get()).await;
+    let mut members = members.into_iter().flat_map(|it| it.members);
+    members.any(|it| {
+        let addr = it.addr.and_then(|it| it.parse::<SocketAddr>().ok());
+        it.state == StateName::Alive
+            && it.round_trip_ms.is_some()
+            && addr.is_none_or(|it| !ignored.contains(&it.ip()))
+    })
+}
+
+/// Refuses to call a server from a private address while this host has containers in a plain network. An inner address would cut them off.
+pub(super) async fn check_peers(home: &Home, peers: &[IpAddr]) -> Result<()> {
+    let own = Stored::read(home.dir()).address;
+    let Some(server) = peers
+        .iter()
+        .find(|it| is_public(**it) && own.as_ref().is_some_and(|it| !is_public(it.ip)))
+    else {
+        return Ok(());
+    };
+    let (client, running) = (
+        home.client(),
+        "--peer needs a running agent: run `networkdb up` first",
+    );
+    let endpoints = agent::call(&client, &AttachedEndpoints::get())
+        .await
+        .context(running)?
+        .endpoints;
+    let networks = agent::call(&client, &NetworkList::get())
+        .await?
+        .networks
+        .into_iter();
+    let mut plain = networks
+        .filter(|it| !it.encrypted && it.definition.driver == overlay())
+        .map(|it| it.definition);
+    match plain.find(|network| endpoints.iter().any(|it| it.network == network.id)) {
+        Some(network) => bail!(
+            "{server} can reach this host only through WireGuard, and network {0} is not encrypted; first run: networkdb network update {0} --encrypted",
+            network.name
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Returns the advice for a host that has not reached the members of its token. `own` is its gossip address.
+pub(super) fn not_joined(token: &JoinToken, own: &str, findings: &[Finding]) -> String {
+    let members = token.members.join(" or ");
+    let is_server = own
+        .parse::<SocketAddr>()
+        .is_ok_and(|it| is_public(it.ip()) && !is_inner(it.ip()));
+    if is_server && token.addrs().all(|it| !is_public(it.ip())) {
+        format!(
+            "no member has answered at {members}. If the members are behind a NAT, run this on one of them: networkdb up --peer {own}"
+        )
+    } else if findings.is_empty() {
+        format!(
+            "no member has answered yet. The agent keeps trying; check that UDP and TCP reach {members}"
+        )
+    } else {
+        "this host has not joined yet. The agent keeps trying".to_owned()
+    }
+}

@@ -1,0 +1,395 @@
+//! Decides where a host knocks, whether it needs an inner address, and which of its paths are faults. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use libnetwork::cluster::sites::Welcome;
+use libnetwork::fault::{Coded, codes};
+use libnetwork::sites::{ADDRESSES_MAX, Neighbour, Site, is_public, usual_subnet};
+use overlay_sync::relay::paths::Path;
+
+use crate::address::HostView;
+
+/// First pause between two attempts at an address, and the longest ones while this host is alone and while it is not.
+const PAUSE: Duration = Duration::from_secs(1);
+const ALONE_PAUSE_MAX: Duration = Duration::from_secs(8);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Addresses that are tried at once.
+const ATTEMPTS_MAX: usize = 4;
+
+/// This host.
+pub(super) struct Own<'a> {
+    pub(super) site: &'a Site,
+    pub(super) may_move: bool,
+    /// No member answers its probes.
+    pub(super) is_alone: bool,
+    /// The addresses of the members that reach it, or that only a firewall keeps out.
+    pub(super) cleared: &'a BTreeSet<SocketAddr>,
+}
+
+/// The consequence of the answer to a knock, for a host without an inner address.
+#[derive(Debug, Eq, PartialEq)]
+pub(super) enum Verdict {
+    /// Its address is not the obstacle.
+    Stay,
+    /// It takes an inner address.
+    Move,
+    /// It needs one, and cannot have one.
+    Refused(Coded),
+}
+
+/// The number of attempts at each address, and the uptime at the last one.
+#[derive(Debug, Default)]
+pub(super) struct Turns(BTreeMap<SocketAddr, (u32, Duration)>);
+
+impl Turns {
+    /// Returns those of the addresses that are due, and forgets all others.
+    pub(super) fn take(
+        &mut self,
+        all: &BTreeSet<SocketAddr>,
+        uptime: Duration,
+        is_alone: bool,
+    ) -> Vec<SocketAddr> {
+        self.0.retain(|addr, _| all.contains(addr));
+        let longest = if is_alone { ALONE_PAUSE_MAX } else { PAUSE_MAX };
+        let pause = |attempts: u32| longest.min(PAUSE * 2_u32.saturating_pow(attempts - 1));
+        let is_due = |addr: &SocketAddr| {
+            self.0
+                .get(addr)
+                .is_none_or(|(attempts, at)| uptime >= *at + pause(*attempts))
+        };
+        let mut due: Vec<SocketAddr> = all.iter().copied().filter(is_due).collect();
+        due.sort_by_key(|addr| self.0.get(addr).map(|(_, at)| *at));
+        due.truncate(ATTEMPTS_MAX);
+        for addr in &due {
+            let (attempts, at) = self.0.entry(*addr).or_default();
+            (*attempts, *at) = (attempts.saturating_add(1), uptime);
+        }
+        due
+    }
+}
+
+/// Returns the addresses of a site. `reachable` is the address of a host without an inner one.
+pub(super) fn addresses(
+    host: &HostView,
+    reachable: Option<IpAddr>,
+    listens_on_all: bool,
+) -> Vec<IpAddr> {
+    let mut locals: Vec<_> = host
+        .addresses
+        .iter()
+        .filter(|it| it.is_primary && !it.is_for_guests())
+        .collect();
+    locals.sort_by_key(|it| (!it.has_default_route, it.net.addr().is_ipv6()));
+    let Some(own) = reachable else {
+        return locals
+            .iter()
+            .map(|it| it.net.addr())
+            .take(ADDRESSES_MAX)
+            .collect();
+    };
+    // An operator who has chosen a private network must not get an open port on the public one.
+    let interface = host.find(own).map(|it| &it.interface);
+    let beside = locals
+        .iter()
+        .filter(|it| interface.map_or(it.has_default_route, |name| *name == it.interface));
+    let mut others: Vec<IpAddr> = beside
+        .map(|it| it.net.addr())
+        .filter(|it| it.is_ipv4() != own.is_ipv4())
+        .collect();
+    others.retain(|it| listens_on_all && (is_public(own) || !is_public(*it)));
+    others.sort_by_key(|it| !is_public(*it));
+    [own].into_iter().chain(others.first().copied()).collect()
+}
+
+/// Returns the addresses at which a host knocks. `live` are those of the other live members.
+///
+/// A host with an inner address knocks where it finds no member. Another one knocks to learn whether it needs such an address. A live member is no
+/// proof of the contrary, because a relay can lead to it.
+pub(super) fn doors(
+    own: &Own<'_>,
+    peers: &[Neighbour],
+    seeds: &[SocketAddr],
+    live: &[SocketAddr],
+) -> BTreeSet<SocketAddr> {
+    let Some(address) = own.site.addresses.first() else {
+        return BTreeSet::new();
+    };
+    let sites = || {
+        peers
+            .iter()
+            .filter_map(|it| Some((it.is_up, it.site.as_ref()?)))
+    };
+    let is_found = |door: &SocketAddr| {
+        let mut up = sites().filter(|(is_up, _)| *is_up);
+        live.contains(door)
+            || up.any(|(_, it)| it.addresses.contains(&door.ip()) && it.gossip_port == door.port())
+    };
+    let is_asked = |door: &SocketAddr| own.is_alone || !is_found(door);
+    let mut doors: BTreeSet<SocketAddr> = seeds.iter().copied().filter(is_asked).collect();
+    if own.site.is_inner {
+        doors.extend(sites().flat_map(|(_, it)| it.doors()).filter(is_asked));
+    } else {
+        doors.extend(sites().filter_map(|(_, it)| it.doors().next()));
+        let may_be_hidden = |door: &SocketAddr| {
+            !is_public(*address) && !usual_subnet(*address).contains(&door.ip())
+        };
+        doors.retain(|it| {
+            own.may_move && !own.cleared.contains(it) && (may_be_hidden(it) || own.is_alone)
+        });
+    }
+    let is_own = |door: &SocketAddr| {
+        own.site.addresses.contains(&door.ip()) && door.port() == own.site.gossip_port
+    };
+    doors.retain(|it| !is_own(it) && own.site.has_version_of(it.ip()));
+    doors
+}
+
+/// Returns the gossip addresses of the peers that have a path, but are no members. The node may have called them before it had one.
+pub(super) fn to_call(
+    peers: &[Neighbour],
+    paths: &BTreeMap<IpAddr, Path>,
+    welcomed: impl Iterator<Item = SocketAddr>,
+) -> BTreeSet<SocketAddr> {
+    let down = peers.iter().filter(|it| !it.is_up);
+    let down = down.filter_map(|it| {
+        Some(SocketAddr::new(
+            it.tunnel.ip(),
+            it.site.as_ref()?.gossip_port,
+        ))
+    });
+    let works = |addr: &SocketAddr| {
+        paths
+            .get(&addr.ip())
+            .is_some_and(|it| it.works == Some(true))
+    };
+    down.chain(welcomed).filter(works).collect()
+}
+
+/// Judges the answer to a knock. `plain` is a plain network of this host, which an inner address would cut off.
+pub(super) fn verdict(
+    (own, host): (IpAddr, &HostView),
+    welcome: &Welcome,
+    plain: Option<&str>,
+) -> Verdict {
+    // A host that a firewall hides keeps its address, because a rule mends that.
+    let is_hidden = welcome.is_reached == Some(false) && host.find(welcome.source).is_none();
+    if !is_hidden && own.is_ipv4() == welcome.address.is_ipv4() {
+        return Verdict::Stay;
+    }
+    match (&welcome.unable, plain) {
+        (Some(hosts), _) => Verdict::Refused(codes::inner_address_refused(hosts, welcome.source)),
+        (None, Some(network)) => Verdict::Refused(codes::inner_address_needs_encryption(
+            welcome.address.ip(),
+            network,
+        )),
+        (None, None) => Verdict::Move,
+    }
+}
+
+/// Returns the faults of the paths. `is_welcome` says that a member has answered a knock since this host is alone.
+pub(super) fn troubles(
+    own: &Own<'_>,
+    peers: &[Neighbour],
+    paths: &BTreeMap<IpAddr, Path>,
+    is_welcome: bool,
+) -> Vec<Coded> {
+    let is_broken = |peer: &&Neighbour| {
+        paths
+            .get(&peer.tunnel.ip())
+            .is_some_and(|it| it.works == Some(false))
+    };
+    let sites = peers
+        .iter()
+        .filter(is_broken)
+        .filter_map(|it| Some((it, it.site.as_ref()?)));
+    if is_welcome && paths.values().all(|it| it.works != Some(true)) {
+        let ports = sites.flat_map(|(peer, site)| {
+            site.doors()
+                .map(|it| SocketAddr::new(it.ip(), peer.tunnel.port()))
+        });
+        let ports = ports
+            .filter(|it| own.site.has_version_of(it.ip()))
+            .take(ATTEMPTS_MAX);
+        let ports: Vec<String> = ports.map(|it| it.to_string()).collect();
+        return Vec::from_iter((!ports.is_empty()).then(|| codes::udp_blocked(ports.join(" or "))));
+    }
+    let lost = sites.filter(|(peer, site)| peer.is_up && (own.site.is_inner || site.is_inner));
+    let fault = |(peer, site): (&Neighbour, &Site)| match [own.site.relay, site.relay]
+        .contains(&Some(false))
+    {
+        true => codes::path_needs_relay(peer.tunnel.ip()),
+        false => codes::path_missing(peer.tunnel.ip(), peer.tunnel.port()),
+    };
+    lost.map(fault).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::internal::NodeTag;
+    use overlay_sync::relay::Number;
+    use serde_json::json;
+
+    use super::*;
+    use crate::address::Local;
+
+    fn host(address: &str, is_inner: bool, is_up: bool) -> Neighbour {
+        let (ip, number) = (address.parse().unwrap(), Number::wrapping(1));
+        let site = Site {
+            number,
+            is_inner,
+            relay: None,
+            is_upgraded: false,
+            addresses: vec![ip],
+            gossip_port: 1,
+            observed: BTreeMap::new(),
+        };
+        Neighbour {
+            tag: NodeTag(1),
+            tunnel: (ip, 2).into(),
+            is_up,
+            site: Some(site),
+        }
+    }
+
+    fn view(nets: &[(&str, &str)]) -> HostView {
+        let local = |(net, interface): &(&str, &str)| Local {
+            net: net.parse().unwrap(),
+            interface: (*interface).to_owned(),
+            is_primary: true,
+            has_default_route: *interface == "eth0",
+        };
+        HostView {
+            addresses: nets.iter().map(local).collect(),
+            ..HostView::default()
+        }
+    }
+
+    #[test]
+    fn host_knocks_only_where_it_may_be_hidden() {
+        let peers = [
+            host("203.0.113.1", false, true),
+            host("203.0.113.2", false, false),
+            host("192.168.1.3", false, true),
+            host("10.0.0.4", true, false),
+        ];
+        let (none, first) = (
+            BTreeSet::new(),
+            BTreeSet::from(["203.0.113.1:1".parse().unwrap()]),
+        );
+        for (address, is_inner, may_move, is_alone, cleared, expected) in [
+            ("192.168.1.10", false, true, false, &none, &[1, 2][..]),
+            ("192.168.1.10", false, true, false, &first, &[2]),
+            ("192.168.1.10", false, false, true, &none, &[]),
+            ("198.51.100.9", false, true, false, &none, &[]),
+            ("198.51.100.9", false, true, true, &none, &[3, 1, 2]),
+            ("192.168.1.10", true, true, false, &none, &[2]),
+            ("192.168.1.10", true, true, true, &none, &[3, 1, 2]),
+            ("2001:db8::9", true, true, true, &none, &[]),
+        ] {
+            let site = &host(address, is_inner, true).site.unwrap();
+            let found = doors(
+                &Own {
+                    site,
+                    may_move,
+                    is_alone,
+                    cleared,
+                },
+                &peers,
+                &[],
+                &[],
+            );
+            let expected = expected
+                .iter()
+                .map(|it| (peers[it - 1].tunnel.ip(), 1).into());
+            assert_eq!(
+                found,
+                expected.collect(),
+                "{address} {is_inner} {may_move} {is_alone}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_nat_or_another_ip_version_is_a_reason_to_move() {
+        let (host, own) = (
+            view(&[("192.168.1.10/24", "eth0"), ("10.8.0.2/24", "wg0")]),
+            [192, 168, 1, 10].into(),
+        );
+        let judge = |address: &str,
+                     source: &str,
+                     is_reached: Option<bool>,
+                     unable: Option<&str>,
+                     plain| {
+            let welcome = json!({"address": address, "source": source, "is_reached": is_reached, "unable": unable, "attestations": []});
+            verdict(
+                (own, &host),
+                &serde_json::from_value(welcome).unwrap(),
+                plain,
+            )
+        };
+        let (server, router) = ("203.0.113.1:1", "198.51.100.1");
+        assert_eq!(
+            judge(server, router, Some(false), None, None),
+            Verdict::Move
+        );
+        assert_eq!(
+            judge("[2001:db8::1]:1", "192.168.1.10", None, None, None),
+            Verdict::Move
+        );
+        assert_eq!(judge(server, router, Some(true), None, None), Verdict::Stay);
+        assert_eq!(
+            judge(server, "192.168.1.10", None, Some("old"), None),
+            Verdict::Stay
+        );
+        assert_eq!(
+            judge(server, "10.8.0.2", Some(false), None, None),
+            Verdict::Stay,
+            "a firewall"
+        );
+        for (unable, plain) in [(Some("old"), None), (None, Some("app"))] {
+            assert!(matches!(
+                judge(server, router, Some(false), unable, plain),
+                Verdict::Refused(_)
+            ));
+        }
+    }
+
+    #[test]
+    fn private_cluster_opens_no_public_address() {
+        let host = view(&[
+            ("203.0.113.1/24", "eth0"),
+            ("2001:db8::1/64", "eth0"),
+            ("10.8.0.1/24", "eth1"),
+            ("2001:db8:8::1/64", "eth1"),
+        ]);
+        let listed =
+            |own: &str, listens_on_all| addresses(&host, own.parse().ok(), listens_on_all).len();
+        assert_eq!(
+            [
+                listed("203.0.113.1", true),
+                listed("203.0.113.1", false),
+                listed("10.8.0.1", true)
+            ],
+            [2, 1, 1]
+        );
+    }
+
+    #[test]
+    fn all_addresses_get_their_turn_at_a_bounded_rate() {
+        let all: BTreeSet<SocketAddr> = (1..=10)
+            .map(|port| ([203, 0, 113, 1], port).into())
+            .collect();
+        let mut turns = Turns::default();
+        let mut take = |seconds: std::ops::Range<u64>| {
+            seconds
+                .flat_map(|it| turns.take(&all, Duration::from_secs(it), false))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(BTreeSet::from_iter(take(0..3)), all);
+        take(3..600);
+        assert_eq!(take(600..1_200).len(), 100);
+    }
+}

@@ -1,0 +1,342 @@
+//! Decides the number of this host, and where it looks for the others. Does no I/O.
+//!
+//! Each host adds a [`Site`] to the statement that it signs about its keys. Earlier releases ignore it. A host chooses its number
+//! alone. If two have the same one, both know which of them chooses again.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use networkdb::internal::NodeTag;
+use overlay_sync::relay::{self, Number, Topology};
+use serde::{Deserialize, Serialize};
+
+/// Hosts of each IP version that publish the endpoints which they observe.
+const OBSERVERS_MAX: usize = 3;
+
+/// Limits on the addresses of a host that count, and on the endpoints that are tried for it.
+pub const ADDRESSES_MAX: usize = 4;
+const ENDPOINTS_MAX: usize = 6;
+
+/// Addresses that the Internet does not route: those of RFC 1918, 3927, 4193, 4291 and 6598.
+const PRIVATE: [&str; 8] = [
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "169.254.0.0/16",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "fc00::/7",
+    "fe80::/10",
+];
+
+/// The statement of a host about the ways to it.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Site {
+    /// Its number.
+    pub number: Number,
+    /// Its address is an inner one.
+    pub is_inner: bool,
+    /// Its setting `--relay`.
+    pub relay: Option<bool>,
+    /// It has run a release without relays, whose users were promised that no member reads the traffic of others.
+    pub is_upgraded: bool,
+    /// Its addresses outside of the tunnels. Unless it has an inner one, others reach it there.
+    pub addresses: Vec<IpAddr>,
+    /// Its port for gossip.
+    pub gossip_port: u16,
+    /// The endpoints from which hosts reach it, by their inner addresses.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub observed: BTreeMap<IpAddr, SocketAddr>,
+}
+
+/// A host with a WireGuard device.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Neighbour {
+    /// Its node.
+    pub tag: NodeTag,
+    /// Its tunnel address, and the port of WireGuard.
+    pub tunnel: SocketAddr,
+    /// Its agent is a live member.
+    pub is_up: bool,
+    /// `None` if it cannot take part, as with an earlier release.
+    pub site: Option<Site>,
+}
+
+impl Site {
+    /// Returns the places at which the host takes first contacts.
+    pub fn doors(&self) -> impl Iterator<Item = SocketAddr> {
+        let addresses = self.outer().filter(|_| !self.is_inner);
+        addresses.map(|ip| SocketAddr::new(ip, self.gossip_port))
+    }
+
+    /// Returns true if the host has an address of the same IP version.
+    #[must_use]
+    pub fn has_version_of(&self, ip: IpAddr) -> bool {
+        self.outer().any(|it| it.is_ipv4() == ip.is_ipv4())
+    }
+
+    fn outer(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().copied().take(ADDRESSES_MAX)
+    }
+
+    /// Of two hosts with one number, the higher one keeps it. A new inner address costs a restart.
+    fn rank(&self, tag: NodeTag) -> impl Ord + use<> {
+        (self.is_inner, Reverse(tag))
+    }
+}
+
+/// Returns the number of a host: its present one, unless another host has the better right to it.
+pub(crate) fn number<'a>(
+    (me, own): (NodeTag, &Site),
+    others: impl Iterator<Item = (NodeTag, &'a Site)>,
+) -> Number {
+    let others: Vec<_> = others.filter(|(tag, _)| *tag != me).collect();
+    let mut rivals = others.iter().filter(|(_, it)| it.number == own.number);
+    if rivals.all(|(tag, it)| it.rank(*tag) < own.rank(me)) {
+        return own.number;
+    }
+    free_number(me, others.iter().map(|(_, it)| it.number))
+}
+
+/// Returns a number for a host that is not `taken`, if there is one. Different hosts begin their search at different numbers.
+pub fn free_number(me: NodeTag, taken: impl Iterator<Item = Number>) -> Number {
+    let (taken, start): (BTreeSet<Number>, _) = (taken.collect(), me.0 >> 1);
+    let mut all = (start..start + u64::from(Number::MAX)).map(Number::wrapping);
+    all.find(|it| !taken.contains(it))
+        .unwrap_or(Number::wrapping(start))
+}
+
+/// Returns true if a host publishes the endpoints of an IP version. All would repeat each other.
+pub(crate) fn observes((me, own): (NodeTag, &Site), peers: &[Neighbour], endpoint: IpAddr) -> bool {
+    let sites = peers.iter().filter(|it| it.is_up && it.tag < me);
+    let before = sites.filter_map(|it| it.site.as_ref());
+    let before = before.filter(|it| !it.is_inner && it.has_version_of(endpoint));
+    !own.is_inner && before.count() < OBSERVERS_MAX
+}
+
+/// Returns what the paths of a host need to know. `tunnel` is its tunnel address with the port of WireGuard.
+pub(crate) fn topology(
+    (me, own): (NodeTag, &Site),
+    tunnel: SocketAddr,
+    peers: &[Neighbour],
+) -> Topology {
+    let sites = || peers.iter().filter_map(|it| Some((it, it.site.as_ref()?)));
+    let all = || sites().map(|(it, site)| (it.tag, site)).chain([(me, own)]);
+    let mut ranked: Vec<(NodeTag, &Site)> = all().collect();
+    ranked.sort_by_key(|(tag, site)| site.rank(*tag));
+    let holders: BTreeMap<Number, NodeTag> =
+        ranked.iter().map(|(tag, it)| (it.number, *tag)).collect();
+    let number = |tag, site: &Site| {
+        Some(site.number).filter(|it| holders[it] == tag && site.relay != Some(false))
+    };
+    let mut observers: Vec<(bool, &Site)> = sites()
+        .map(|(it, site)| (it.is_up, site))
+        .chain([(true, own)])
+        .collect();
+    observers.retain(|(_, site)| !site.observed.is_empty());
+    observers.sort_by_key(|(is_up, _)| !is_up);
+    let observed = |ip| {
+        observers
+            .iter()
+            .filter_map(|(_, it)| it.observed.get(&ip).copied())
+            .collect::<Vec<_>>()
+    };
+    let public: Vec<IpAddr> = observed(tunnel.ip())
+        .iter()
+        .map(SocketAddr::ip)
+        .chain(own.outer())
+        .collect();
+    let others = sites().map(|(peer, site)| {
+        let found = relay::Site {
+            number: number(peer.tag, site),
+            is_inner: site.is_inner,
+            is_up: peer.is_up,
+            endpoints: endpoints(
+                (own, &public),
+                (site, peer.tunnel.port()),
+                observed(peer.tunnel.ip()),
+            ),
+        };
+        (peer.tunnel.ip(), found)
+    });
+    let is_from_before = sites().count() < peers.len() || all().any(|(_, it)| it.is_upgraded);
+    Topology {
+        address: tunnel.ip(),
+        own: relay::Site {
+            number: number(me, own),
+            is_inner: own.is_inner,
+            is_up: true,
+            endpoints: own
+                .outer()
+                .map(|ip| SocketAddr::new(ip, tunnel.port()))
+                .collect(),
+        },
+        peers: others.collect(),
+        relays_all: !is_from_before || all().any(|(_, it)| it.relay == Some(true)),
+    }
+}
+
+/// Returns the endpoints to try for a peer. `public` are the addresses at which others see this host.
+fn endpoints(
+    (own, public): (&Site, &[IpAddr]),
+    (peer, port): (&Site, u16),
+    observed: Vec<SocketAddr>,
+) -> Vec<SocketAddr> {
+    let shares_router = observed.iter().any(|it| public.contains(&it.ip()));
+    // Packets for the private addresses of another site would look like a scan of this one.
+    let is_near =
+        |ip: &IpAddr| shares_router || own.outer().any(|it| usual_subnet(it).contains(ip));
+    let local = peer
+        .outer()
+        .filter(|ip| !peer.is_inner || is_public(*ip) || is_near(ip));
+    let local = local.filter(|ip| !own.addresses.contains(ip));
+    let local: Vec<SocketAddr> = local.map(|ip| SocketAddr::new(ip, port)).collect();
+    let all = match shares_router || !peer.is_inner {
+        true => [local, observed].concat(),
+        false => [observed, local].concat(),
+    };
+    let mut known = BTreeSet::new();
+    let usable = all
+        .into_iter()
+        .filter(|it| own.has_version_of(it.ip()) && known.insert(*it));
+    usable.take(ENDPOINTS_MAX).collect()
+}
+
+/// Returns the addresses that are probably on the LAN of an address.
+#[must_use]
+pub fn usual_subnet(ip: IpAddr) -> IpNet {
+    IpNet::new_assert(ip, if ip.is_ipv4() { 24 } else { 64 })
+}
+
+/// Returns true if the Internet routes an address.
+#[must_use]
+pub fn is_public(ip: IpAddr) -> bool {
+    let mut private = PRIVATE
+        .iter()
+        .map(|net| net.parse::<IpNet>().expect("a valid subnet"));
+    !private.any(|net| net.contains(&ip))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns a host whose number and tag are equal. One with a private address has an inner one.
+    fn host(number: u16, addresses: &[&str]) -> Neighbour {
+        let addresses: Vec<IpAddr> = addresses.iter().map(|it| it.parse().unwrap()).collect();
+        let (is_inner, tag) = (
+            !is_public(addresses[0]) || addresses[0].is_ipv6(),
+            NodeTag(number.into()),
+        );
+        let number = Number::try_from(number).unwrap();
+        let ip = if is_inner {
+            number.inner_address(false)
+        } else {
+            addresses[0]
+        };
+        let site = Site {
+            number,
+            is_inner,
+            relay: None,
+            is_upgraded: false,
+            addresses,
+            gossip_port: 7_947,
+            observed: BTreeMap::new(),
+        };
+        Neighbour {
+            tag,
+            tunnel: (ip, 4_788).into(),
+            is_up: true,
+            site: Some(site),
+        }
+    }
+
+    fn site(host: &mut Neighbour) -> &mut Site {
+        host.site.as_mut().unwrap()
+    }
+
+    fn view(from: usize, all: &[Neighbour]) -> Topology {
+        let mut peers = all.to_vec();
+        let own = peers.remove(from);
+        topology((own.tag, &own.site.unwrap()), own.tunnel, &peers)
+    }
+
+    #[test]
+    fn likely_endpoints_come_first_and_foreign_private_ones_never() {
+        let mut all = [
+            host(1, &["203.0.113.1", "2001:db8::1"]),
+            host(2, &["192.168.1.10"]),
+            host(3, &["192.168.7.11"]),
+            host(4, &["192.168.1.10"]),
+            host(5, &["2001:db8:5::5"]),
+        ];
+        let seen = [
+            "198.51.100.1:2",
+            "198.51.100.1:3",
+            "198.51.100.4:4",
+            "[2001:db8:5::5]:4788",
+        ];
+        let observed = all[1..]
+            .iter()
+            .zip(seen)
+            .map(|(it, at)| (it.tunnel.ip(), at.parse().unwrap()));
+        site(&mut all[0]).observed = observed.collect();
+        for (from, to, expected) in [
+            (1, 0, "203.0.113.1:4788"),
+            (4, 0, "[2001:db8::1]:4788"),
+            (0, 1, "198.51.100.1:2"),
+            (1, 2, "192.168.7.11:4788 198.51.100.1:3"),
+            (1, 3, "198.51.100.4:4"),
+            (3, 2, "198.51.100.1:3"),
+            (1, 4, ""),
+        ] {
+            let found = &view(from, &all).peers[&all[to].tunnel.ip()];
+            let found: Vec<String> = found.endpoints.iter().map(ToString::to_string).collect();
+            assert_eq!(found.join(" "), expected, "from {from} to {to}");
+        }
+    }
+
+    #[test]
+    fn reachable_hosts_of_an_earlier_cluster_use_relays_only_on_request() {
+        let mut all = [1, 2, 3].map(|it| host(it, &[&format!("203.0.113.{it}")]));
+        assert!(view(0, &all).has_choices());
+        site(&mut all[1]).is_upgraded = true;
+        assert!(!view(0, &all).has_choices() && !view(1, &all).has_choices());
+        site(&mut all[2]).relay = Some(true);
+        assert!(view(0, &all).has_choices());
+        site(&mut all[0]).relay = Some(false);
+        assert!(!view(0, &all).has_choices() && view(1, &all).numbered().count() == 1);
+
+        let mut all = [1, 2, 3, 4].map(|it| host(it, &[&format!("203.0.113.{it}")]));
+        all[3].site = None;
+        assert!(!view(0, &all).has_choices(), "a host of an earlier release");
+    }
+
+    proptest! {
+        /// All hosts choose at the same moment, from the statements of the round before.
+        #[test]
+        fn equal_numbers_resolve_and_one_holder_keeps_each(claims in vec((1..4_u16, any::<bool>(), any::<u64>()), 1..12)) {
+            let mut all = BTreeMap::new();
+            for (number, is_inner, tag) in claims {
+                all.insert(NodeTag(tag), host(number, &[if is_inner { "10.0.0.1" } else { "203.0.113.1" }]).site.unwrap());
+            }
+            let before = all.clone();
+            for _ in 0..all.len() {
+                let known = all.clone();
+                for (tag, site) in &mut all {
+                    site.number = number((*tag, site), known.iter().map(|(tag, it)| (*tag, it)));
+                }
+            }
+            prop_assert_eq!(all.values().map(|it| it.number).collect::<BTreeSet<_>>().len(), all.len());
+            for old in before.values() {
+                let holder = all.values().find(|it| it.number == old.number);
+                prop_assert!(holder.is_some_and(|it| it.is_inner || !old.is_inner));
+            }
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The table `inet networkdb-relay` in the namespace of WireGuard, which translates between tunnel addresses and aliases.
+//!
+//! The rules have no state, and a change of path is one element of the map `via`. The ends of a path do not translate ICMP, so a ping
+//! to an address or an alias tests exactly that path. The namespace has no other device, so a lost rule cannot leak a packet.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::IpAddr;
+
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{self, Table, element_changes, header};
+use crate::kernel::nft::{self, inside};
+use crate::kernel::sys::netns::set_sysctl;
+use crate::kernel::sys::socket::RequestError;
+use crate::relay::Number;
+use crate::relay::paths::{Paths, Route};
+
+const TABLE: &str = "networkdb-relay";
+
+/// Map from the address of a peer to the alias by which this host reaches it.
+const VIA: &str = "via";
+/// Map from the number in an alias to the address of that peer.
+const SENDERS: &str = "senders";
+/// Maps from the address of a peer to its alias through this host, and back.
+const ALIASES: &str = "aliases";
+const TARGETS: &str = "targets";
+const MAPS: [&str; 4] = [VIA, SENDERS, ALIASES, TARGETS];
+
+/// Desired contents of the table.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Rules {
+    address: IpAddr,
+    number: Number,
+    elements: BTreeMap<(&'static str, IpAddr), IpAddr>,
+}
+
+impl Rules {
+    /// Returns the rules; `None` if this host takes no part in relaying.
+    pub(super) fn of(paths: &Paths) -> Option<Self> {
+        let topology = paths.topology();
+        let own = topology.own.number.filter(|_| topology.has_choices())?;
+        let mut elements = BTreeMap::new();
+        for (ip, number) in topology.numbered() {
+            let alias = number.alias(own, ip);
+            elements.extend([((ALIASES, ip), alias), ((TARGETS, alias), ip)]);
+            if topology.may_relay(&topology.peers[&ip]) {
+                elements.insert((SENDERS, number.masked(ip.is_ipv6())), ip);
+            }
+            if let Some(Route::Via(relay)) = paths.path(ip).map(|it| it.route) {
+                elements.extend(topology.alias(ip, relay).map(|it| ((VIA, ip), it)));
+            }
+        }
+        Some(Self {
+            address: topology.address,
+            number: own,
+            elements,
+        })
+    }
+
+    fn table(&self) -> Table {
+        let (own, ip, is_v6) = (self.address, header(self.address), self.address.is_ipv6());
+        let (kind, icmp) = match is_v6 {
+            true => ("ipv6_addr", 58),
+            false => ("ipv4_addr", 1),
+        };
+        let objects = MAPS.map(|it| format!("map {it} {{ type {kind} : {kind}; }}\n"));
+        let [first, last] =
+            [0, Number::MAX - 1].map(|it| Number::wrapping(it.into()).aliases(is_v6));
+        let is_relayed = format!("{ip} saddr {}-{}", first.network(), last.broadcast());
+        let (mine, mask) = (self.number.aliases(is_v6), Number::mask(is_v6));
+        // Linux updates the checksum of a VXLAN packet wrongly while that of the packet within is offloaded. WireGuard has verified it.
+        let checksum =
+            format!("{is_relayed} ip frag-off & 0x1fff == 0 meta l4proto udp udp checksum set 0");
+        let receive = format!(
+            "{is_relayed} meta l4proto != {icmp} {ip} saddr set {ip} saddr & {mask} map @{SENDERS}"
+        );
+        let send = [
+            format!(
+                "{ip} daddr {mine} {ip} saddr set {ip} saddr map @{ALIASES} {ip} daddr set {ip} daddr map @{TARGETS} accept"
+            ),
+            format!("{ip} saddr {own} meta l4proto != {icmp} {ip} daddr set {ip} daddr map @{VIA}"),
+        ];
+        // The error about a large packet would name an alias, which no socket has.
+        let clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu";
+        let receive = [checksum, receive].into_iter().skip(is_v6.into());
+        Table::new(INET, TABLE, &objects.concat())
+            .chain("receive", "filter hook prerouting priority -450", receive)
+            .chain("relay", "filter hook forward priority filter", [clamp])
+            .chain("send", "filter hook postrouting priority filter", send)
+    }
+
+    /// Returns commands that replace all elements.
+    fn script(&self) -> String {
+        let flush = MAPS.map(|it| format!("flush map inet {TABLE} {it}\n"));
+        let describe = |(map, key): &(&str, IpAddr), value: &IpAddr| {
+            [(*map).to_owned(), key.to_string(), value.to_string()]
+        };
+        flush.concat() + &element_changes(TABLE, &BTreeMap::new(), &self.elements, describe)
+    }
+}
+
+/// Repairs the table, and the forwarding of a device. `held` are the rules of the last call that has succeeded.
+pub(super) fn repair(
+    (namespace, device): (&File, &str),
+    wanted: Option<&Rules>,
+    held: Option<&Rules>,
+) -> Result<(), RequestError> {
+    inside(Some(namespace), || {
+        let Some(rules) = wanted else {
+            set_forwarding(device, None)?;
+            return table::remove(INET, TABLE);
+        };
+        let table = rules.table();
+        if wanted != held || !table.is_intact()? {
+            let script = rules.script();
+            table.update(&script, &script)?;
+        }
+        set_forwarding(device, Some(rules.address))
+    })
+}
+
+/// Reads the peers that an earlier run reaches through relays, each with its alias.
+pub(super) fn read_routes(namespace: &File) -> Result<BTreeMap<IpAddr, IpAddr>, RequestError> {
+    let objects = nft::list(Some(namespace), TABLE)?.unwrap_or_default();
+    let maps = objects.iter().map(|it| &it["map"]);
+    let elements = maps.filter(|it| it["name"] == VIA).flat_map(nft::elements);
+    let address = |it: &serde_json::Value| it.as_str()?.parse().ok();
+    Ok(elements
+        .filter_map(|it| address(&it[0]).zip(address(&it[1])))
+        .collect())
+}
+
+/// Forwards the IP version of an address only. Packets leave by the device that has brought them, which must cause no redirect.
+fn set_forwarding(device: &str, address: Option<IpAddr>) -> Result<(), RequestError> {
+    for link in ["all", device] {
+        set_sysctl(&format!("ipv4/conf/{link}/send_redirects"), "0")?;
+    }
+    for (key, is_v6) in [
+        ("ipv4/ip_forward", false),
+        ("ipv6/conf/all/forwarding", true),
+    ] {
+        let is_on = address.is_some_and(|it| it.is_ipv6() == is_v6);
+        set_sysctl(key, if is_on { "1" } else { "0" })?;
+    }
+    Ok(())
+}

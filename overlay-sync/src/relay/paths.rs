@@ -1,0 +1,430 @@
+//! Chooses the path to each peer: the direct one, or one through a relay. Uses no clock and no sockets.
+//!
+//! A ping to the address of a peer tests the direct path, and one to an alias that through its relay. The peer's kernel answers on the
+//! same path, also while its agent is stopped. A path is *broken* after two lost pings. The peer is then pinged through some relays,
+//! too, and the first path that answers gets the traffic. Until then the traffic keeps its path.
+//!
+//! Hosts without inner addresses ping each other only while there is a reason to doubt the direct path.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use super::{Number, Site, Topology};
+
+/// Interval between two pings of a path, and the longest one for a peer that is down.
+const PERIOD: Duration = Duration::from_secs(1);
+const PERIOD_MAX: Duration = Duration::from_secs(10);
+
+/// A ping is lost after one and a half round trips and this time.
+const SLACK: Duration = Duration::from_millis(100);
+
+/// Round trip that is assumed before the first answer.
+const FIRST_ROUND_TRIP: Duration = Duration::from_millis(150);
+
+/// Age above which an answer is ignored. It has waited for a handshake, and says nothing about the present.
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(3);
+
+/// Lost pings in a row after which a path is broken.
+const LOSSES_MAX: u32 = 2;
+
+/// Answers in a row after which the direct path replaces a relay that works.
+const ANSWERS_MIN: u32 = 2;
+
+/// Relays that are tried at once.
+const RELAYS_MAX: usize = 3;
+
+/// Time for which the direct path is pinged after a doubt.
+const DOUBT_TIME: Duration = Duration::from_secs(3);
+
+/// Time for which an endpoint is tried. WireGuard repeats a handshake after 5 s.
+const ENDPOINT_TIME: Duration = Duration::from_secs(6);
+
+/// Time after a break in which the peer's own packets can correct its endpoint.
+const ROAMING_TIME: Duration = Duration::from_secs(2);
+
+/// The way of the packets to a peer.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Route {
+    /// No other host has them.
+    #[default]
+    Direct,
+    /// The host with this tunnel address relays them.
+    Via(IpAddr),
+}
+
+/// The path to a peer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Path {
+    /// The route that the traffic takes.
+    pub route: Route,
+    /// Its last ping was answered. `None` before the first result.
+    pub works: Option<bool>,
+}
+
+/// The paths of this host.
+#[derive(Debug)]
+pub struct Paths {
+    topology: Topology,
+    links: BTreeMap<IpAddr, Link>,
+    /// Endpoints that the device must get once.
+    endpoints: BTreeMap<IpAddr, SocketAddr>,
+    has_changed: bool,
+}
+
+/// State of the path to one peer.
+#[derive(Debug)]
+struct Link {
+    route: Route,
+    has_answered: bool,
+    /// Pings of the route in a row without an answer.
+    losses: u32,
+    /// Direct pings in a row with an answer, while the route has a relay.
+    direct_answers: u32,
+    is_direct_pending: bool,
+    /// The last two round trips of the route.
+    round_trips: [Duration; 2],
+    /// Time of the ping of the route that awaits its answer.
+    pending: Option<Instant>,
+    last_ping: Option<Instant>,
+    /// Answers to earlier pings through other relays do not count.
+    broken_at: Instant,
+    doubted_until: Instant,
+    /// Rounds since the peer was last heard.
+    unheard: u32,
+    /// Position of the next relays to try.
+    next_relay: usize,
+    /// Position of the next endpoint to try, and the time for that.
+    next_endpoint: (usize, Instant),
+}
+
+impl Path {
+    /// Returns true if the direct path is known to work.
+    #[must_use]
+    pub fn is_direct(self) -> bool {
+        (self.route, self.works) == (Route::Direct, Some(true))
+    }
+}
+
+impl Paths {
+    /// Starts with the `relayed` peers of an earlier run, each with its alias.
+    #[must_use]
+    pub fn new(topology: Topology, relayed: &BTreeMap<IpAddr, IpAddr>, now: Instant) -> Self {
+        let mut paths = Self {
+            topology: topology.clone(),
+            links: BTreeMap::new(),
+            endpoints: BTreeMap::new(),
+            has_changed: true,
+        };
+        for (peer, alias) in relayed {
+            if let Some((to, route)) = paths.path_of(*alias).filter(|it| it.0 == *peer) {
+                paths.links.entry(to).or_insert(Link::new(now)).route = route;
+            }
+        }
+        paths.set_topology(topology, now);
+        paths
+    }
+
+    /// Returns the hosts.
+    #[must_use]
+    pub fn topology(&self) -> &Topology {
+        &self.topology
+    }
+
+    /// Replaces the hosts.
+    pub fn set_topology(&mut self, topology: Topology, now: Instant) {
+        let before = std::mem::replace(&mut self.topology, topology);
+        let topology = &self.topology;
+        self.links.retain(|ip, _| topology.peers.contains_key(ip));
+        self.endpoints
+            .retain(|ip, _| topology.peers.contains_key(ip));
+        for (ip, site) in &topology.peers {
+            let link = self.links.entry(*ip).or_insert_with(|| Link::new(now));
+            if let Route::Via(relay) = link.route
+                && !(topology.may_relay(site) && topology.alias(*ip, relay).is_some())
+            {
+                (link.route, link.losses, link.broken_at) = (Route::Direct, LOSSES_MAX, now);
+            }
+            if let Some(known) = before.peers.get(ip) {
+                if known.endpoints != site.endpoints {
+                    (link.next_endpoint, link.unheard) = ((0, now), 0);
+                }
+                if known.is_up != site.is_up {
+                    link.unheard = 0;
+                }
+            }
+        }
+        self.has_changed |= before != *topology;
+    }
+
+    /// Notes that a packet for a peer was lost.
+    pub fn doubt(&mut self, peer: IpAddr, now: Instant) {
+        let is_up = self.topology.peers.get(&peer).is_some_and(|it| it.is_up);
+        if let Some(link) = self.links.get_mut(&peer).filter(|_| is_up) {
+            link.doubted_until = now + DOUBT_TIME;
+        }
+    }
+
+    /// Notes a ping of a peer. One through a relay shows that the peer doubts the direct path.
+    pub fn pinged_from(&mut self, source: IpAddr, now: Instant) {
+        if let Some((peer, route)) = self.path_of(source)
+            && let Some(link) = self.links.get_mut(&peer)
+        {
+            link.unheard = 0;
+            if route != Route::Direct {
+                link.doubted_until = now + DOUBT_TIME;
+            }
+        }
+    }
+
+    /// Notes the answer to the ping that was `sent` to an address or an alias.
+    pub fn answered(&mut self, source: IpAddr, sent: Instant, now: Instant) {
+        let age = now.checked_duration_since(sent);
+        if let Some(age) = age.filter(|it| *it <= ANSWER_AGE_MAX)
+            && let Some((peer, route)) = self.path_of(source)
+            && let Some(link) = self.links.get_mut(&peer)
+        {
+            let before = link.path();
+            link.answered(route, (sent, age));
+            self.has_changed |= link.path() != before;
+        }
+    }
+
+    /// Returns the addresses and aliases to ping now.
+    pub fn poll(&mut self, now: Instant) -> Vec<IpAddr> {
+        let is_searching = self.links.values().any(|it| it.losses > 0);
+        let (mut pings, relays) = (Vec::new(), is_searching.then(|| self.relays()));
+        for (ip, site) in &self.topology.peers {
+            let link = self.links.get_mut(ip).expect("each peer has a link");
+            if link
+                .deadline(&self.topology, site, now)
+                .is_none_or(|at| at > now)
+            {
+                continue;
+            }
+            let before = link.path();
+            link.note_loss(now);
+            self.has_changed |= link.path() != before;
+            if link
+                .deadline(&self.topology, site, now)
+                .is_none_or(|at| at > now)
+            {
+                continue;
+            }
+            let mut through: Vec<IpAddr> = Vec::new();
+            if link.is_broken() && self.topology.may_relay(site) {
+                through = link.next_relays(
+                    relays
+                        .iter()
+                        .flatten()
+                        .copied()
+                        .filter(|it| it != ip)
+                        .collect(),
+                );
+            }
+            if let Route::Via(relay) = link.route
+                && !through.contains(&relay)
+            {
+                through.push(relay);
+            }
+            pings.push(*ip);
+            pings.extend(
+                through
+                    .iter()
+                    .filter_map(|it| self.topology.alias(*ip, *it)),
+            );
+            link.pinged(now);
+            let roams = site.is_inner || self.topology.own.is_inner;
+            if let Some(endpoint) = link.next_endpoint(site, now).filter(|_| roams) {
+                self.endpoints.insert(*ip, endpoint);
+                self.has_changed = true;
+            }
+        }
+        pings
+    }
+
+    /// Returns the time at which [`Self::poll`] has work.
+    #[must_use]
+    pub fn deadline(&self, now: Instant) -> Option<Instant> {
+        let links = self.links.values().zip(self.topology.peers.values());
+        links
+            .filter_map(|(link, site)| link.deadline(&self.topology, site, now))
+            .min()
+    }
+
+    /// Returns the path to a peer.
+    #[must_use]
+    pub fn path(&self, peer: IpAddr) -> Option<Path> {
+        self.links.get(&peer).map(Link::path)
+    }
+
+    /// Returns the paths to all peers.
+    pub fn iter(&self) -> impl Iterator<Item = (IpAddr, Path)> {
+        self.links.iter().map(|(ip, link)| (*ip, link.path()))
+    }
+
+    /// Returns the endpoints to try, each only once. WireGuard replaces one by the source of the peer's next packet.
+    pub fn take_endpoints(&mut self) -> BTreeMap<IpAddr, SocketAddr> {
+        std::mem::take(&mut self.endpoints)
+    }
+
+    /// Returns true if the hosts, a path or an endpoint have changed since the last call.
+    pub fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    /// Returns the peer and the route that an address or an alias stands for.
+    fn path_of(&self, ip: IpAddr) -> Option<(IpAddr, Route)> {
+        if self.topology.peers.contains_key(&ip) {
+            return Some((ip, Route::Direct));
+        }
+        let find = |number| Some(self.topology.numbered().find(|it| it.1 == number)?.0);
+        let (relay, peer) = Number::in_alias(ip)?;
+        let (relay, peer) = (find(relay)?, find(peer)?);
+        let is_allowed = relay != peer && self.topology.may_relay(&self.topology.peers[&peer]);
+        is_allowed.then_some((peer, Route::Via(relay)))
+    }
+
+    /// Returns the peers that can relay now, the best one first.
+    fn relays(&self) -> Vec<IpAddr> {
+        let numbered = self.topology.numbered().map(|(ip, _)| ip);
+        let mut relays: Vec<IpAddr> = numbered.filter(|ip| self.links[ip].is_direct()).collect();
+        relays.sort_by_key(|ip| {
+            let site = &self.topology.peers[ip];
+            (!site.is_up, site.is_inner, self.links[ip].round_trip())
+        });
+        relays
+    }
+}
+
+impl Link {
+    fn new(now: Instant) -> Self {
+        Self {
+            route: Route::Direct,
+            has_answered: false,
+            losses: 0,
+            direct_answers: 0,
+            is_direct_pending: false,
+            round_trips: [FIRST_ROUND_TRIP; 2],
+            pending: None,
+            last_ping: None,
+            broken_at: now,
+            doubted_until: now,
+            unheard: 0,
+            next_relay: 0,
+            next_endpoint: (0, now + ROAMING_TIME),
+        }
+    }
+
+    /// Returns the round trip. One late answer, as after a handshake, must not delay the detection of a break.
+    fn round_trip(&self) -> Duration {
+        self.round_trips[0].min(self.round_trips[1])
+    }
+
+    fn is_broken(&self) -> bool {
+        self.losses >= LOSSES_MAX
+    }
+
+    fn is_direct(&self) -> bool {
+        self.route == Route::Direct && !self.is_broken()
+    }
+
+    fn path(&self) -> Path {
+        let is_known = self.has_answered || self.is_broken();
+        Path {
+            route: self.route,
+            works: is_known.then_some(!self.is_broken()),
+        }
+    }
+
+    /// Returns the time of the next ping or loss; `None` while the path needs no pings.
+    fn deadline(&self, topology: &Topology, site: &Site, now: Instant) -> Option<Instant> {
+        if let Some(sent) = self.pending.filter(|_| !self.is_broken()) {
+            return Some(sent + self.round_trip() * 3 / 2 + SLACK);
+        }
+        let has_inner = site.is_inner || topology.own.is_inner;
+        let is_suspect = self.losses > 0 || self.route != Route::Direct || now < self.doubted_until;
+        // This host may be the only one that does not reach a peer, which then never becomes a member for it.
+        if !has_inner && !(topology.may_relay(site) && (is_suspect || !site.is_up)) {
+            return None;
+        }
+        let Some(last) = self.last_ping else {
+            return Some(now);
+        };
+        let pause = if self.losses > 0 && self.pending.is_none() {
+            Duration::ZERO
+        } else if site.is_up || !self.is_broken() && (has_inner || is_suspect) {
+            PERIOD
+        } else if self.is_broken() {
+            PERIOD_MAX.min(PERIOD * (1 + self.unheard / 4))
+        } else {
+            PERIOD_MAX
+        };
+        Some(last + pause)
+    }
+
+    /// Counts the pending ping as lost. Call it at the deadline.
+    fn note_loss(&mut self, now: Instant) {
+        if !self.is_broken() && self.pending.take().is_some() {
+            self.losses += 1;
+            if self.is_broken() {
+                (self.broken_at, self.next_relay) = (now, 0);
+                if self.route == Route::Direct && self.has_answered {
+                    self.next_endpoint = (0, now + ROAMING_TIME);
+                }
+            }
+        }
+    }
+
+    fn pinged(&mut self, now: Instant) {
+        (self.pending, self.last_ping) = (Some(now), Some(now));
+        self.unheard = self.unheard.saturating_add(1);
+        if std::mem::replace(&mut self.is_direct_pending, true) {
+            self.direct_answers = 0;
+        }
+    }
+
+    fn answered(&mut self, route: Route, (sent, round_trip): (Instant, Duration)) {
+        self.unheard = 0;
+        if route == Route::Direct {
+            self.is_direct_pending = false;
+            self.direct_answers = self.direct_answers.saturating_add(1);
+        }
+        let is_better = match route {
+            Route::Direct => self.is_broken() || self.direct_answers >= ANSWERS_MIN,
+            Route::Via(_) => self.is_broken() && sent >= self.broken_at,
+        };
+        if route != self.route {
+            if !is_better {
+                return;
+            }
+            (self.route, self.round_trips, self.direct_answers) = (route, [round_trip; 2], 0);
+        }
+        self.round_trips = [self.round_trips[1], round_trip];
+        (self.has_answered, self.losses, self.pending) = (true, 0, None);
+    }
+
+    /// Returns the next ones of some relays.
+    fn next_relays(&mut self, all: Vec<IpAddr>) -> Vec<IpAddr> {
+        let (start, count) = (
+            self.next_relay % all.len().max(1),
+            all.len().min(RELAYS_MAX),
+        );
+        self.next_relay = start + count;
+        all.into_iter().cycle().skip(start).take(count).collect()
+    }
+
+    /// Returns another endpoint, if the direct path does not work and the present one has had its time.
+    fn next_endpoint(&mut self, site: &Site, now: Instant) -> Option<SocketAddr> {
+        let (position, at) = self.next_endpoint;
+        if self.is_direct() || self.direct_answers > 0 || now < at {
+            return None;
+        }
+        let position = position.checked_rem(site.endpoints.len())?;
+        self.next_endpoint = (position + 1, now + ENDPOINT_TIME);
+        Some(site.endpoints[position])
+    }
+}
