@@ -23,6 +23,7 @@ teardown() {
     done
     remove_systems "${BOOTED[@]}"
     rm -f "$BATS_FILE_TMPDIR"/system*.{pid,system}
+    remove_containers
     testkit hosts down "$HOSTS"
 }
 
@@ -51,6 +52,7 @@ journey() {
         reboot "$host"
     done
     check_traffic "${hosts[@]}"
+    ((${#IS_INNER[@]} == 0)) || check_commands "$#"
     for host in "${hosts[@]}"; do
         in_system "$host" sh -ec "systemctl disable --now --quiet run; docker rm -f docker$host; networkdb leave"
         prints_no networkdb in_system "$host" sh -c 'nft list ruleset; docker network ls; ls /var/lib'
@@ -71,10 +73,11 @@ install_program() {
 
 # Runs `networkdb up` on a host. Behind a firewall, also runs the commands that it prints: join_cluster HOST
 join_cluster() {
-    local command="networkdb up ${FIRST_FLAG[$1]:-}" printed
+    local command="networkdb up ${FIRST_FLAG[$1]:-}" expected="Its address is ${ADDRESS[$1]}" printed
     (($1 == 1)) || command=$(in_system 1 networkdb token)
     printed=$(in_system "$1" sh -c "$command ${FLAG[$1]:-}") || has_firewall "$1"
-    [[ $printed == *"Its address is ${ADDRESS[$1]}"[\ .]* ]] || { echo "$printed"; false; }
+    [ -z "${IS_INNER[$1]:-}" ] || expected='They reach it through WireGuard,'
+    [[ $printed == *"$expected"[\ .]* ]] || { echo "$printed"; false; }
     eventually mended "$1"
 }
 
@@ -120,14 +123,15 @@ serves() {
 
 # Checks names, large transfers, published ports and the way out: check_traffic HOST...
 check_traffic() {
-    local host next place server
+    local host next place server client
     for host; do
-        next=$((host % $# + 1)) place=${ADDRESS[$host]} server=$OUTSIDE
+        next=$((host % $# + 1)) place=${ADDRESS[$host]} server=$OUTSIDE client=(on_switch)
+        [ -z "${ROUTER[$host]:-}" ] || client=(on_router "${ROUTER[$host]}")
         [[ $place != *:* ]] || place=[$place] server=[$OUTSIDE_V6]
         # The router does not translate its own packets.
         [[ $place != 10.99.* ]] || place=10.8$host.0.2
-        eventually serves "$host" on_switch "curl -sS -m 5 http://$place:80/large"
-        eventually serves "$host" on_switch "curl -sS -m 5 http://$place:8080/large"
+        eventually serves "$host" "${client[@]}" "curl -sS -m 5 http://$place:80/large"
+        eventually serves "$host" "${client[@]}" "curl -sS -m 5 http://$place:8080/large"
         eventually serves "$next" in_system "$host" docker exec "docker$host" timeout 5 wget -qO- "http://run$next/large"
         in_system "$host" networkdb run --network app --name "client$host" -- sh -ec "
             [ \$(curl -sS -m 20 http://docker$next/large | wc -c) = $BYTES ]
@@ -138,6 +142,19 @@ check_traffic() {
     for host; do
         eventually in_system "$host" networkdb status
     done
+}
+
+# Checks a service, the commands that ask other hosts, and a rotation of the key, all on the last host: check_commands HOST
+check_commands() {
+    local other=$(($1 - 1))
+    in_system "$1" networkdb service create --network app web
+    in_system $other docker run -d --rm --name replica --network app --label networkdb.service=web --stop-signal KILL box sh -c "$SERVE"
+    eventually serves "$1" in_system "$1" docker exec "docker$1" timeout 5 wget -qO- http://web/large
+    in_system "$1" networkdb ps | grep replica
+    in_system "$1" networkdb key rotate
+    in_system "$1" networkdb check "docker$1" "docker$other:80" | grep -Eo 'encrypted, .*' | sed "s/^/# host $1 to host $other: /" >&3
+    in_system $other docker stop replica
+    in_system "$1" networkdb service rm --network app web
 }
 
 # Restarts a host. Its kernel loses what programs have added: reboot HOST

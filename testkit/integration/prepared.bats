@@ -41,6 +41,7 @@ changes() {
 }
 
 @test "the command can be repeated in any order, on a rebuilt host, and after a rotation" {
+    fails_with --key-file on 2 networkdb up --peer host1
     prints_no 'up --join' on 3 "${UP[@]}" --encrypted --peer no-such-host 3>&-
     id=$(on 3 networkdb network create app)
     fails_with 'has not reached its cluster' on 3 networkdb key rotate --force
@@ -65,5 +66,4 @@ changes() {
     networkdb keygen >"$KEY"
     fails_with 'another key' on 2 "${UP[@]}"
     fails_with 'expected a name or an address' on 2 "${UP[@]}" --peer 'http://host1'
-    fails_with --key-file on 2 networkdb up --peer host1
 }

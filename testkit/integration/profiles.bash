@@ -1,13 +1,13 @@
 # shellcheck shell=bash
 # Hosts that differ. A profile is a function that changes a plain host, whose number is its argument. It sets FLAG if
 # `networkdb up` needs one there, FIRST_FLAG if only the first host of a cluster needs one, and ADDRESS to the address that the
-# host must then have in the cluster.
+# host must then have in the cluster. homes.bash has the profiles that set ROUTER and IS_INNER.
 #
 # The switch is the router of all hosts, and has the addresses of a server outside.
 
 # shellcheck disable=SC2034 # The tests read them.
 OUTSIDE=198.51.100.1 OUTSIDE_V6=2001:db8:1::1
-declare -gA FLAG=() FIRST_FLAG=() ADDRESS=()
+declare -gA FLAG=() FIRST_FLAG=() ADDRESS=() ROUTER=() IS_INNER=()
 
 # Runs a script on the switch: on_switch SCRIPT
 on_switch() {

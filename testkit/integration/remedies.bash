@@ -71,7 +71,7 @@ restart() {
 
 # Prints the process of a host's agent: agent_on HOST
 agent_on() {
-    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/'
+    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/' | sort -u
 }
 
 # Sends a request to `/v1/` of a host: api HOST METHOD PATH [OPTION-OF-CURL...]

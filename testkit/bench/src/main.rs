@@ -60,6 +60,7 @@ mod load;
 mod many_services;
 mod memory;
 mod names;
+mod nat;
 mod ops;
 #[cfg(feature = "peers")]
 mod peers;

@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, idle, join,
-    many_services, memory, names, ops, podman, propagate, ps, rate, repair, scale, services,
+    many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, scale, services,
     traffic,
 };
 
@@ -94,6 +94,7 @@ pub(crate) const ROWS: &[Row] = &[
         many_services::run,
     ),
     Row::new("traffic", "speed between containers (root)", traffic::run),
+    Row::new("nat", "speed from behind a NAT (root)", nat::run),
     Row::new("ps", "containers of 5 and of 50 hosts (root)", ps::run),
     Row::new("datapath", "from host to host (root)", datapath::run),
     Row::new("attach", "containers on a network (root)", attach::run),
@@ -114,12 +115,13 @@ pub(crate) const ROWS: &[Row] = &[
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 12] = [
+pub(crate) const ROOT_ROWS: [&str; 13] = [
     "ps",
     "fdb",
     "services",
     "balancing",
     "traffic",
+    "nat",
     "datapath",
     "attach",
     "docker",

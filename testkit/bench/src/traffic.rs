@@ -24,7 +24,7 @@ use super::engine::{Engine, is_skipped};
 use super::figure::{Report, Unit};
 use super::rows::{Mode, Size};
 
-const PORT: u16 = 80;
+pub(super) const PORT: u16 = 80;
 const PUBLISHED: u16 = 8_080;
 
 /// Bytes of one write of a stream.
@@ -98,7 +98,7 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
 }
 
 /// Reports samples, and the values between which half of them lie.
-fn add_with_spread(report: Report, what: &str, unit: Unit, samples: &[f64]) {
+pub(super) fn add_with_spread(report: Report, what: &str, unit: Unit, samples: &[f64]) {
     report.add(what, unit, samples);
     let mut sorted = samples.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -109,7 +109,7 @@ fn add_with_spread(report: Report, what: &str, unit: Unit, samples: &[f64]) {
 }
 
 /// Moves the calling thread to the first core that it may use.
-fn share_core() -> io::Result<()> {
+pub(super) fn share_core() -> io::Result<()> {
     let (allowed, mut one) = (sched_getaffinity(None)?, CpuSet::new());
     let first = (0..CpuSet::MAX_CPU).find(|core| allowed.is_set(*core));
     one.set(first.unwrap_or_default());
@@ -227,7 +227,7 @@ fn bare_tunnel(hosts: &Hosts, engines: [&Engine; 2]) -> Result<Ipv4Addr> {
 }
 
 /// Starts a container, and returns its network namespace and its address.
-fn container(engine: &Engine, options: &str) -> Result<(PathBuf, Ipv4Addr)> {
+pub(super) fn container(engine: &Engine, options: &str) -> Result<(PathBuf, Ipv4Addr)> {
     let id = engine.start_container(options)?;
     let inspect = |format: &str| engine.run(&format!("docker inspect --format {format} {id}"));
     let namespace = format!("/proc/{}/ns/net", inspect("{{.State.Pid}}")?);
@@ -235,7 +235,7 @@ fn container(engine: &Engine, options: &str) -> Result<(PathBuf, Ipv4Addr)> {
     Ok((namespace.into(), address.parse()?))
 }
 
-fn serve(mut client: TcpStream) -> io::Result<()> {
+pub(super) fn serve(mut client: TcpStream) -> io::Result<()> {
     let mut byte = [0];
     client.set_nodelay(true)?;
     client.set_read_timeout(Some(SOON))?;
@@ -274,7 +274,7 @@ fn rate(time: Duration, mut step: impl FnMut() -> io::Result<()>) -> io::Result<
     Ok(f64::from(count) / busy.max(1.0 / clock_ticks_per_second() as f64))
 }
 
-fn stream(to: SocketAddr, time: Duration) -> io::Result<f64> {
+pub(super) fn stream(to: SocketAddr, time: Duration) -> io::Result<f64> {
     let (mut server, chunk) = (open(to, STREAM)?, vec![0; CHUNK]);
     Ok(rate(time, || server.write_all(&chunk))? * CHUNK as f64)
 }
@@ -288,7 +288,7 @@ fn round_trips(to: SocketAddr, time: Duration) -> io::Result<f64> {
     })
 }
 
-fn connections(to: SocketAddr, time: Duration) -> io::Result<f64> {
+pub(super) fn connections(to: SocketAddr, time: Duration) -> io::Result<f64> {
     rate(time, || {
         open(to, CLOSE)?.read_to_end(&mut Vec::new()).map(drop)
     })

@@ -61,10 +61,10 @@ load ../cluster
     works 1 2
 }
 
-@test "a host behind a NAT is told so, and joins with the printed command once ports are forwarded" {
+@test "a host with a fixed address behind a NAT is told so, and joins with the printed command once ports are forwarded" {
     behind_nat 2
     on 1 networkdb up
-    fails_with 'behind a NAT that forwards no ports' join 2
+    fails_with 'this host is behind a NAT: members see it at 10.99.0.2' join 2 --advertise-addr 10.82.0.2
     on_switch 'nft add rule ip router in ip daddr 10.99.0.2 dnat to 10.82.0.2'
     run_remedies on 2
     containers 1 2
@@ -157,7 +157,7 @@ load ../cluster
     [ "$(on 3 curl -s -o /dev/null -w '%{http_code}' -X DELETE localhost:2000/v1/node)" = 403 ]
 }
 
-@test "up keeps the key, and prints the error of the agent" {
+@test "up keeps the key, and names a damaged one" {
     cluster
     key=$(on 2 cat /var/lib/networkdb/gossip.key)
     on 2 sh -c 'networkdb down && rm /var/lib/networkdb/agent.json && networkdb up'
@@ -168,5 +168,5 @@ load ../cluster
     join 2
     works 1 2 3
     on 2 sh -c 'networkdb down && echo short >/var/lib/networkdb/gossip.key'
-    fails_with 'the agent has ended: key file' on 2 networkdb up
+    fails_with 'if it is damaged, move the file away' on 2 networkdb up
 }

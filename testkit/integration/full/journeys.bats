@@ -3,6 +3,7 @@
 load ../helpers
 load ../system
 load ../profiles
+load ../homes
 load ../journey
 
 @test "two-interfaces" {
@@ -47,4 +48,20 @@ load ../journey
 
 @test "mixed: nat, vpn, firewalld" {
     journey nat vpn firewalld
+}
+
+@test "homes: routers that keep ports, with the same private address" {
+    journey server home home
+}
+
+@test "homes: two hosts behind one router" {
+    journey server home neighbour
+}
+
+@test "homes: only IPv6 beside only IPv4" {
+    journey server ipv4-only ipv6-guest
+}
+
+@test "homes: an MTU of 1492" {
+    journey server pppoe random-ports
 }

@@ -46,6 +46,14 @@ on_oldest() {
     on_oldest field.sh nftables "${FIELD[@]}"
 }
 
+@test "the kernel's WireGuard relays between two homes, in a cluster with IPv6" {
+    in_machine nat.sh 6
+}
+
+@test "it relays on the oldest kernel, in a cluster with IPv4" {
+    on_oldest nat.sh 4
+}
+
 @test "100 containers reach each other with the default limits, and a full table is a finding" {
     in_machine limits.sh ''
     grep 'pings were answered' "$BATS_TEST_TMPDIR/output" >&3

@@ -16,7 +16,7 @@ mend() {
 
 # Prints the process of a host's agent: agent HOST
 agent() {
-    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/'
+    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/' | sort -u
 }
 
 @test "an agent is down" {
