@@ -22,7 +22,7 @@ use overlay_sync::relay;
 use overlay_sync::relay::paths::Path;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use self::decide::{Own, Turns, Verdict};
 use crate::address::{Inner, Move, PathSettings};
@@ -183,9 +183,18 @@ async fn serve_ipv6(parts: &Parts, settings: &PathSettings) {
             .wait_for(|it| it.own.as_ref().is_some_and(has_door))
             .await
             .is_ok()
-        && let Err(error) = parts.db.serve_ipv6().await
     {
-        warn!(%error, "hosts with only IPv6 cannot join through this one");
+        let faults = &parts.definitions.faults;
+        while let Err(error) = parts.db.serve_ipv6().await {
+            let cause = codes::ipv6_port_unavailable(parts.db.gossip_addr().port(), error);
+            faults.set(
+                "ipv6",
+                "port",
+                Some(cause.of(Subject::Program("agent".to_owned()))),
+            );
+            sleep(CALM_PERIOD).await;
+            faults.set("ipv6", "port", None);
+        }
     }
     pending().await
 }

@@ -64,6 +64,8 @@ crate::codes! {
     inner_address_unreachable(hosts: Text) in "address" after 10:
         "the members at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
         "upgrade networkdb there, and run it with a data path and without --data-path-addr";
+    ipv6_port_unavailable(port: Number, error: Text) in "port" after 1:
+        "hosts with only IPv6 cannot join through this one, because it cannot listen on TCP port {port} of IPv6: {error}", RETRIED;
     udp_blocked(endpoints: Text) in "port" after 5:
         "a member answers this host over TCP, but WireGuard gets no answer from {endpoints}",
         "open that UDP port on the member, and let the network of this host send UDP to it";

@@ -194,6 +194,22 @@ works_without() {
     on 2 networkdb run --network app --name c -- true
 }
 
+@test "a server says so while another program has its port for IPv6" {
+    mixed_hosts server ipv6-guest
+    named_up 1 --encrypted
+    on 1 networkdb down
+    ip netns exec "tk-$HOSTS-1" python3 -c "import socket, time
+server = socket.create_server(('::', 7947), family=socket.AF_INET6)
+time.sleep(600)" 3>&- &
+    rival=$!
+    eventually prints :7947 on 1 ss -Hltn
+    named_up 1
+    eventually reports 'cannot listen on TCP port 7947 of IPv6' on 1
+    kill $rival
+    eventually on 1 networkdb status
+    named_join 2
+}
+
 @test "a knock with an ended key changes nothing" {
     mixed_hosts server home
     named_up 1 --encrypted
