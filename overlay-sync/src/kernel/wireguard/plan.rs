@@ -128,7 +128,7 @@ fn settings(
 #[cfg(test)]
 mod tests {
     use networkdb::internal::NodeKey;
-    use proptest::collection::{btree_map, vec};
+    use proptest::collection::{btree_map, btree_set};
     use proptest::prelude::*;
 
     use super::*;
@@ -216,7 +216,7 @@ mod tests {
         #[test]
         fn one_plan_repairs_any_device_and_keeps_the_sessions(
             wanted in btree_map(0..4_u8, (0..6_u8, 1..3_u16), 0..4),
-            found in btree_map(0..6_u8, ((0..4_u8, 1..3_u16), vec(0..4_u8, 0..3)), 0..5),
+            found in btree_map(0..6_u8, ((0..4_u8, 1..3_u16), btree_set(0..4_u8, 0..3)), 0..5),
             port in 0..2_u16,
         ) {
             let (config, none) = (config(&wanted), Tries::new());
