@@ -9,6 +9,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+#[cfg(target_os = "linux")]
+use nix::sys::socket::{setsockopt, sockopt::IpBindAddressNoPort};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
@@ -129,6 +131,9 @@ async fn connect_from(from: IpAddr, to: SocketAddr, segment: Option<u32>) -> io:
         socket2::SockRef::from(&socket).set_tcp_mss(bytes)?;
     }
     if !from.is_unspecified() && from.is_ipv4() == to.is_ipv4() {
+        // Otherwise each connection has a port of its own, also for a minute after its end, and `bind` searches them all.
+        #[cfg(target_os = "linux")]
+        setsockopt(&socket, IpBindAddressNoPort, &true).ok();
         socket.bind(SocketAddr::new(from, 0))?;
     }
     socket.connect(to).await
@@ -176,7 +181,20 @@ fn try_send_from(
 mod tests {
     use std::net::Ipv4Addr;
 
+    use nix::sys::socket::getsockopt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn connection_from_an_address_reserves_no_port() {
+        let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .unwrap();
+        let (from, to) = (IpAddr::from([127, 0, 0, 9]), listener.local_addr().unwrap());
+        let stream = connect_from(from, to, None).await.unwrap();
+        assert_eq!(listener.accept().await.unwrap().1.ip(), from);
+        assert_eq!(getsockopt(&stream, IpBindAddressNoPort), Ok(true));
+    }
 
     #[tokio::test]
     async fn datagram_has_the_selected_source() {
