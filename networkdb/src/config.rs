@@ -42,12 +42,13 @@ pub struct Config {
     /// Minimum interval between two pushes. The first write after a pause is pushed at once; writes within this
     /// interval are sent together. Larger values delay writes; smaller values send more datagrams. Default 1 ms.
     pub push_window: Duration,
-    /// Number of attached peers up to which the writer pushes every event to each of them. With more peers, events are
-    /// sent to `push_fanout` random peers per round and relayed. Larger values cost the writer bandwidth; smaller
-    /// values send each event to each peer several times. Default 64.
+    /// Number of attached peers up to which the writer pushes every event to each of them. With more peers, writes follow
+    /// two trees, in which a node has about half as many children at most. Larger values cost the writer bandwidth; smaller
+    /// values send each write to each peer twice, over more hops. Default 64.
     pub push_direct_max: usize,
-    /// Number of peers that one round of a relayed push reaches. Larger values send more copies; smaller values need
-    /// more rounds. Default 4.
+    /// Number of random peers that one round of a relayed push reaches. Above `push_direct_max` peers, rounds carry the
+    /// records of nodes and attachments, and the writes of networks with nodes of 0.1.2 or older. Larger values send more
+    /// copies; smaller values need more rounds. Default 4.
     pub push_fanout: NonZeroUsize,
     /// Minimum number of rounds in which a node sends a relayed event. Rounds are added until fan-out times rounds
     /// reaches ln N + 5 for N nodes, which happens above 1,096 nodes with the defaults. Larger values send more copies;
@@ -181,6 +182,8 @@ pub enum Rule {
     CountHidden,
     /// A node that has just started decides about new entries only when it is ready.
     Ready,
+    /// Writes to large networks follow broadcast trees. A node without this rule behaves like one of 0.1.2.
+    Trees,
 }
 
 /// Invalid field of a [`Config`].

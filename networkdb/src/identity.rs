@@ -177,6 +177,8 @@ pub struct NodeStatement {
     pub left: bool,
     /// The highest protocol version that it speaks.
     pub protocol: u8,
+    /// It passes on writes along broadcast trees.
+    pub has_trees: bool,
 }
 
 /// A [`NodeStatement`] with its encoding and signature. Cheap to clone.

@@ -58,7 +58,9 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     let unresolved = facts.unresolved.iter();
     let unresolved = unresolved.map(|name| format!("{} (a name without an address)", shown(name)));
     let seeds: Vec<String> = seeds.chain(unresolved).collect();
-    if others.is_empty() && !seeds.is_empty() && refused == 0 {
+    if let Some(refusal) = facts.node.refusal {
+        causes.push(Cause::new("", codes::join_refused(refusal.to_string())));
+    } else if others.is_empty() && !seeds.is_empty() && refused == 0 {
         let request = join_request(facts.seeds.first().copied());
         causes.push(Cause::new("", codes::not_joined(seeds.join(", "), request)));
     } else if others.len() > 1 && others.iter().all(is_gone) {

@@ -27,6 +27,8 @@ libnetwork::codes! {
         "here run `networkdb token`, and on that host the command that it prints";
     not_joined(members: Text, request: Command) in "alone" after 10:
         "this node is alone: no member answers at {members}", "for the reason, run: {request}";
+    join_refused(reason: Text) in "alone": "this node cannot join: {reason}",
+        "on one of those nodes that is not needed, run: networkdb leave";
     no_member_reached(count: Number) in "alone" after 10:
         "this host reaches none of the {count} other members", "if they will not return, `networkdb node prune` removes them; else check the network of this host, run: ip -br addr; ip route";
     member_silent(host: Id) in "silent":

@@ -63,6 +63,7 @@ fn facts() -> Facts {
             refused: Vec::new(),
             silent: Vec::new(),
             store_error: None,
+            refusal: None,
         },
         members,
         mismatches: BTreeMap::new(),
@@ -158,6 +159,18 @@ fn silent_members_are_told_apart() {
     check(
         &alone,
         &["alone: this host reaches none of the 3 other members"],
+    );
+}
+
+#[test]
+fn node_beyond_a_limit_says_which() {
+    use networkdb::internal::wire::{Counted, Refusal};
+    let (counted, nodes) = (Counted::Address, 64);
+    let refused = found(|facts| facts.node.refusal = Some(Refusal { counted, nodes }));
+    let reason = "the cluster already has its limit of 64 nodes at the IP address of this node";
+    check(
+        &refused,
+        &[&format!("alone: this node cannot join: {reason}")],
     );
 }
 

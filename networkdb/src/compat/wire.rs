@@ -110,6 +110,7 @@ typed!(GossipMessage, MessageType {
     Compressed = "COMPRESSED",
     Call = "CALL",
     Answer = "ANSWER",
+    Refusal = "REFUSAL",
     ConfirmRequest = "CONFIRM_REQUEST",
     ConfirmResponse = "CONFIRM_RESPONSE",
     Release = "RELEASE",

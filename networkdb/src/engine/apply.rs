@@ -12,6 +12,7 @@ use super::tables::table::{Applied, Expected};
 use super::tables::{Accepted, Prepared, Target, Unsaved, Write, WriteError, WriteRef, unexpected};
 use crate::id::{NetworkId, NodeId, Stamp, Version};
 use crate::record::{AttachmentRecord, NodeRecord, Standing, TableRecord, WriteKind};
+use crate::wire::Route;
 
 /// Origin of a record.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -22,6 +23,8 @@ pub(super) enum Source {
     Disk,
     /// A broadcast.
     Push,
+    /// A broadcast that reaches all nodes without rounds: along a tree, or in a request to each.
+    Routed,
     /// A sync.
     Sync,
 }
@@ -82,12 +85,31 @@ impl Engine {
         self.tables.take_unsaved(self.retention.millis(now))
     }
 
-    /// Applies a record that was broadcast.
-    pub(super) fn receive_pushed(&mut self, record: &TableRecord, now: Instant) {
+    /// Applies a record that was broadcast. Returns true if this node now holds exactly this record.
+    pub(super) fn receive_pushed(
+        &mut self,
+        record: &TableRecord,
+        source: Source,
+        now: Instant,
+    ) -> bool {
         self.io.stats.events_received += 1;
         self.tables.count_event(&record.network);
-        if !self.apply_record(record, Source::Push, now) {
-            self.io.stats.events_stale += 1;
+        let applied = self.apply(record, Expected::Anything, source, now);
+        self.io.stats.events_stale += u64::from(!matches!(applied, Applied::Newer(_)));
+        matches!(applied, Applied::Newer(_) | Applied::Equal)
+    }
+
+    /// Applies the records of a datagram, and passes them on if it has a route.
+    pub(super) fn receive_writes(
+        &mut self,
+        mut records: Vec<TableRecord>,
+        route: Option<Route>,
+        now: Instant,
+    ) {
+        let source = route.map_or(Source::Push, |_| Source::Routed);
+        records.retain(|record| self.receive_pushed(record, source, now));
+        if let Some(route) = route {
+            self.broadcast.pass_on(&records, route, &mut self.io);
         }
     }
 
@@ -117,7 +139,7 @@ impl Engine {
             Source::Local => {}
             // No limit applies, because this copy can be the only one.
             Source::Disk => tables.note_times(record, io),
-            Source::Push | Source::Sync => {
+            Source::Push | Source::Routed | Source::Sync => {
                 if !tables.accepts(record, io) || !tables.has_memory(record, now, io) {
                     return Applied::Older;
                 }
@@ -190,7 +212,7 @@ impl Engine {
         let class = match source {
             Source::Local => Class::Own,
             Source::Push if self.broadcast.relays_in(network, &self.io) => Class::Relay,
-            Source::Push | Source::Sync | Source::Disk => return,
+            Source::Push | Source::Routed | Source::Sync | Source::Disk => return,
         };
         self.broadcast_write(network, target.into_write(record), class, now);
     }
@@ -218,9 +240,9 @@ impl Engine {
             (Source::Local, WriteKind::Create) => &mut stats.local_creates,
             (Source::Local, WriteKind::Update) => &mut stats.local_updates,
             (Source::Local, WriteKind::Delete) => &mut stats.local_deletes,
-            (Source::Push, WriteKind::Create) => &mut stats.pushed_creates,
-            (Source::Push, WriteKind::Update) => &mut stats.pushed_updates,
-            (Source::Push, WriteKind::Delete) => &mut stats.pushed_deletes,
+            (Source::Push | Source::Routed, WriteKind::Create) => &mut stats.pushed_creates,
+            (Source::Push | Source::Routed, WriteKind::Update) => &mut stats.pushed_updates,
+            (Source::Push | Source::Routed, WriteKind::Delete) => &mut stats.pushed_deletes,
             (Source::Sync, WriteKind::Create) => &mut stats.synced_creates,
             (Source::Sync, WriteKind::Update) => &mut stats.synced_updates,
             (Source::Sync, WriteKind::Delete) => &mut stats.synced_deletes,

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::Engine;
+use super::apply::Source;
 use super::io::{Output, RequestToken};
 use super::requests::{Missing, Purpose, Request, names};
 use super::tables::table::{Lookup, Table};
@@ -312,7 +313,7 @@ impl Engine {
     pub(super) fn receive_store_request(&mut self, request: &StoreRequest, now: Instant) {
         let record = &request.record;
         if record.body != Body::Stub {
-            self.receive_pushed(record, now);
+            self.receive_pushed(record, Source::Routed, now);
         }
         let (network, table) = (record.network.clone(), record.table.clone());
         let name = (network, table, record.key.clone());

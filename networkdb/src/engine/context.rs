@@ -19,8 +19,8 @@ use crate::config::CheckedConfig;
 use crate::id::{NetworkId, NodeId, NodeTag, Stamp};
 use crate::record::{AttachmentRecord, NodeRecord};
 use crate::stats::Stats;
-use crate::wire::Message;
 use crate::wire::frame::DATAGRAM_OVERHEAD;
+use crate::wire::{Message, Refusal};
 
 /// Priority of a record. Own records are sent first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -78,6 +78,8 @@ pub(crate) struct ExchangeEnd {
     pub is_news: bool,
     /// The address, if this node itself has answered there.
     pub own_addr: Option<SocketAddr>,
+    /// The other node has no room for this one.
+    pub refusal: Option<Refusal>,
     /// The joins that were waiting for it, if it succeeded.
     pub joins: Vec<JoinToken>,
 }

@@ -13,7 +13,7 @@ use super::apply::Source;
 use super::context::{KIND_GOSSIP, KIND_STOP, KIND_SWIM};
 use super::io::{Question, StreamId};
 use super::sessions::Received;
-use crate::wire::{self, Message, PushPull};
+use crate::wire::{self, Message, PushPull, Route};
 
 impl Engine {
     /// Handles a datagram.
@@ -33,21 +33,19 @@ impl Engine {
 
     fn receive_gossip(&mut self, from: SocketAddr, body: Bytes, now: Instant) {
         let (broadcast, stats) = (&mut self.broadcast, &mut self.io.stats);
-        let decoded = wire::decode_unless(body, |message| {
+        let decoded = wire::decode_unless(body.clone(), |message| {
             let is_repeat = broadcast.is_repeat(message, now);
             stats.events_repeated += u64::from(is_repeat);
             is_repeat
         });
         stats.skipped_unknown += decoded.unknown;
         stats.refused_malformed += decoded.malformed;
+        // Each message of a compound would multiply the datagrams that this node sends.
+        let route = self.route_of(&body).filter(|_| decoded.messages.len() == 1);
         for message in decoded.messages {
             match message {
-                Message::Table(record) => self.receive_pushed(&record, now),
-                Message::Records(records) => {
-                    for record in &records {
-                        self.receive_pushed(record, now);
-                    }
-                }
+                Message::Table(record) => self.receive_writes(vec![record], route, now),
+                Message::Records(records) => self.receive_writes(records, route, now),
                 Message::Attachment(record) => self.receive_attachment(record, now),
                 Message::Node(record) => self.receive_node(record, now),
                 Message::Call(call) => {
@@ -87,17 +85,23 @@ impl Engine {
                 | Message::Ranges(_)
                 | Message::Attachments { .. }
                 | Message::Inspect { .. }
+                | Message::Refusal(_)
                 | Message::SyncEnd { .. } => self.io.stats.skipped_unknown += 1,
             }
         }
     }
 
+    fn route_of(&self, message: &Bytes) -> Option<Route> {
+        self.cluster.has_trees().then(|| Route::read(message))?
+    }
+
     /// Handles a frame of a stream.
     pub(super) fn receive_frame(&mut self, id: StreamId, payload: Bytes, now: Instant) {
+        let route = self.route_of(&payload);
         for message in self.sessions.decode(id, payload, now, &mut self.io) {
             let (sessions, view, io) = self.sessions(now);
             if let Some(message) = sessions.receive_inspection(id, message, view, io) {
-                self.receive_message(id, message, now);
+                self.receive_message(id, message, route, now);
             }
             self.route_events(now);
         }
@@ -105,7 +109,13 @@ impl Engine {
         sessions.send_frames(id, view, io);
     }
 
-    fn receive_message(&mut self, id: StreamId, message: Message, now: Instant) {
+    fn receive_message(
+        &mut self,
+        id: StreamId,
+        message: Message,
+        route: Option<Route>,
+        now: Instant,
+    ) {
         match message {
             Message::PushPull(part) => self.receive_exchange(id, &part, now),
             Message::Offer(offer) => {
@@ -147,8 +157,12 @@ impl Engine {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.receive_question(id, question, &node, view, io);
             }
-            Message::Records(records) => self.receive_records(id, records, now),
-            Message::Table(record) => self.receive_records(id, vec![record], now),
+            Message::Records(records) => self.receive_records(id, records, route, now),
+            Message::Table(record) => self.receive_records(id, vec![record], route, now),
+            Message::Refusal(refusal) => {
+                self.sessions
+                    .receive_refusal(id, refusal, now, &mut self.io);
+            }
             Message::SyncEnd { network } => {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.receive_end(id, &network, view, io);
@@ -172,14 +186,16 @@ impl Engine {
         &mut self,
         id: StreamId,
         records: Vec<crate::record::TableRecord>,
+        route: Option<Route>,
         now: Instant,
     ) {
         let (sessions, view, io) = self.sessions(now);
-        match sessions.receive_records(id, records, view, io) {
-            Some(Received::Fed(records)) => {
-                for record in &records {
-                    self.receive_pushed(record, now);
-                }
+        match sessions.receive_records(id, records, route, view, io) {
+            Some(Received::Fed(records)) => self.receive_writes(records, None, now),
+            Some(Received::Routed(mut records)) => {
+                records.retain(|record| self.receive_pushed(record, Source::Routed, now));
+                let (sessions, view, io) = self.sessions(now);
+                sessions.pass_on(id, &records, view, io);
             }
             Some(Received::Synced(records)) => {
                 for record in &records {

@@ -304,7 +304,7 @@ impl Engine {
             let scope = Scope::Network(network.clone());
             let mut receivers = self.broadcast.receivers(&scope, &mut self.io);
             let (sessions, view, io) = self.sessions(now);
-            if sessions.feed(&network, receivers.direct_peers(), view, io) {
+            if sessions.feed(&network, &receivers, view, io) {
                 remaining = remaining.max(Remaining::Rounds);
             }
             self.route_events(now);

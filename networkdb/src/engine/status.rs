@@ -9,6 +9,7 @@ use crate::histogram::Histogram;
 use crate::id::{Epoch, NetworkId, NodeId};
 use crate::record::Digest;
 use crate::stats::Stats;
+use crate::wire::Refusal;
 
 /// Size of a network on this node.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -52,6 +53,12 @@ impl Engine {
     #[must_use]
     pub fn uptime(&self, now: Instant) -> Duration {
         self.retention.elapsed(now)
+    }
+
+    /// Returns the limit for which a member has refused this node, unless an exchange has succeeded since.
+    #[must_use]
+    pub fn refusal(&self) -> Option<Refusal> {
+        self.cluster.own_refusal()
     }
 
     /// Returns true if this node has left the cluster and has not joined again.

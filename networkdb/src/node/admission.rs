@@ -17,7 +17,8 @@ use crate::engine::StreamId;
 
 /// Maximum number of connections without a proof of the gossip key.
 pub(super) const UNPROVEN_MAX: usize = 256;
-/// Number of addresses that share all streams: each can have at most this part of them.
+/// Number of addresses that share all streams: each can have at most this part of them. An IPv6 /64 network can be a whole
+/// LAN, so it can have all parts but one.
 const SHARES: usize = 4;
 /// Time without a frame after which a stream can be displaced.
 const IN_USE: Duration = Duration::from_secs(1);
@@ -35,7 +36,7 @@ pub(crate) struct Admission<Task> {
 #[derive(Debug)]
 struct Stream {
     id: StreamId,
-    source: IpAddr,
+    from: IpAddr,
     /// Time of the proof or of the last frame.
     active: Instant,
 }
@@ -72,17 +73,22 @@ impl<Task> Admission<Task> {
         from: IpAddr,
         now: Instant,
     ) -> Option<(StreamId, Limit)> {
-        let source = source(from);
-        if self.unproven.remove(&(source, id)).is_none() {
+        let from = from.to_canonical();
+        if self.unproven.remove(&(source(from), id)).is_none() {
             return Some((id, Limit::UnprovenConnections));
         }
-        let is_of_source = |stream: &&Stream| stream.source == source;
-        let count = self.streams.iter().filter(is_of_source).count();
+        let of_address = |stream: &&Stream| stream.from == from;
+        let of_network = |stream: &&Stream| source(stream.from) == source(from);
         let share = self.streams_max.div_ceil(SHARES);
-        let displaced = if count >= share && !source.is_loopback() {
-            Some((self.idlest(Some(source), now), Limit::StreamsOfAddress))
+        let is_limited = !from.is_loopback();
+        let displaced = if is_limited && self.streams.iter().filter(of_address).count() >= share {
+            Some((self.idlest(of_address, now), Limit::StreamsOfAddress))
+        } else if is_limited
+            && self.streams.iter().filter(of_network).count() >= share * (SHARES - 1)
+        {
+            Some((self.idlest(of_network, now), Limit::StreamsOfAddress))
         } else if self.streams.len() >= self.streams_max {
-            Some((self.idlest(None, now), Limit::Streams))
+            Some((self.idlest(|_| true, now), Limit::Streams))
         } else {
             None
         };
@@ -93,14 +99,13 @@ impl<Task> Admission<Task> {
             self.streams.retain(|stream| stream.id != idlest);
         }
         let active = now;
-        self.streams.push(Stream { id, source, active });
+        self.streams.push(Stream { id, from, active });
         displaced.and_then(|(idlest, limit)| Some((idlest?, limit)))
     }
 
     /// Returns the stream without a frame for the longest time, unless it is in use.
-    fn idlest(&self, source: Option<IpAddr>, now: Instant) -> Option<StreamId> {
-        let streams = self.streams.iter();
-        let streams = streams.filter(|stream| source.is_none_or(|source| source == stream.source));
+    fn idlest(&self, is_counted: impl Fn(&&Stream) -> bool, now: Instant) -> Option<StreamId> {
+        let streams = self.streams.iter().filter(is_counted);
         let stream = streams.min_by_key(|stream| stream.active)?;
         let idle = now.saturating_duration_since(stream.active);
         (idle >= IN_USE).then_some(stream.id)
@@ -210,12 +215,25 @@ mod tests {
     }
 
     #[test]
+    fn ipv6_network_leaves_a_quarter_of_the_streams_to_others() {
+        let (mut admission, start) = (admission(), now());
+        let from = |number: usize| ip(&format!("2001:db8::{number}"));
+        for number in 0..48 {
+            assert_eq!(open(&mut admission, number, from(number), start), None);
+        }
+        let refused = Some((id(48), Limit::StreamsOfAddress));
+        assert_eq!(open(&mut admission, 48, from(48), start), refused);
+        assert_eq!(open(&mut admission, 49, ip("2001:db8:1::1"), start), None);
+    }
+
+    #[test]
     fn address_has_a_quarter_of_the_streams_unless_it_is_loopback() {
         let start = now();
         for (first, second, is_limited) in [
             ("192.0.2.1", "192.0.2.1", true),
             ("::ffff:192.0.2.1", "192.0.2.1", true),
-            ("2001:db8::1", "2001:db8::2:0:0:1", true),
+            ("2001:db8::1", "2001:db8::1", true),
+            ("2001:db8::1", "2001:db8::2:0:0:1", false),
             ("192.0.2.1", "192.0.2.2", false),
             ("2001:db8::1", "2001:db8:0:1::1", false),
             ("127.0.0.1", "127.0.0.1", false),

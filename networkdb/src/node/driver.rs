@@ -403,6 +403,7 @@ impl Driver {
             refused: self.refusals.nodes(now),
             silent: engine.silent_nodes(now),
             store_error: self.disk.error(),
+            refusal: engine.refusal(),
         }
     }
 

@@ -8,6 +8,7 @@ use super::{Closed, NetworkDb, RefusedNode};
 use crate::engine::{Digest, MemberStatus, StateHash, TableStats};
 use crate::histogram::Histogram;
 use crate::id::{Epoch, NetworkId, NodeId, TableName};
+use crate::wire::Refusal;
 
 /// Status of a node.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -36,6 +37,8 @@ pub struct NodeStatus {
     pub silent: Vec<NodeId>,
     /// Why the state of the node could not be stored the last time; `None` if it is stored.
     pub store_error: Option<String>,
+    /// The limit on nodes for which a member has refused this one.
+    pub refusal: Option<Refusal>,
 }
 
 /// Latencies of replication, and the age of differences from peers.

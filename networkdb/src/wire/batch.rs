@@ -224,7 +224,7 @@ fn put_bytes(field: u32, bytes: &[u8], into: &mut BytesMut) {
 }
 
 /// Encodes at least one write of one network.
-pub(super) fn encode(records: &[TableRecord]) -> Bytes {
+pub(crate) fn encode(records: &[TableRecord]) -> Bytes {
     let network = records.first().map(|record| record.network.clone());
     let mut writer = BatchWriter::new(network.expect("a batch holds a write"));
     for record in records {

@@ -39,6 +39,7 @@ pub fn sign_node(statement: NodeStatement, key: &NodeKey, cluster: &str) -> Sign
         port: statement.addr.port().into(),
         left: statement.left,
         protocol: statement.protocol.into(),
+        trees: statement.has_trees,
     };
     SignedNode::sign(statement, encoded.encode_to_vec().into(), key, cluster)
 }
@@ -68,6 +69,7 @@ fn signed(encoded: Bytes, signature: &[u8]) -> Converted<SignedNode> {
         addr: SocketAddr::new(ip, port),
         left: statement.left,
         protocol: u8::try_from(statement.protocol).or(invalid("protocol"))?,
+        has_trees: statement.trees,
     };
     let signature: Signature = array(signature, "signature")?;
     Ok(SignedNode::new(statement, encoded, signature))

@@ -14,6 +14,7 @@ use super::cluster::{
 use super::confirm::{self, release_of, request_of, response_of};
 use super::consent;
 use super::proto::{self, MessageType};
+use super::refusal::{refusal, refusal_of};
 use super::sync::{narrow, narrow_of, offer, offer_of, ranges, ranges_of};
 use super::{
     Body, Bytes, Digest, Digests, DigestsKind, Key, LamportTime, Message, NetworkId, NodeId, Stamp,
@@ -90,6 +91,7 @@ pub(super) fn from_proto(kind: MessageType, data: Bytes) -> Converted<Message> {
         MessageType::StoreResponse => {
             Message::StoreResponse(consent::response(proto::StoreResponse::decode(data)?)?)
         }
+        MessageType::Refusal => Message::Refusal(refusal(&proto::Refusal::decode(data)?)?),
         MessageType::Invalid | MessageType::Compound | MessageType::Compressed => {
             return Err(WireError::Field { field: "type" });
         }
@@ -169,6 +171,7 @@ pub(super) fn encode(message: &Message) -> Bytes {
             MessageType::Inspect,
             &inspect_of(network, node, hash_table.as_ref()),
         ),
+        Message::Refusal(refusal) => pack(MessageType::Refusal, &refusal_of(*refusal)),
         Message::Call(call) => pack(MessageType::Call, &call_of(call)),
         Message::Answer(answer) => pack(MessageType::Answer, &answer_of(answer)),
         Message::SyncEnd { network } => pack(

@@ -8,11 +8,13 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::decode_varint;
 
-pub(crate) use batch::BatchWriter;
+pub(crate) use batch::{BatchWriter, encode as encode_records};
 pub use cluster::sign_node;
 pub use compress::{compressed, decode_frame};
 pub use confirm::{ConfirmRequest, ConfirmResponse, Release};
 pub use consent::{Decision, StoreRequest, StoreResponse};
+pub use refusal::{Counted, Refusal};
+pub(crate) use route::{ROUTE_BYTES, Route, Tree};
 
 use crate::id::{Epoch, Key, LamportTime, NameError, NetworkId, NodeId, NodeTag, Stamp, TableName};
 use crate::identity::{Signature, SignedNode};
@@ -27,6 +29,8 @@ mod confirm;
 mod consent;
 mod convert;
 pub mod frame;
+mod refusal;
+mod route;
 mod sync;
 
 #[expect(missing_docs, reason = "generated from the documented .proto file")]
@@ -124,6 +128,8 @@ pub enum Message {
     StoreRequest(StoreRequest),
     /// Answer to a request to hold a record.
     StoreResponse(StoreResponse),
+    /// Notice that the sender has no room for the node that has opened an exchange.
+    Refusal(Refusal),
 }
 
 /// Question to a node itself, because another node has said something about it.

@@ -21,6 +21,7 @@ enumeration! {
         Compressed = 110,
         Call = 111,
         Answer = 112,
+        Refusal = 113,
         ConfirmRequest = 120,
         ConfirmResponse = 121,
         Release = 122,
@@ -37,6 +38,14 @@ message! {
 }
 
 message! {
+    Route {
+        tree: u32 = single uint32 100,
+        first: u64 = single fixed64 101,
+        last: u64 = single fixed64 102,
+    }
+}
+
+message! {
     NodeStatement {
         id: String = single string 1,
         public_key: Bytes = single bytes 2,
@@ -45,6 +54,7 @@ message! {
         port: u32 = single uint32 5,
         left: bool = single bool 6,
         protocol: u32 = single uint32 7,
+        trees: bool = single bool 8,
     }
 }
 
@@ -131,6 +141,13 @@ message! {
         compared: bool = single bool 106,
         differing: Vec<u32> = packed uint32 107,
         tag: u64 = single fixed64 108,
+    }
+}
+
+message! {
+    Refusal {
+        scope: u32 = single uint32 1,
+        nodes: u64 = single uint64 2,
     }
 }
 

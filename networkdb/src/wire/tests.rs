@@ -24,6 +24,7 @@ impl NodeStatement {
             addr,
             left: false,
             protocol: PROTOCOL_VERSION,
+            has_trees: false,
         }
     }
 
@@ -732,4 +733,17 @@ fn requests_to_hold_a_record_survive_encoding() {
     };
     let invalid = convert::pack(MessageType::StoreResponse, &invalid);
     assert_eq!(decode(invalid).malformed, 1, "a reason is text");
+}
+
+#[test]
+fn refusal_is_read_back_unless_its_scope_is_unknown() {
+    for counted in [Counted::Cluster, Counted::Address, Counted::Network] {
+        let message = Message::Refusal(Refusal { counted, nodes: 64 });
+        assert_eq!(decode_single(message.encode()), message);
+    }
+    let unknown = proto::Refusal { scope: 4, nodes: 1 };
+    assert_eq!(
+        decode(convert::pack(MessageType::Refusal, &unknown)).malformed,
+        1
+    );
 }

@@ -13,3 +13,4 @@ pub mod model;
 pub mod op;
 pub mod seeds;
 pub mod sim;
+pub mod spread;

@@ -2,8 +2,9 @@
 //!
 //! There is one queue for the cluster and one for each network. The first record after a pause is sent immediately. Those
 //! that follow within `push_window` are packed together. Up to `push_direct_max` peers receive every record of this node
-//! directly and relay nothing. With more peers a record goes to `push_fanout` random ones in each of `push_rounds` rounds,
-//! and every receiver to which it is new does the same. There are more rounds where fan-out times rounds is below ln N + 5.
+//! directly and relay nothing. With more peers, writes follow two trees (`routed.rs`). Other records, and the writes of a
+//! network with nodes of earlier versions, go to `push_fanout` random peers in each of `push_rounds` rounds, and every
+//! receiver to which they are new does the same. There are more rounds where fan-out times rounds is below ln N + 5.
 //! A newer record of a subject replaces the older one in the queue, and own records are sent before relayed ones. Digests
 //! repair what is lost with a packet, so nothing is sent again on suspicion.
 //!
@@ -12,23 +13,27 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use super::cluster::roster::Scope;
+use super::cluster::trees::Trees;
 use super::context::{Class, ClusterRecord, Io};
 use super::io::TimerKind;
 use super::tables::{Tables, WriteRef};
 use crate::config::CheckedConfig;
 use crate::id::{LamportTime, NetworkId};
-use crate::wire::{self, BatchWriter, COMPOUND_OVERHEAD, Message};
+use crate::wire::{self, COMPOUND_OVERHEAD, Message};
 
 mod bucket;
 mod queue;
+mod routed;
 mod seen;
 
 pub(crate) use queue::WriteLog;
+pub(crate) use routed::fanout_max;
 
 use bucket::TokenBucket;
 use queue::{ClusterQueue, Item, NetworkQueue, QueuedWrite, Subject};
@@ -60,6 +65,8 @@ pub(crate) struct Receivers {
     peers: Vec<SocketAddr>,
     /// All nodes of the scope are among the peers, and none of them relays.
     is_direct: bool,
+    /// Own writes follow these trees, and only relayed ones go to the peers.
+    pub trees: Option<Arc<Trees>>,
     /// Own writes are sent by feeds.
     pub is_fed: bool,
     rounds: u32,
@@ -283,9 +290,14 @@ impl Broadcast {
         } else {
             self.rounds(io.roster.count(scope))
         };
+        let trees = match scope {
+            Scope::Network(network) => self.trees(network, io),
+            Scope::Cluster => None,
+        };
         Receivers {
             peers,
             is_direct,
+            trees,
             is_fed: false,
             rounds,
         }
@@ -358,27 +370,19 @@ impl Broadcast {
         if receivers.peers.is_empty() {
             return Remaining::Nothing;
         }
-        let (mut again, mut is_empty) = (Vec::new(), false);
-        while !self.bucket.is_empty() && !is_empty {
-            let mut batch = BatchWriter::new(network.clone());
-            is_empty = loop {
-                let Some((class, mut queued)) = queue.pop(receivers.is_fed) else {
-                    break true;
-                };
-                let Some(record) = tables.read(network, &queued.write, now) else {
-                    continue;
-                };
-                if batch.bytes_with(&record) > io.message_bytes_max() {
-                    if batch.count() > 0 {
-                        queue.put_back(class, queued);
-                        break false;
-                    }
-                    // Too large for a datagram: peers see it in the digest and fetch it in a sync.
-                    queue.has_large |= class == Class::Own;
-                    continue;
-                }
-                batch.push(&record);
-                let peers = receivers.peers.len() as u64;
+        let read = |write: &WriteRef| tables.read(network, write, now);
+        let classes: &[Class] = match (&receivers.trees, receivers.is_fed) {
+            (None, false) => &[Class::Own, Class::Relay],
+            (Some(trees), false) => {
+                self.flush_to_trees(network, &mut queue, trees, read, io);
+                &[Class::Relay]
+            }
+            (_, true) => &[Class::Relay],
+        };
+        let mut again = Vec::new();
+        while !self.bucket.is_empty() {
+            let (bytes_max, peers) = (io.message_bytes_max(), receivers.peers.len() as u64);
+            let packed = queue.pack(network, classes, bytes_max, read, |class, mut queued| {
                 match class {
                     Class::Own => io.stats.events_pushed += peers,
                     Class::Relay => io.stats.events_relayed += peers,
@@ -387,13 +391,15 @@ impl Broadcast {
                 if queued.rounds < receivers.rounds {
                     again.push((class, queued));
                 }
+            });
+            let Some(packet) = packed else {
+                break;
             };
-            if batch.count() > 0 {
-                let packet = batch.finish();
-                self.bucket.take(packet.len());
-                send(&receivers.peers, &packet, io);
-            }
+            self.bucket.take(packet.len());
+            send(&receivers.peers, &packet, io);
         }
+        let fed = if receivers.is_fed { queue.own.len() } else { 0 };
+        let is_empty = queue.len() == fed;
         let remaining = Remaining::of(is_empty, !again.is_empty());
         for (class, queued) in again {
             queue.push(class, queued);

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use crate::engine::context::Class;
 use crate::engine::tables::WriteRef;
 use crate::id::{NetworkId, NodeId};
+use crate::record::TableRecord;
+use crate::wire::BatchWriter;
 
 /// Subject of a record about the cluster. A newer record replaces the queued one with the same subject.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -126,8 +128,37 @@ impl NetworkQueue {
         }
     }
 
+    /// Removes as many writes of some classes as fit into a packet, passes each to `sent`, and returns the packet. Returns
+    /// `None` if no write is left.
+    pub(super) fn pack(
+        &mut self,
+        network: &NetworkId,
+        classes: &[Class],
+        bytes_max: usize,
+        read: impl Fn(&WriteRef) -> Option<TableRecord>,
+        mut sent: impl FnMut(Class, QueuedWrite),
+    ) -> Option<Bytes> {
+        let mut batch = BatchWriter::new(network.clone());
+        while let Some((class, queued)) = self.pop(classes) {
+            let Some(record) = read(&queued.write) else {
+                continue;
+            };
+            if batch.bytes_with(&record) <= bytes_max {
+                batch.push(&record);
+                sent(class, queued);
+            } else if batch.count() > 0 {
+                self.put_back(class, queued);
+                break;
+            } else {
+                // Too large for a datagram: peers see it in the digest and fetch it in a sync.
+                self.has_large |= class == Class::Own;
+            }
+        }
+        (batch.count() > 0).then(|| batch.finish())
+    }
+
     /// Returns a write to the front of the queue.
-    pub(super) fn put_back(&mut self, class: Class, queued: QueuedWrite) {
+    fn put_back(&mut self, class: Class, queued: QueuedWrite) {
         match class {
             Class::Own => {
                 self.own.first -= 1;
@@ -137,11 +168,14 @@ impl NetworkQueue {
         }
     }
 
-    /// Removes the next write, own ones first. Own writes stay in the log if feeds send them.
-    pub(super) fn pop(&mut self, is_fed: bool) -> Option<(Class, QueuedWrite)> {
-        if !is_fed && let Some(queued) = self.own.pop() {
-            return Some((Class::Own, queued));
-        }
-        Some((Class::Relay, self.relays.pop_front()?))
+    /// Removes the next write of the first class that has one.
+    fn pop(&mut self, classes: &[Class]) -> Option<(Class, QueuedWrite)> {
+        classes.iter().find_map(|class| {
+            let queued = match class {
+                Class::Own => self.own.pop(),
+                Class::Relay => self.relays.pop_front(),
+            };
+            Some((*class, queued?))
+        })
     }
 }

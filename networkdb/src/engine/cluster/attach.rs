@@ -17,9 +17,6 @@ use crate::engine::io::{Output, Persistent};
 use crate::id::{LamportTime, NameError, NetworkId, NodeId, Stamp};
 use crate::record::{AttachmentRecord, Digest, Standing};
 
-/// Largest number of attachments of the nodes at one address, ended ones included. On loopback it holds for each node.
-const ATTACHMENTS_MAX: usize = 4_096;
-
 /// Why a network was not joined or left. State is unchanged except in the case of [`NetworkError::Incomplete`].
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[non_exhaustive]
@@ -228,7 +225,7 @@ impl ClusterState {
     fn insert_attachment(&mut self, record: &AttachmentRecord, now: Instant, io: &mut Io) -> bool {
         let (networks_max, keep) = (self.config.networks_max, self.config.reap_interval);
         let is_full = self.attachments.is_full_for(&record.network, networks_max)
-            || self.attachments_near(&record.node) >= ATTACHMENTS_MAX;
+            || !self.has_room_for_attachment(&record.node);
         if is_full {
             io.stats.refused_limit += 1;
             return false;
@@ -248,20 +245,6 @@ impl ClusterState {
             });
         }
         true
-    }
-
-    /// Returns the number of attachments of a node, and of the others at its address.
-    fn attachments_near(&self, id: &NodeId) -> usize {
-        let own = self.attachments.count_of(id);
-        let addr = self.nodes.get(id).map(|node| node.signed.addr.ip());
-        let Some(ip) = addr.filter(|ip| !ip.is_loopback()) else {
-            return own;
-        };
-        let near = self.nodes.neighbours(ip).map(|node| &node.signed.node);
-        let others = near.filter(|other| *other != id);
-        own + others
-            .map(|other| self.attachments.count_of(other))
-            .sum::<usize>()
     }
 
     /// Gives a faded leave its full retention time again and broadcasts it, because an older join was received.

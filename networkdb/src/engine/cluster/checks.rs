@@ -3,19 +3,24 @@
 //! No limit ever removes a live member. Implements `docs/internals/protocol.md`, section "Nodes".
 
 use std::cmp::Reverse;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::ClusterState;
 use super::nodes::{Node, Status};
-use crate::engine::context::Io;
+use crate::engine::context::{ExchangeEnd, Io};
 use crate::id::NodeId;
 use crate::identity::SignedNode;
+use crate::wire::{Counted, Refusal};
 
 /// Signatures per second that are checked in records which were not requested. They take some 5 % of a core.
 const CHECKS_MAX: u32 = 1_000;
-/// Nodes at one IPv4 address or in one IPv6 network, except for loopback addresses.
+/// Nodes at one IP address, except for loopback addresses.
 const NODES_PER_ADDRESS: usize = 64;
+/// Factor by which the limits of an IPv6 /64 network exceed those of an address. One host can use all its addresses, but it
+/// is also an ordinary LAN.
+const NETWORK_FACTOR: usize = 16;
+/// Attachments of the nodes at one IP address, ended ones included. On loopback it holds for each node.
+const ATTACHMENTS_PER_ADDRESS: usize = 4_096;
 /// Part of `nodes_max` that remains for nodes that have failed, and for those that have left.
 const GONE_SHARE: usize = 4;
 /// Shortest interval between two log lines about refused nodes.
@@ -28,6 +33,8 @@ pub(super) struct Checks {
     used: u32,
     /// Time at which the refusal of a node was logged last.
     warned: Option<Instant>,
+    /// The limit for which a member has refused this node, until an exchange succeeds.
+    refusal: Option<Refusal>,
 }
 
 impl Checks {
@@ -50,35 +57,80 @@ impl ClusterState {
         now: Instant,
         io: &mut Io,
     ) -> bool {
-        if self.nodes.get(&signed.node).is_some() {
-            return true;
-        }
-        let (addr, nodes_max) = (signed.addr, self.config.nodes_max);
-        let limit = if self.nodes.len() >= nodes_max && self.present() >= nodes_max {
-            nodes_max
-        } else if !addr.ip().is_loopback() && self.members_near(addr) >= NODES_PER_ADDRESS {
-            NODES_PER_ADDRESS
-        } else {
+        let Some(refusal) = self.refusal_of(signed) else {
             return true;
         };
         io.stats.refused_limit += 1;
         let is_old = |at| now.saturating_duration_since(at) >= WARN_PERIOD;
         if self.checks.warned.is_none_or(is_old) {
             self.checks.warned = Some(now);
-            tracing::warn!(%addr, limit, "too many nodes, new ones are refused");
+            let (addr, limit, counted) = (signed.addr, refusal.nodes, refusal.counted);
+            tracing::warn!(%addr, limit, ?counted, "too many nodes, new ones are refused");
         }
         false
+    }
+
+    /// Returns the limit that leaves no room for a node, if it is not known.
+    pub(crate) fn refusal_of(&self, signed: &SignedNode) -> Option<Refusal> {
+        if self.nodes.get(&signed.node).is_some() {
+            return None;
+        }
+        let (ip, nodes_max) = (signed.addr.ip(), self.config.nodes_max);
+        // The new node replaces one with the same address and port.
+        let stays = |node: &&Node| node.status == Status::Up && node.signed.addr != signed.addr;
+        let per_network = NETWORK_FACTOR * NODES_PER_ADDRESS;
+        let (counted, nodes) = if self.nodes.len() >= nodes_max && self.present() >= nodes_max {
+            (Counted::Cluster, nodes_max)
+        } else if ip.is_loopback() {
+            return None;
+        } else if self.nodes.at_ip(ip).filter(stays).count() >= NODES_PER_ADDRESS {
+            (Counted::Address, NODES_PER_ADDRESS)
+        } else if self.nodes.in_network(ip).filter(stays).count() >= per_network {
+            (Counted::Network, per_network)
+        } else {
+            return None;
+        };
+        let nodes = nodes as u64;
+        Some(Refusal { counted, nodes })
+    }
+
+    /// Remembers whether the other side of an exchange had room for this node.
+    pub(super) fn note_refusal(&mut self, end: &ExchangeEnd) {
+        if end.is_ok {
+            self.checks.refusal = None;
+        } else if let Some(refusal) = end.refusal
+            && self.checks.refusal.replace(refusal) != Some(refusal)
+        {
+            tracing::warn!(reason = %refusal, "cannot join the cluster");
+        }
+    }
+
+    /// Returns the limit that keeps this node from joining.
+    pub(crate) fn own_refusal(&self) -> Option<Refusal> {
+        self.checks.refusal
+    }
+
+    /// Returns true if a node and the others at its address, or in its network, may have one more attachment.
+    pub(super) fn has_room_for_attachment(&self, id: &NodeId) -> bool {
+        let own = self.attachments.count_of(id);
+        let addr = self.nodes.get(id).map(|node| node.signed.addr.ip());
+        let Some(ip) = addr.filter(|ip| !ip.is_loopback()) else {
+            return own < ATTACHMENTS_PER_ADDRESS;
+        };
+        let of_other = |node: &Node| match node.signed.node == *id {
+            true => 0,
+            false => self.attachments.count_of(&node.signed.node),
+        };
+        let at_ip: usize = self.nodes.at_ip(ip).map(of_other).sum();
+        let in_network = || self.nodes.in_network(ip).map(of_other).sum::<usize>();
+        let per_network = NETWORK_FACTOR * ATTACHMENTS_PER_ADDRESS;
+        own + at_ip < ATTACHMENTS_PER_ADDRESS
+            && (self.attachments.len() < per_network || own + in_network() < per_network)
     }
 
     /// Returns the number of nodes that have not failed or left.
     fn present(&self) -> usize {
         self.nodes.with(&[Status::Up, Status::Heard]).count()
-    }
-
-    /// Returns the number of members at an IPv4 address or in its IPv6 network.
-    fn members_near(&self, addr: SocketAddr) -> usize {
-        let near = self.nodes.neighbours(addr.ip());
-        near.filter(|node| node.status == Status::Up).count()
     }
 
     /// Forgets nodes that are gone if there are too many. All nodes keep the same ones of those that have left.

@@ -91,6 +91,7 @@ impl ClusterState {
         if let Some(own) = end.own_addr {
             self.forget_bootstrap(own);
         }
+        self.note_refusal(&end);
         // A failed exchange says nothing about a node with this node's name.
         self.is_new &= !end.is_ok;
         if end.is_ok && end.is_news && !self.comparisons.is_timer_set {

@@ -27,11 +27,11 @@ use super::Identity;
 use super::context::{Event, Io};
 use super::io::Output;
 use super::membership::{Member, Membership, SwimError, SwimOutput, Turn};
-use super::retention::{OwnerState, Retention};
+use super::retention::Retention;
 use crate::config::{CheckedConfig, Rule};
-use crate::id::{Epoch, NetworkId, NodeId, NodeTag, Stamp};
+use crate::id::{Epoch, NodeId, NodeTag};
 use crate::identity::{NodeKey, NodeStatement, SignedNode};
-use crate::record::{NodeRecord, Standing};
+use crate::record::NodeRecord;
 use crate::wire;
 use crate::wire::frame::PROTOCOL_VERSION;
 
@@ -45,6 +45,7 @@ mod health;
 mod join;
 mod members;
 mod nodes;
+mod owners;
 mod refute;
 mod removal;
 pub(crate) mod roster;
@@ -55,6 +56,7 @@ mod simulation;
 mod stopped;
 mod sums;
 mod suspicion;
+pub(crate) mod trees;
 
 pub use attach::NetworkError;
 pub(crate) use exchange::{LastFrame, Requested};
@@ -134,11 +136,13 @@ impl ClusterState {
             addr: identity.advertise,
             left: false,
             protocol: PROTOCOL_VERSION,
+            has_trees: config.is_enabled(Rule::Trees),
         };
         let own = wire::sign_node(statement, &identity.key, &config.cluster);
         let me = Node::up(own.clone()).member();
         let rng = StdRng::seed_from_u64(io.rng.random());
         io.roster.set_member(&io.me, Some(identity.advertise));
+        io.roster.set_has_trees(io.me.tag(), own.has_trees);
         let mut state = Self {
             key: identity.key.clone(),
             signed_at: None,
@@ -173,6 +177,11 @@ impl ClusterState {
     /// Returns the epoch of this node's last statement.
     pub(crate) fn epoch(&self) -> Epoch {
         self.own.epoch
+    }
+
+    /// Returns true if this node passes on writes along broadcast trees. Only simulated nodes do not.
+    pub(crate) fn has_trees(&self) -> bool {
+        self.own.has_trees
     }
 
     /// Returns the epoch of another node's last statement.
@@ -318,7 +327,7 @@ impl ClusterState {
         io.emit(Event::Unreachable { addr });
         // A host that fails takes all its nodes with it.
         if !addr.ip().is_loopback() {
-            let neighbours = self.nodes.neighbours(addr.ip());
+            let neighbours = self.nodes.at_ip(addr.ip());
             let up = neighbours.filter(|node| node.status == Status::Up);
             for neighbour in up.map(Node::member).collect::<Vec<Member>>() {
                 self.doubt(neighbour, now, io);
@@ -496,6 +505,8 @@ impl ClusterState {
         } else if before.and_then(Node::last_addr) != node.last_addr() {
             io.emit(Event::Output(Output::SaveRecords));
         }
+        let has_trees = node.status == Status::Up && node.signed.has_trees;
+        io.roster.set_has_trees(id.tag(), has_trees);
         self.nodes.set(node);
         self.update_sum(&id);
         self.update_owner(&id, io);
@@ -517,79 +528,6 @@ impl ClusterState {
         let node = self.nodes.digest(id);
         let attachments = self.attachments.digest_of(id);
         self.sums.set(id, node.map(|node| node.plus(attachments)));
-    }
-
-    /// Returns the state of the entries that `node` wrote under `stamp`.
-    pub(crate) fn owner_state(
-        &self,
-        network: &NetworkId,
-        node: &NodeId,
-        stamp: Stamp,
-    ) -> OwnerState {
-        let standing = match self.standing(network, node, stamp) {
-            Standing::Hidden if self.is_silent(network, node) => Standing::Live,
-            standing @ (Standing::Live | Standing::Hidden | Standing::Over) => standing,
-        };
-        let end_expires = match standing {
-            Standing::Live => None,
-            Standing::Hidden | Standing::Over => self.end_expires(network, node, stamp),
-        };
-        OwnerState {
-            standing,
-            end_expires,
-        }
-    }
-
-    /// Returns the same without regard to silent nodes.
-    fn standing(&self, network: &NetworkId, node: &NodeId, stamp: Stamp) -> Standing {
-        let Some(attachment) = self.attachments.get(network, node) else {
-            return Standing::Hidden;
-        };
-        match stamp.cmp(&attachment.stamp) {
-            // The entry has overtaken its attachment.
-            Ordering::Greater => return Standing::Hidden,
-            Ordering::Less => return Standing::Over,
-            Ordering::Equal if attachment.left => return Standing::Over,
-            Ordering::Equal => {}
-        }
-        let standing = self.nodes.standing(node);
-        if standing == Standing::Hidden && !self.config.is_enabled(Rule::Hiding) {
-            return Standing::Over;
-        }
-        standing
-    }
-
-    /// Returns the expiry of the record that ended an attachment or its node.
-    fn end_expires(&self, network: &NetworkId, node: &NodeId, stamp: Stamp) -> Option<u64> {
-        let attachment = self.attachments.get(network, node);
-        let attachment = attachment.filter(|known| known.stamp == stamp)?;
-        // The entries of a removed node are hidden for as long as those of a failed one.
-        let node = self.nodes.get(node);
-        let gone = || node.filter(|node| node.status != Status::Removed)?.expires;
-        attachment.expires.or_else(gone)
-    }
-
-    /// Updates all that depends on whether a node is up.
-    fn update_owner(&self, node: &NodeId, io: &mut Io) {
-        for network in self.attachments.networks_of(node) {
-            self.update_owner_in(&network, node, io);
-        }
-    }
-
-    /// Updates the roster, and has the tables update what readers see of a node's entries in a network.
-    fn update_owner_in(&self, network: &NetworkId, node: &NodeId, io: &mut Io) {
-        self.update_roster(network, node, io);
-        io.emit(Event::OwnerChanged {
-            network: network.clone(),
-            node: node.clone(),
-        });
-    }
-
-    fn update_roster(&self, network: &NetworkId, node: &NodeId, io: &Io) {
-        let known = self.attachments.get(network, node);
-        let is_live =
-            known.is_some_and(|known| self.standing(network, node, known.stamp) == Standing::Live);
-        io.roster.set_attached(network, node, is_live);
     }
 }
 

@@ -143,17 +143,25 @@ impl Nodes {
         self.at(addr).any(|node| node.status == Status::Up)
     }
 
-    /// Lists the nodes that are up or have failed at the IP address of another one, or in its /64 network.
-    pub(super) fn neighbours(&self, ip: IpAddr) -> impl Iterator<Item = &Node> {
-        let (first, last) = match ip {
-            IpAddr::V4(_) => (ip, ip),
+    /// Lists the nodes that are up or have failed at an IP address.
+    pub(super) fn at_ip(&self, ip: IpAddr) -> impl Iterator<Item = &Node> {
+        self.between(ip, ip)
+    }
+
+    /// Lists the nodes that are up or have failed in the /64 network of an IPv6 address, or at an IPv4 address.
+    pub(super) fn in_network(&self, ip: IpAddr) -> impl Iterator<Item = &Node> {
+        match ip {
+            IpAddr::V4(_) => self.between(ip, ip),
             IpAddr::V6(ip) => {
-                let (network, host) = (u128::MAX << 64, u128::from(u64::MAX));
-                let first = ip.to_bits() & network;
-                let ends = [first, first | host].map(|bits| IpAddr::from(Ipv6Addr::from(bits)));
-                ends.into()
+                let first = ip.to_bits() >> 64 << 64;
+                let ends = [first, first | u128::from(u64::MAX)];
+                let [first, last] = ends.map(|bits| IpAddr::from(Ipv6Addr::from(bits)));
+                self.between(first, last)
             }
-        };
+        }
+    }
+
+    fn between(&self, first: IpAddr, last: IpAddr) -> impl Iterator<Item = &Node> {
         let first = (SocketAddr::new(first, 0), NodeTag(0));
         let last = (SocketAddr::new(last, u16::MAX), NodeTag(u64::MAX));
         let near = self.by_addr.range(first..=last);

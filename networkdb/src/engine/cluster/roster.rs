@@ -4,10 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
+use super::trees::{Peer, Trees};
 use crate::id::{NetworkId, NodeId, NodeTag};
 use crate::sync::RwLock;
 
@@ -34,6 +36,10 @@ struct Inner {
     attached: BTreeMap<NetworkId, BTreeSet<NodeId>>,
     /// The nodes of a scope as a list, from which random ones are drawn. Removed when it is outdated.
     lists: BTreeMap<Scope, Vec<(NodeId, SocketAddr)>>,
+    /// The members that pass on writes along broadcast trees.
+    with_trees: BTreeSet<NodeTag>,
+    /// The broadcast trees of a network. Removed when they are outdated.
+    trees: BTreeMap<NetworkId, Arc<Trees>>,
 }
 
 impl Roster {
@@ -136,10 +142,44 @@ impl Roster {
         drawn.take(count).cloned().collect()
     }
 
+    /// Returns the broadcast trees of a network.
+    pub(crate) fn trees(&self, network: &NetworkId) -> Arc<Trees> {
+        let mut inner = self.inner.write();
+        if let Some(trees) = inner.trees.get(network) {
+            return Arc::clone(trees);
+        }
+        let peer = |id: &NodeId| {
+            Some(Peer {
+                tag: id.tag(),
+                addr: *inner.members.get(id)?,
+                has_trees: inner.with_trees.contains(&id.tag()),
+            })
+        };
+        let Some(ids) = inner.attached.get(network) else {
+            return Arc::new(Trees::new(Vec::new()));
+        };
+        let trees = Arc::new(Trees::new(ids.iter().filter_map(peer).collect()));
+        inner.trees.insert(network.clone(), Arc::clone(&trees));
+        trees
+    }
+
+    /// Records whether a node is a member that passes on writes along broadcast trees.
+    pub(super) fn set_has_trees(&self, node: NodeTag, has_trees: bool) {
+        let mut inner = self.inner.write();
+        let is_changed = match has_trees {
+            true => inner.with_trees.insert(node),
+            false => inner.with_trees.remove(&node),
+        };
+        if is_changed {
+            inner.trees.clear();
+        }
+    }
+
     /// Adds a member that is up, or removes it when `addr` is `None`.
     pub(super) fn set_member(&self, node: &NodeId, addr: Option<SocketAddr>) {
         let mut inner = self.inner.write();
         inner.lists.clear();
+        inner.trees.clear();
         let before = match addr {
             Some(addr) => inner.members.insert(node.clone(), addr),
             None => inner.members.remove(node),
@@ -158,6 +198,7 @@ impl Roster {
     pub(super) fn set_attached(&self, network: &NetworkId, node: &NodeId, is_live: bool) {
         let mut inner = self.inner.write();
         inner.lists.remove(&Scope::Network(network.clone()));
+        inner.trees.remove(network);
         if is_live {
             let nodes = inner.attached.entry(network.clone()).or_default();
             nodes.insert(node.clone());

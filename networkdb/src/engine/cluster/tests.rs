@@ -4,7 +4,9 @@ use super::*;
 use crate::config::Config;
 use crate::engine::context::{Class, ClusterRecord};
 use crate::id::LamportTime;
+use crate::id::{NetworkId, Stamp};
 use crate::record::AttachmentRecord;
+use crate::record::Standing;
 
 /// Access for the tests of the whole engine.
 impl ClusterState {

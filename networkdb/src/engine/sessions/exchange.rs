@@ -17,7 +17,7 @@ use crate::engine::context::{ExchangeEnd, Io};
 use crate::engine::io::{JoinToken, OWN_ADDRESS, Output, StreamId};
 use crate::id::NodeId;
 use crate::record::{AttachmentRecord, Digest, NodeRecord};
-use crate::wire::PushPull;
+use crate::wire::{Message, PushPull, Refusal};
 
 /// Exchanges that this node opens at the same time because digests differ. Each brings most of what the next one would
 /// bring.
@@ -36,6 +36,8 @@ pub(super) struct Exchange {
     pub is_informed: bool,
     /// This node itself has answered.
     is_own: bool,
+    /// The other node has no room for this one.
+    refusal: Option<Refusal>,
     /// Time at which this node has opened it, until the first answer.
     opened: Option<Instant>,
 }
@@ -66,6 +68,7 @@ impl Exchange {
             is_ok,
             is_news: self.is_news,
             own_addr: self.is_own.then_some(peer),
+            refusal: self.refusal,
             joins,
         }
     }
@@ -172,6 +175,24 @@ impl Sessions {
         }
     }
 
+    /// Ends an exchange whose other side has no room for this node. The joins that wait for it get the reason.
+    pub(crate) fn receive_refusal(
+        &mut self,
+        id: StreamId,
+        refusal: Refusal,
+        now: Instant,
+        io: &mut Io,
+    ) {
+        let peer = self.opened_to(id);
+        match self.streams.exchange(id).zip(peer) {
+            Some((exchange, _)) => {
+                exchange.refusal = Some(refusal);
+                self.abandon(id, &refusal.to_string(), now, io);
+            }
+            None => self.abandon(id, PROTOCOL_BROKEN, now, io),
+        }
+    }
+
     /// Returns the age of an exchange that this node has opened, but only once.
     pub(crate) fn take_exchange_age(&mut self, id: StreamId, now: Instant) -> Option<Duration> {
         let opened = self.streams.exchange(id)?.opened.take()?;
@@ -205,6 +226,11 @@ impl Sessions {
                     differing,
                 };
                 outbox = view.cluster.frames(&requested, &[], last, view.now, io);
+                let opener = part.nodes.first().map(|record| &record.signed);
+                let opener = opener.filter(|signed| signed.node == part.node);
+                if let Some(refusal) = opener.and_then(|signed| view.cluster.refusal_of(signed)) {
+                    outbox.push_front(Message::Refusal(refusal).encode());
+                }
             } else if let (Some(differing), Purpose::Exchange(exchange)) =
                 (&part.differing, &mut stream.purpose)
             {

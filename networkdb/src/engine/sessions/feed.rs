@@ -5,8 +5,9 @@
 //! log of queued writes; what all feeds have sent is removed from the log. When the log has been empty for a while, the
 //! feeds are closed and writes are broadcast again. A feed that breaks is not resumed: digests find what its peer lacks.
 //!
-//! There are no feeds with more than `push_direct_max` peers. Relays drain the queue then, and digests repair what it
-//! drops. Implements `docs/internals/protocol.md`, section "Push".
+//! With more than `push_direct_max` peers, the feeds go to the writer's children in one broadcast tree, which pass them on
+//! (`relay.rs`). The route of a feed that breaks is given to other nodes within it. A large network with nodes of earlier
+//! versions has no feeds. Implements `docs/internals/protocol.md`, section "Push".
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -16,11 +17,12 @@ use bytes::Bytes;
 
 use super::stream::FRAME_BYTES;
 use super::{Purpose, Sessions, View};
-use crate::engine::broadcast::{Broadcast, WriteLog};
+use crate::engine::broadcast::{Broadcast, Receivers, WriteLog, fanout_max};
+use crate::engine::cluster::trees::{Trees, tree_of};
 use crate::engine::context::{Event, Io};
 use crate::engine::io::StreamId;
 use crate::id::NetworkId;
-use crate::wire::{self, BatchWriter, ROWS_MAX};
+use crate::wire::{self, BatchWriter, ROWS_MAX, Route};
 
 /// Time with an empty log after which feeds are closed.
 const IDLE: Duration = Duration::from_millis(200);
@@ -36,6 +38,8 @@ pub(super) struct Feeds {
     open: Vec<Feed>,
     /// Peers whose feed broke, and when.
     broken: Vec<(SocketAddr, Instant)>,
+    /// Routes of broken feeds, which no other feed covers yet.
+    uncovered: Vec<Route>,
     /// Sorted by the position of their first write. Feeds that are behind reuse them.
     frames: VecDeque<Frame>,
     idle_since: Option<Instant>,
@@ -60,25 +64,47 @@ struct Feed {
     next: u64,
     /// Time of the last progress.
     moved: Instant,
+    /// Part of the tree to which the peer passes the writes on. The first frame names it.
+    route: Option<Route>,
+    has_sent: bool,
 }
+
+/// A peer that should get a feed, with its route.
+type Target = (SocketAddr, Option<Route>);
 
 impl Feeds {
     /// Returns the peers that should have a feed and have none.
-    fn missing(&mut self, peers: &[SocketAddr], now: Instant) -> Vec<SocketAddr> {
-        let is_recent = |at: Instant| now.saturating_duration_since(at) < BROKEN;
-        self.broken.retain(|(_, at)| is_recent(*at));
+    fn missing(&self, peers: &[SocketAddr]) -> Vec<Target> {
         let has_feed = |peer: &SocketAddr| self.open.iter().any(|feed| feed.peer == *peer);
-        let is_broken = |peer: &SocketAddr| self.broken.iter().any(|(broken, _)| broken == peer);
-        let missing = peers.iter().copied();
-        missing
-            .filter(|peer| !has_feed(peer) && !is_broken(peer))
-            .collect()
+        let missing = peers
+            .iter()
+            .filter(|peer| !has_feed(peer) && !self.is_broken(**peer));
+        missing.map(|peer| (*peer, None)).collect()
     }
 
-    /// Returns the streams to nodes that are no longer attached.
-    fn detached(&self, peers: &[SocketAddr]) -> Vec<StreamId> {
-        let open = self.open.iter();
-        let detached = open.filter(|feed| !peers.contains(&feed.peer));
+    /// Returns the children that should have a feed and have none. Those that have one keep their routes while members change.
+    fn missing_in(&mut self, trees: &Trees, fanout_max: usize, io: &Io) -> Vec<Target> {
+        let (me, mut routes) = (io.me.tag(), std::mem::take(&mut self.uncovered));
+        if self.open.is_empty() {
+            routes = vec![Route::whole(tree_of(me))];
+        }
+        let split = |route| trees.branches(route, me, fanout_max, |to| !self.is_broken(to.addr));
+        let branches = routes.into_iter().flat_map(split);
+        branches.map(|it| (it.to.addr, Some(it.route))).collect()
+    }
+
+    fn is_broken(&self, peer: SocketAddr) -> bool {
+        self.broken.iter().any(|(broken, _)| *broken == peer)
+    }
+
+    /// Returns the streams to nodes that are no longer attached, and those of a way of sending that has ended.
+    fn detached(&self, receivers: &Receivers, io: &Io) -> Vec<StreamId> {
+        let is_needed = |feed: &Feed| match (&receivers.trees, feed.route) {
+            (Some(trees), Some(_)) => trees.contains(io.roster.tag_at(feed.peer)),
+            (None, None) => receivers.direct_peers().contains(&feed.peer),
+            (Some(_), None) | (None, Some(_)) => false,
+        };
+        let detached = self.open.iter().filter(|feed| !is_needed(feed));
         detached.map(|feed| feed.stream).collect()
     }
 
@@ -143,7 +169,11 @@ impl Feeds {
             let frame = &self.frames[at];
             (feed.next, feed.moved) = (frame.end, view.now);
             if !frame.payload.is_empty() {
-                return Some(frame.payload.clone());
+                let is_first = !std::mem::replace(&mut feed.has_sent, true);
+                return Some(match feed.route.filter(|_| is_first) {
+                    Some(route) => route.append_to(&frame.payload),
+                    None => frame.payload.clone(),
+                });
             }
         }
     }
@@ -184,22 +214,26 @@ impl Sessions {
     pub(crate) fn feed(
         &mut self,
         network: &NetworkId,
-        peers: &[SocketAddr],
+        receivers: &Receivers,
         view: View<'_>,
         io: &mut Io,
     ) -> bool {
         let Some(log) = view.broadcast.log(network) else {
             return false;
         };
-        let is_wanted =
-            peers.len() <= self.config.push_direct_max && log.len() >= self.config.feed_from;
-        if !self.has_feeds(network) && !is_wanted {
+        if !self.has_feeds(network) && log.len() < self.config.feed_from {
             return false;
         }
         let feeds = self.feeds.entry(network.clone()).or_default();
-        let (missing, detached) = (feeds.missing(peers, view.now), feeds.detached(peers));
-        for peer in missing {
-            self.open_feed(network, peer, log, view, io);
+        let is_recent = |at: Instant| view.now.saturating_duration_since(at) < BROKEN;
+        feeds.broken.retain(|(_, at)| is_recent(*at));
+        let detached = feeds.detached(receivers, io);
+        let missing = match &receivers.trees {
+            Some(trees) => feeds.missing_in(trees, fanout_max(&self.config), io),
+            None => feeds.missing(receivers.direct_peers()),
+        };
+        for target in missing {
+            self.open_feed(network, target, log, view, io);
         }
         for stream in detached {
             self.abandon(stream, "the other node left the network", view.now, io);
@@ -234,7 +268,7 @@ impl Sessions {
     fn open_feed(
         &mut self,
         network: &NetworkId,
-        peer: SocketAddr,
+        (peer, route): Target,
         log: &WriteLog,
         view: View<'_>,
         io: &mut Io,
@@ -252,6 +286,8 @@ impl Sessions {
                     stream,
                     next,
                     moved,
+                    route,
+                    has_sent: false,
                 };
                 feeds.open.push(feed);
                 io.stats.feeds_opened += 1;
@@ -330,9 +366,11 @@ impl Sessions {
         let ended = feeds.open.remove(at);
         if is_broken {
             feeds.broken.push((ended.peer, now));
+            feeds.uncovered.extend(ended.route);
         }
         if feeds.open.is_empty() {
             feeds.frames.clear();
+            feeds.uncovered.clear();
             feeds.idle_since = None;
             // Differences were left to the feeds for as long as they were open.
             self.touch(network, now, io);

@@ -116,7 +116,8 @@ impl InspectRequest {
             | Message::ConfirmResponse(_)
             | Message::Release(_)
             | Message::StoreRequest(_)
-            | Message::StoreResponse(_) => false,
+            | Message::StoreResponse(_)
+            | Message::Refusal(_) => false,
         }
     }
 

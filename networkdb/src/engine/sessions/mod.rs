@@ -36,6 +36,7 @@ mod inspect;
 mod progress;
 mod ranges;
 mod ready;
+mod relay;
 mod schedule;
 mod selection;
 mod stream;
@@ -45,6 +46,7 @@ pub(crate) use sync::Received;
 
 use feed::Feeds;
 use first_read::Questions;
+use relay::Relays;
 use schedule::{NetworkSync, cancel_digests};
 use stream::{FRAMES_IN_FLIGHT, Purpose, Stream, Streams};
 
@@ -59,6 +61,7 @@ pub(crate) struct Sessions {
     /// The networks that this node is attached to.
     networks: BTreeMap<NetworkId, NetworkSync>,
     feeds: BTreeMap<NetworkId, Feeds>,
+    relays: Relays,
     questions: Questions,
     convergence: Histogram,
 }
@@ -79,6 +82,7 @@ impl Sessions {
             streams: Streams::default(),
             networks: BTreeMap::new(),
             feeds: BTreeMap::new(),
+            relays: Relays::default(),
             questions: Questions::default(),
             convergence: Histogram::default(),
         }
@@ -223,7 +227,11 @@ impl Sessions {
                 return;
             };
             stream.in_flight += 1;
-            let payload = wire::compressed(frame);
+            // The frames of feeds are shared, and were compressed once.
+            let payload = match matches!(stream.purpose, Purpose::Feed(_)) {
+                true => frame,
+                false => wire::compressed(frame),
+            };
             io.push(Output::SendFrame {
                 stream: id,
                 payload,
@@ -242,6 +250,10 @@ impl Sessions {
                 Some(frame)
             }
             Purpose::InspectResponse(response) => response.next_frame(view),
+            Purpose::Feed(_) if self.relays.is_branch(id) => {
+                let timeout = self.config.stream_timeout;
+                self.relays.next_frame(id, timeout, view.now, io)
+            }
             Purpose::Feed(network) => {
                 let feeds = self.feeds.get_mut(network)?;
                 feeds.next_frame(id, network, view, io)
@@ -282,7 +294,10 @@ impl Sessions {
                 io.emit(Event::ExchangeEnded(end));
             }
             Purpose::Sync(sync) => self.sync_ended(sync.network(), outcome.is_ok(), now, io),
-            Purpose::Feed(network) => self.feed_ended(id, &network, outcome.is_err(), now, io),
+            Purpose::Feed(network) => {
+                self.relay_ended(id, now, io);
+                self.feed_ended(id, &network, outcome.is_err(), now, io);
+            }
         }
     }
 

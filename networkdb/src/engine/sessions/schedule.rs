@@ -5,6 +5,9 @@
 //! networks cost one small datagram. Records that are received in a sync are never relayed: other nodes find them by their
 //! own digests.
 //!
+//! Broadcast trees send only two copies, so their networks rely more on digests. Nodes with equal records choose their peers
+//! so that each node gets one digest, and they repeat it three times.
+//!
 //! Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
 use std::net::SocketAddr;
@@ -17,11 +20,12 @@ use super::progress::Progress;
 use super::sync::{Sync, offer_frames};
 use super::{Purpose, Sessions, View};
 use crate::engine::cluster::roster::Scope;
+use crate::engine::cluster::trees::Trees;
 use crate::engine::context::Io;
 use crate::engine::deadlines::Deadline;
 use crate::histogram::Histogram;
 use crate::id::{NetworkId, NodeId, TableName};
-use crate::record::Digest;
+use crate::record::{Digest, short_hash};
 
 /// Time for which an idle feed prevents syncs.
 const FEED_HOLDS: Duration = Duration::from_secs(3);
@@ -32,6 +36,9 @@ const FEED_IDLE: Duration = Duration::from_secs(1);
 /// Time after the last change within which an equal digest shows how long the change took to reach a peer.
 const CONFIRMED_SOON: Duration = Duration::from_millis(100);
 
+/// Intervals between the digests after a change in a network with broadcast trees, as divisors of `digest_period`.
+const TREE_REPEATS: [u32; 3] = [27, 9, 3];
+
 /// State of a network that decides when it is synced.
 #[derive(Debug, Default)]
 pub(super) struct NetworkSync {
@@ -39,6 +46,8 @@ pub(super) struct NetworkSync {
     changed: Option<Instant>,
     is_digest_timer_set: bool,
     is_repeat_timer_set: bool,
+    /// Repetitions of the digest since the last change, in a network with broadcast trees.
+    repeats: usize,
     /// The records that peers have are searched.
     pub first_read: Option<FirstRead>,
     /// A search for the records of all peers has succeeded.
@@ -135,10 +144,38 @@ impl Sessions {
             return;
         }
         sync.is_digest_timer_set = false;
+        sync.repeats = 0;
+        if let Some(trees) = view.broadcast.trees(network, io) {
+            self.send_to_partner(network, &trees, view, io);
+            return;
+        }
         let is_repeat_set = std::mem::replace(&mut sync.is_repeat_timer_set, true);
         send_digest(network, view, io);
         if !is_repeat_set {
             self.schedule_repeat(network, view.now, io);
+        }
+    }
+
+    /// Sends the digest of a network with broadcast trees, and schedules its next repetition.
+    fn send_to_partner(&mut self, network: &NetworkId, trees: &Trees, view: View<'_>, io: &mut Io) {
+        let (Some(sync), Some(digest)) =
+            (self.networks.get_mut(network), view.tables.digest(network))
+        else {
+            return;
+        };
+        let seed = short_hash(&digest.0.wrapping_add(sync.repeats as u128).to_le_bytes());
+        if !view.tables.is_short(network, view.now)
+            && let Some(peer) = trees.partner(io.me.tag(), seed)
+            && let Some(message) = view.tables.digest_message(network, io)
+        {
+            io.send_gossip_to(peer.tag, peer.addr, &message);
+        }
+        let next = TREE_REPEATS.get(sync.repeats);
+        sync.is_repeat_timer_set = next.is_some();
+        sync.repeats += 1;
+        if let Some(divisor) = next {
+            let after = self.config.digest_period / *divisor;
+            io.set_deadline(after, Deadline::RepeatDigest(network.clone()), view.now);
         }
     }
 
@@ -156,7 +193,13 @@ impl Sessions {
             return;
         };
         let is_recent = |changed| view.now.saturating_duration_since(changed) < soon;
-        if sync.changed.is_some_and(is_recent) || is_receiving {
+        if let Some(trees) = view.broadcast.trees(network, io).filter(|_| !is_receiving) {
+            // After a new change, the next digest begins the repetitions again.
+            sync.is_repeat_timer_set = false;
+            if !sync.is_digest_timer_set {
+                self.send_to_partner(network, &trees, view, io);
+            }
+        } else if sync.changed.is_some_and(is_recent) || is_receiving {
             self.schedule_repeat(network, view.now, io);
         } else {
             sync.is_repeat_timer_set = false;

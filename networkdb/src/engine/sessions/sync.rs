@@ -19,7 +19,7 @@ use crate::engine::io::StreamId;
 use crate::id::{NetworkId, TableName};
 use crate::record::{AttachmentRecord, Digest, StateHash, TableRecord};
 use crate::wire::{
-    BatchWriter, Message, Narrow, Offer, RANGE_BITS_MAX, Ranges, TableDigest, TableNarrow,
+    BatchWriter, Message, Narrow, Offer, RANGE_BITS_MAX, Ranges, Route, TableDigest, TableNarrow,
     TableRanges,
 };
 
@@ -70,6 +70,8 @@ pub(super) struct Sync {
 pub(crate) enum Received {
     /// Writes that a peer feeds to this node. They are applied like broadcast ones.
     Fed(Vec<TableRecord>),
+    /// Writes of a feed that follows a tree. The caller passes on those that it keeps.
+    Routed(Vec<TableRecord>),
     /// Records of a sync.
     Synced(Vec<TableRecord>),
 }
@@ -314,6 +316,7 @@ impl Sessions {
         &mut self,
         id: StreamId,
         mut records: Vec<TableRecord>,
+        route: Option<Route>,
         view: View<'_>,
         io: &mut Io,
     ) -> Option<Received> {
@@ -324,8 +327,15 @@ impl Sessions {
             (is_incoming, &stream.purpose, records.first())
         {
             stream.purpose = Purpose::Feed(first.network.clone());
+            if let Some(route) = route {
+                self.open_relay(id, &first.network, route, view, io);
+            }
         }
-        match &mut stream.purpose {
+        match &mut self.streams.get_mut(id)?.purpose {
+            Purpose::Feed(network) if self.relays.is_routed(id) => {
+                records.retain(|record| record.network == *network);
+                Some(Received::Routed(records))
+            }
             Purpose::Feed(_) if is_incoming => Some(Received::Fed(records)),
             Purpose::Sync(sync) => {
                 if !is_incoming {

@@ -146,7 +146,7 @@ impl TestNode {
 
     fn receive_records(&mut self, id: StreamId, records: Vec<TableRecord>, now: Instant) {
         let (sessions, view, io) = self.parts(now);
-        let received = sessions.receive_records(id, records, view, io);
+        let received = sessions.receive_records(id, records, None, view, io);
         if let Some(Received::Synced(records)) = received {
             for record in records {
                 self.apply(&record, now);

@@ -242,9 +242,10 @@ fn peer_whose_feed_broke_is_left_to_digests_for_a_second() {
 }
 
 #[test]
-fn there_are_no_feeds_when_records_are_relayed() {
+fn large_network_with_old_nodes_has_no_feeds() {
     let config = Config {
         push_direct_max: 1,
+        disabled_rules: [Rule::Trees].into(),
         ..config()
     };
     let mut net = Net::attached(3, &config);

@@ -39,7 +39,8 @@ fn gist(message: &Message) -> Option<(&'static str, usize)> {
         | Message::ConfirmResponse(_)
         | Message::Release(_)
         | Message::StoreRequest(_)
-        | Message::StoreResponse(_) => None,
+        | Message::StoreResponse(_)
+        | Message::Refusal(_) => None,
     }
 }
 

@@ -20,6 +20,7 @@ use networkdb::internal::wire::{
 };
 use networkdb::internal::{LamportTime, NodeKey, Stamp};
 use networkdb::{Key, NetworkId, NodeId, NodeName, TableName};
+use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -98,7 +99,18 @@ impl Hostile<'_> {
             1 | 2 => return Attack::Datagram(self.swim_packet()),
             _ => {}
         }
-        Attack::Datagram(gossip_payload(&self.message().encode()))
+        let message = self.message().encode();
+        Attack::Datagram(gossip_payload(&self.with_route(&message)))
+    }
+
+    /// Appends a route of a broadcast tree to half of the messages.
+    fn with_route(&mut self, message: &[u8]) -> Bytes {
+        let route = wire::proto::Route {
+            tree: self.rng.random_range(0..4),
+            first: self.number(0),
+            last: self.number(u64::MAX),
+        };
+        [message, &route.encode_to_vec()].concat().into()
     }
 
     fn message(&mut self) -> Message {
@@ -235,6 +247,7 @@ impl Hostile<'_> {
             addr,
             left: self.rng.random_bool(0.3),
             protocol: self.rng.random(),
+            has_trees: true,
         };
         let cluster = &self.sim.setup.config.cluster;
         NodeRecord {
@@ -255,6 +268,7 @@ impl Hostile<'_> {
             addr: self.sim.nodes[node].addr,
             left: false,
             protocol: 2,
+            has_trees: true,
         };
         let key = if self.rng.random_bool(0.5) {
             // With the right key this is the node's own statement.

@@ -14,3 +14,4 @@ mod rounds;
 mod rules;
 mod silent;
 mod sync;
+mod trees;

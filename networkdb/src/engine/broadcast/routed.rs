@@ -1,0 +1,83 @@
+//! Datagrams along the broadcast trees: this node's writes, and those that it passes on.
+//!
+//! A node passes a datagram on at once, without a queue, and also if the other tree has already brought its writes. The
+//! caller leaves out records that are older than those held. So a relay never sends what it has seen replaced or deleted.
+//!
+//! Implements `docs/internals/protocol.md`, section "Push".
+
+use std::sync::Arc;
+
+use super::Broadcast;
+use super::queue::NetworkQueue;
+use crate::config::CheckedConfig;
+use crate::engine::cluster::trees::{Branch, Trees};
+use crate::engine::context::{Class, Io};
+use crate::engine::tables::WriteRef;
+use crate::id::NetworkId;
+use crate::record::TableRecord;
+use crate::wire::{self, ROUTE_BYTES, Route, Tree};
+
+/// Returns the most children of a node in one tree. The writer has two trees, and sends no more than to direct peers.
+pub(crate) fn fanout_max(config: &CheckedConfig) -> usize {
+    config.push_direct_max / 2
+}
+
+impl Broadcast {
+    /// Returns the trees that this node's writes to a network follow, `None` if it is small or has nodes of earlier versions.
+    pub(crate) fn trees(&self, network: &NetworkId, io: &Io) -> Option<Arc<Trees>> {
+        let trees = self
+            .relays_in(network, io)
+            .then(|| io.roster.trees(network));
+        trees.filter(|trees| !trees.has_old_nodes())
+    }
+
+    /// Sends queued own writes along both trees.
+    pub(super) fn flush_to_trees(
+        &mut self,
+        network: &NetworkId,
+        queue: &mut NetworkQueue,
+        trees: &Trees,
+        read: impl Fn(&WriteRef) -> Option<TableRecord>,
+        io: &mut Io,
+    ) {
+        let both = [Tree::First, Tree::Second];
+        let branches = both.map(|tree| self.branches(trees, Route::whole(tree), io));
+        let (branches, bytes_max) = (branches.concat(), io.message_bytes_max() - ROUTE_BYTES);
+        while !self.bucket.is_empty() {
+            let count = |_, _| io.stats.events_pushed += branches.len() as u64;
+            let Some(packet) = queue.pack(network, &[Class::Own], bytes_max, &read, count) else {
+                return;
+            };
+            self.bucket.take(packet.len());
+            send(&branches, &packet, io);
+        }
+    }
+
+    /// Sends received writes of one network to the nodes within their route.
+    pub(crate) fn pass_on(&self, records: &[TableRecord], route: Route, io: &mut Io) {
+        let Some(first) = records.first() else {
+            return;
+        };
+        let branches = self.branches(&io.roster.trees(&first.network), route, io);
+        if branches.is_empty() {
+            return;
+        }
+        let packet = wire::encode_records(records);
+        if packet.len() + ROUTE_BYTES > io.message_bytes_max() {
+            io.stats.dropped_push += records.len() as u64;
+            return;
+        }
+        io.stats.events_relayed += (records.len() * branches.len()) as u64;
+        send(&branches, &packet, io);
+    }
+
+    fn branches(&self, trees: &Trees, route: Route, io: &Io) -> Vec<Branch> {
+        trees.branches(route, io.me.tag(), fanout_max(&self.config), |_| true)
+    }
+}
+
+fn send(branches: &[Branch], packet: &[u8], io: &mut Io) {
+    for Branch { to, route } in branches {
+        io.send_gossip_to(to.tag, to.addr, &route.append_to(packet));
+    }
+}

@@ -1,0 +1,87 @@
+//! The standing of an owner of entries, which follows from its node and its attachment, and what depends on it.
+//!
+//! Implements `docs/internals/protocol.md`, section "Versions".
+
+use std::cmp::Ordering;
+
+use super::{ClusterState, Status};
+use crate::config::Rule;
+use crate::engine::context::{Event, Io};
+use crate::engine::retention::OwnerState;
+use crate::id::{NetworkId, NodeId, Stamp};
+use crate::record::Standing;
+
+impl ClusterState {
+    /// Returns the state of the entries that `node` wrote under `stamp`.
+    pub(crate) fn owner_state(
+        &self,
+        network: &NetworkId,
+        node: &NodeId,
+        stamp: Stamp,
+    ) -> OwnerState {
+        let standing = match self.standing(network, node, stamp) {
+            Standing::Hidden if self.is_silent(network, node) => Standing::Live,
+            standing @ (Standing::Live | Standing::Hidden | Standing::Over) => standing,
+        };
+        let end_expires = match standing {
+            Standing::Live => None,
+            Standing::Hidden | Standing::Over => self.end_expires(network, node, stamp),
+        };
+        OwnerState {
+            standing,
+            end_expires,
+        }
+    }
+
+    /// Returns the same without regard to silent nodes.
+    fn standing(&self, network: &NetworkId, node: &NodeId, stamp: Stamp) -> Standing {
+        let Some(attachment) = self.attachments.get(network, node) else {
+            return Standing::Hidden;
+        };
+        match stamp.cmp(&attachment.stamp) {
+            // The entry has overtaken its attachment.
+            Ordering::Greater => return Standing::Hidden,
+            Ordering::Less => return Standing::Over,
+            Ordering::Equal if attachment.left => return Standing::Over,
+            Ordering::Equal => {}
+        }
+        let standing = self.nodes.standing(node);
+        if standing == Standing::Hidden && !self.config.is_enabled(Rule::Hiding) {
+            return Standing::Over;
+        }
+        standing
+    }
+
+    /// Returns the expiry of the record that ended an attachment or its node.
+    fn end_expires(&self, network: &NetworkId, node: &NodeId, stamp: Stamp) -> Option<u64> {
+        let attachment = self.attachments.get(network, node);
+        let attachment = attachment.filter(|known| known.stamp == stamp)?;
+        // The entries of a removed node are hidden for as long as those of a failed one.
+        let node = self.nodes.get(node);
+        let gone = || node.filter(|node| node.status != Status::Removed)?.expires;
+        attachment.expires.or_else(gone)
+    }
+
+    /// Updates all that depends on whether a node is up.
+    pub(super) fn update_owner(&self, node: &NodeId, io: &mut Io) {
+        for network in self.attachments.networks_of(node) {
+            self.update_owner_in(&network, node, io);
+        }
+    }
+
+    /// Updates the roster, and has the tables update what readers see of a node's entries in a network.
+    pub(super) fn update_owner_in(&self, network: &NetworkId, node: &NodeId, io: &mut Io) {
+        self.update_roster(network, node, io);
+        io.emit(Event::OwnerChanged {
+            network: network.clone(),
+            node: node.clone(),
+        });
+    }
+
+    pub(super) fn update_roster(&self, network: &NetworkId, node: &NodeId, io: &Io) {
+        let known = self.attachments.get(network, node);
+        let is_live =
+            known.is_some_and(|known| self.standing(network, node, known.stamp) == Standing::Live);
+        io.roster.set_attached(network, node, is_live);
+    }
+}

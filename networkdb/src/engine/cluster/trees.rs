@@ -1,0 +1,303 @@
+//! Broadcast trees: who passes a write on to whom, in a network that is too large for the writer to reach each node itself.
+//!
+//! Each node has a position in each of two trees, which follows from its tag. A message names a range of positions, its
+//! *route*. The receiver splits that range among the nodes that it knows in it, and sends the message to one node of each
+//! part. The writer begins with all positions. So no node needs the same list of members as another one.
+//!
+//! Invariants:
+//! * The parts of a route do not overlap, and none contains the node that has split it. So a node gets at most one copy in
+//!   each tree, and every path ends, whatever the nodes know.
+//! * One bit of its tag decides in which tree a node has children. So a dead node breaks the paths of only one tree.
+//!
+//! Implements `docs/internals/protocol.md`, section "Push".
+
+use std::net::SocketAddr;
+
+use crate::id::NodeTag;
+use crate::wire::{Route, Tree};
+
+/// Bit of a tag that selects the tree in which its node has children. It is far from the leading bits of both positions.
+const SIDE_BIT: u64 = 1 << 31;
+/// An odd number that mixes the bits of what it multiplies: 2^64 divided by the golden ratio.
+const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// A live node that is attached to the network.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Peer {
+    pub tag: NodeTag,
+    pub addr: SocketAddr,
+    /// It passes messages on. Nodes of earlier versions do not.
+    pub has_trees: bool,
+}
+
+/// A receiver, and the positions for which it is responsible.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Branch {
+    pub to: Peer,
+    pub route: Route,
+}
+
+/// The nodes of one network, in the order of each tree.
+#[derive(Debug)]
+pub(crate) struct Trees {
+    first: Vec<Peer>,
+    second: Vec<Peer>,
+    has_old_nodes: bool,
+}
+
+impl Trees {
+    pub(crate) fn new(mut first: Vec<Peer>) -> Self {
+        let mut second = first.clone();
+        first.sort_unstable_by_key(|peer| position(Tree::First, peer.tag));
+        second.sort_unstable_by_key(|peer| position(Tree::Second, peer.tag));
+        Self {
+            has_old_nodes: first.iter().any(|peer| !peer.has_trees),
+            first,
+            second,
+        }
+    }
+
+    /// Returns true if a node does not pass messages on.
+    pub(crate) fn has_old_nodes(&self) -> bool {
+        self.has_old_nodes
+    }
+
+    /// Returns true if a node is live and attached.
+    pub(crate) fn contains(&self, tag: NodeTag) -> bool {
+        let found = self.first.binary_search_by_key(&tag, |peer| peer.tag);
+        found.is_ok()
+    }
+
+    /// Splits a route into about `fanout_max` parts at most, and chooses a receiver for each.
+    ///
+    /// `is_usable` excludes nodes as receivers. They still lie within a part.
+    pub(crate) fn branches(
+        &self,
+        route: Route,
+        me: NodeTag,
+        fanout_max: usize,
+        is_usable: impl Fn(&Peer) -> bool,
+    ) -> Vec<Branch> {
+        let sides = without(route, position(route.tree, me));
+        let count = sides.clone().map(|side| self.within(side).len()).sum();
+        let size = part_size(count, fanout_max);
+        let mut branches = Vec::new();
+        for side in sides {
+            for (route, peers) in split(side, self.within(side), size) {
+                let usable = peers.iter().filter(|peer| is_usable(peer));
+                let relays =
+                    usable.filter(|peer| peer.has_trees && tree_of(peer.tag) == route.tree);
+                // Each sender prefers other relays, so they share the load.
+                match relays.max_by_key(|peer| (peer.tag.0 ^ me.0).wrapping_mul(MIX)) {
+                    Some(&to) => branches.push(Branch { to, route }),
+                    None => {
+                        let leaves = split(route, peers, 1).filter(|(_, one)| is_usable(&one[0]));
+                        branches.extend(leaves.map(|(route, one)| Branch { to: one[0], route }));
+                    }
+                }
+            }
+        }
+        branches
+    }
+
+    /// Returns the node that lies a distance after this one, which `seed` selects. If all nodes use the same seed, each is
+    /// the partner of exactly one other.
+    pub(crate) fn partner(&self, me: NodeTag, seed: u64) -> Option<Peer> {
+        let own = self.first.binary_search_by_key(&me, |peer| peer.tag).ok()?;
+        let others = self.first.len() as u64 - 1;
+        let distance = 1 + (seed.wrapping_mul(MIX) >> 32).checked_rem(others)?;
+        let distance = usize::try_from(distance).expect("below the number of nodes");
+        Some(self.first[(own + distance) % self.first.len()])
+    }
+
+    fn within(&self, route: Route) -> &[Peer] {
+        let order = match route.tree {
+            Tree::First => &self.first,
+            Tree::Second => &self.second,
+        };
+        let from = order.partition_point(|peer| position(route.tree, peer.tag) < route.first);
+        let rest = &order[from..];
+        &rest[..rest.partition_point(|peer| position(route.tree, peer.tag) <= route.last)]
+    }
+}
+
+/// Returns the tree in which a node has children.
+pub(crate) fn tree_of(tag: NodeTag) -> Tree {
+    match tag.0 & SIDE_BIT {
+        0 => Tree::First,
+        _ => Tree::Second,
+    }
+}
+
+/// Returns the position of a node. The two orders are unrelated, so nodes that lose both copies are not neighbours.
+fn position(tree: Tree, tag: NodeTag) -> u64 {
+    match tree {
+        Tree::First => tag.0,
+        Tree::Second => tag.0.reverse_bits(),
+    }
+}
+
+/// Returns the parts of a route below and above a position.
+fn without(route: Route, own: u64) -> impl Iterator<Item = Route> + Clone {
+    let below = own.checked_sub(1).map(|end| Route {
+        last: end.min(route.last),
+        ..route
+    });
+    let above = own.checked_add(1).map(|start| Route {
+        first: start.max(route.first),
+        ..route
+    });
+    let sides = below.into_iter().chain(above);
+    sides.filter(|side| side.first <= side.last)
+}
+
+/// Returns the nodes per part that give the fewest levels, and on each level about the same number of children.
+fn part_size(nodes: usize, fanout_max: usize) -> usize {
+    let (fanout_max, mut levels) = (fanout_max.max(2), 1);
+    while fanout_max.saturating_pow(levels) < nodes {
+        levels += 1;
+    }
+    let is_enough = |fanout: &usize| fanout.saturating_pow(levels) >= nodes;
+    let fanout = (1..fanout_max).find(is_enough).unwrap_or(fanout_max);
+    nodes.div_ceil(fanout).max(1)
+}
+
+/// Splits a route with these nodes into parts of `size` nodes. The parts leave no gap, because nodes that this one does not
+/// know may lie between those that it knows.
+fn split(route: Route, peers: &[Peer], size: usize) -> impl Iterator<Item = (Route, &[Peer])> {
+    let start = move |at: usize| Some(position(route.tree, peers.get(at * size)?.tag));
+    peers.chunks(size).enumerate().map(move |(at, part)| {
+        let first = start(at).filter(|_| at > 0).unwrap_or(route.first);
+        let last = start(at + 1).map_or(route.last, |next| next.saturating_sub(1));
+        let tree = route.tree;
+        (Route { tree, first, last }, part)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use proptest::collection::btree_set;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const TREES: [Tree; 2] = [Tree::First, Tree::Second];
+
+    /// Copies that each node has received, the nodes with children, and the most hops and children.
+    #[derive(Default)]
+    struct Spread {
+        copies: BTreeMap<u64, u32>,
+        inner: BTreeSet<u64>,
+        hops: u32,
+        children: usize,
+    }
+
+    fn trees(tags: impl IntoIterator<Item = u64>) -> Trees {
+        let peer = |tag| Peer {
+            tag: NodeTag(tag),
+            addr: ([127, 0, 0, 1], 1).into(),
+            has_trees: true,
+        };
+        Trees::new(tags.into_iter().map(peer).collect())
+    }
+
+    fn spread<'a>(
+        writer: u64,
+        tree: Tree,
+        fanout: usize,
+        view: impl Fn(u64) -> &'a Trees,
+    ) -> Spread {
+        let (mut spread, mut queue) = (Spread::default(), vec![(writer, Route::whole(tree), 0)]);
+        while let Some((node, route, hops)) = queue.pop() {
+            let branches = view(node).branches(route, NodeTag(node), fanout, |_| true);
+            spread.hops = spread.hops.max(hops);
+            spread.children = spread.children.max(branches.len());
+            spread
+                .inner
+                .extend((!branches.is_empty() && node != writer).then_some(node));
+            for branch in branches {
+                *spread.copies.entry(branch.to.tag.0).or_default() += 1;
+                queue.push((branch.to.tag.0, branch.route, hops + 1));
+            }
+        }
+        spread
+    }
+
+    fn tag() -> impl Strategy<Value = u64> {
+        prop_oneof![20 => any::<u64>(), 1 => 0..4_u64, 1 => u64::MAX - 3..=u64::MAX]
+    }
+
+    proptest! {
+        #[test]
+        fn each_tree_reaches_each_node_once_through_inner_nodes_of_its_own(
+            tags in btree_set(tag(), 1..300), writer: prop::sample::Index, fanout in 0..40_usize,
+        ) {
+            let writer = *tags.iter().nth(writer.index(tags.len())).unwrap();
+            let all = trees(tags.iter().copied());
+            let [first, second] = TREES.map(|tree| spread(writer, tree, fanout, |_| &all));
+            let others = tags.iter().filter(|tag| **tag != writer);
+            let once: BTreeMap<u64, u32> = others.map(|tag| (*tag, 1)).collect();
+            prop_assert_eq!(&first.copies, &once);
+            prop_assert_eq!(&second.copies, &once);
+            prop_assert!(first.inner.is_disjoint(&second.inner));
+        }
+
+        #[test]
+        fn nodes_that_disagree_send_no_second_copy_and_miss_only_nodes_that_one_of_them_lacks(
+            tags in btree_set(tag(), 2..100), seed: u64, fanout in 2..12_usize,
+        ) {
+            // A fifth of the nodes are new, and each of the others knows half of them.
+            let is_new = |tag: u64| (tag ^ seed).wrapping_mul(MIX) >> 40 & 0xff < 51;
+            let knows = |node: u64, tag: u64| !is_new(tag) || (tag ^ node).wrapping_mul(MIX) >> 63 == 0;
+            let view = |node| (node, trees(tags.iter().copied().filter(|tag| knows(node, *tag))));
+            let views: BTreeMap<u64, Trees> = tags.iter().copied().map(view).collect();
+            let writer = *tags.first().unwrap();
+            for tree in TREES {
+                let copies = spread(writer, tree, fanout, |node| &views[&node]).copies;
+                prop_assert!(copies.values().all(|copies| *copies == 1));
+                prop_assert!(!copies.contains_key(&writer));
+                prop_assert!(tags.iter().all(|tag| *tag == writer || is_new(*tag) || copies.contains_key(tag)));
+            }
+        }
+
+        #[test]
+        fn each_node_is_the_partner_of_one_other(tags in btree_set(tag(), 2..100), seed: u64) {
+            let all = trees(tags.iter().copied());
+            let partner = |tag: &u64| all.partner(NodeTag(*tag), seed).unwrap().tag.0;
+            prop_assert!(tags.iter().all(|tag| partner(tag) != *tag));
+            prop_assert_eq!(&tags.iter().map(partner).collect::<BTreeSet<u64>>(), &tags);
+        }
+    }
+
+    #[test]
+    fn thousand_nodes_need_two_hops_and_ten_thousand_three() {
+        let tag = |number: u64| crate::record::short_hash(&number.to_le_bytes());
+        for (nodes, hops, children) in [(100, 2, 12), (1_000, 2, 34), (10_000, 3, 26)] {
+            let all = trees((0..nodes).map(tag));
+            let spread = spread(tag(7), Tree::Second, 32, |_| &all);
+            assert_eq!(spread.hops, hops, "{nodes} nodes");
+            assert!(spread.children <= children, "{}", spread.children);
+        }
+    }
+
+    #[test]
+    fn old_and_unusable_nodes_get_no_children() {
+        let peer = |number: u64| Peer {
+            tag: NodeTag(number << 40),
+            addr: ([127, 0, 0, 1], 1).into(),
+            has_trees: number % 3 != 0,
+        };
+        let all = Trees::new((1..=90).map(peer).collect());
+        assert!(all.has_old_nodes());
+        let is_usable = |peer: &Peer| (peer.tag.0 >> 40) % 3 != 1;
+        let branches = all.branches(Route::whole(Tree::First), NodeTag(1), 32, is_usable);
+        assert_eq!(branches.len(), 10);
+        assert!(
+            branches
+                .iter()
+                .all(|branch| (branch.to.tag.0 >> 40) % 3 == 2)
+        );
+    }
+}

@@ -1,0 +1,197 @@
+//! Relays: feeds of another node that this one passes on along a broadcast tree.
+//!
+//! The first frame of such a feed has a route. This node opens a stream to each of its children within the route, and sends
+//! each frame to all of them. The streams close after the feed has ended. Nothing slows the writer down for a slow child:
+//! that one misses frames, and digests repair the difference.
+//!
+//! Bounded: all waiting frames together have at most [`BYTES_MAX`], and none is sent after `stream_timeout`. The removal of
+//! confirmed tombstones relies on the latter. Implements `docs/internals/protocol.md`, section "Push".
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::{Purpose, Sessions, View};
+use crate::engine::broadcast::fanout_max;
+use crate::engine::context::Io;
+use crate::engine::io::StreamId;
+use crate::id::NetworkId;
+use crate::record::TableRecord;
+use crate::wire::frame::FRAME_BYTES_MAX;
+use crate::wire::{self, ROUTE_BYTES, Route};
+
+/// Memory of the frames that wait for children. Beyond it, the slowest child misses its oldest frames.
+const BYTES_MAX: usize = 32 << 20;
+/// Memory that a waiting frame takes in addition to its payload, at most.
+const FRAME_OVERHEAD: usize = 4_096;
+
+/// The feeds that follow a tree, and the streams that pass them on.
+#[derive(Debug, Default)]
+pub(super) struct Relays {
+    /// The children of each incoming feed. A leaf has none.
+    feeds: BTreeMap<StreamId, Vec<StreamId>>,
+    children: BTreeMap<StreamId, Child>,
+}
+
+#[derive(Debug)]
+struct Child {
+    /// Taken by the first frame.
+    route: Option<Route>,
+    /// Shared with the other children of its feed.
+    frames: VecDeque<Frame>,
+    /// Memory of the frames.
+    bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Frame {
+    payload: Bytes,
+    records: u64,
+    received: Instant,
+}
+
+impl Child {
+    fn pop(&mut self) -> Option<Frame> {
+        let frame = self.frames.pop_front()?;
+        self.bytes -= frame.payload.len() + FRAME_OVERHEAD;
+        Some(frame)
+    }
+}
+
+impl Relays {
+    /// Returns true if a stream is an incoming feed that follows a tree.
+    pub(super) fn is_routed(&self, id: StreamId) -> bool {
+        self.feeds.contains_key(&id)
+    }
+
+    /// Returns true if a stream passes on a feed.
+    pub(super) fn is_branch(&self, id: StreamId) -> bool {
+        self.children.contains_key(&id)
+    }
+
+    /// Returns the next frame for a child, without those that have waited for `timeout`.
+    pub(super) fn next_frame(
+        &mut self,
+        id: StreamId,
+        timeout: Duration,
+        now: Instant,
+        io: &mut Io,
+    ) -> Option<Bytes> {
+        let child = self.children.get_mut(&id)?;
+        loop {
+            let frame = child.pop()?;
+            if now.saturating_duration_since(frame.received) >= timeout {
+                io.stats.dropped_push += frame.records;
+                continue;
+            }
+            io.stats.events_relayed += frame.records;
+            return Some(match child.route.take() {
+                Some(route) => route.append_to(&frame.payload),
+                None => frame.payload,
+            });
+        }
+    }
+
+    /// Queues a frame for some children. Each may use an equal part of the memory, times the number with which it shares.
+    fn push(&mut self, children: &[StreamId], frame: &Frame, io: &mut Io) {
+        let bytes_max = BYTES_MAX / self.children.len() * children.len();
+        for id in children {
+            let Some(child) = self.children.get_mut(id) else {
+                continue;
+            };
+            child.bytes += frame.payload.len() + FRAME_OVERHEAD;
+            child.frames.push_back(frame.clone());
+            while child.bytes > bytes_max
+                && let Some(dropped) = child.pop()
+            {
+                io.stats.dropped_push += dropped.records;
+            }
+        }
+    }
+}
+
+impl Sessions {
+    /// Opens the streams that pass on an incoming feed.
+    pub(super) fn open_relay(
+        &mut self,
+        id: StreamId,
+        network: &NetworkId,
+        route: Route,
+        view: View<'_>,
+        io: &mut Io,
+    ) {
+        let (trees, me) = (io.roster.trees(network), io.me.tag());
+        let is_attached = view.tables.is_open(network);
+        let mut children = Vec::new();
+        for branch in trees.branches(route, me, fanout_max(&self.config), |_| is_attached) {
+            let purpose = Purpose::Feed(network.clone());
+            if let Some(stream) =
+                self.open_stream(branch.to.addr, purpose, VecDeque::new(), view, io)
+            {
+                let child = Child {
+                    route: Some(branch.route),
+                    frames: VecDeque::new(),
+                    bytes: 0,
+                };
+                self.relays.children.insert(stream, child);
+                children.push(stream);
+            }
+        }
+        self.relays.feeds.insert(id, children);
+    }
+
+    /// Sends writes of an incoming feed to its children that are still attached.
+    pub(crate) fn pass_on(
+        &mut self,
+        id: StreamId,
+        records: &[TableRecord],
+        view: View<'_>,
+        io: &mut Io,
+    ) {
+        let mut children = self.relays.feeds.get(&id).cloned().unwrap_or_default();
+        let Some(first) = records.first().filter(|_| !children.is_empty()) else {
+            return;
+        };
+        let trees = io.roster.trees(&first.network);
+        for child in &children {
+            let peer = self.streams.get_mut(*child).map(|stream| stream.peer);
+            if peer.is_some_and(|addr| !trees.contains(io.roster.tag_at(addr))) {
+                self.abandon(*child, "the other node left the network", view.now, io);
+            }
+        }
+        children.retain(|child| self.relays.is_branch(*child));
+        if children.is_empty() {
+            return;
+        }
+        let (message, records) = (wire::encode_records(records), records.len() as u64);
+        if message.len() + ROUTE_BYTES > FRAME_BYTES_MAX {
+            io.stats.dropped_push += records;
+            return;
+        }
+        let frame = Frame {
+            payload: wire::compressed(message),
+            records,
+            received: view.now,
+        };
+        self.relays.push(&children, &frame, io);
+        for child in children {
+            self.send_frames(child, view, io);
+        }
+    }
+
+    /// Handles the end of a stream that may belong to a relay. The children of a feed close after their last frames.
+    pub(super) fn relay_ended(&mut self, id: StreamId, now: Instant, io: &mut Io) {
+        self.relays.children.remove(&id);
+        for child in self.relays.feeds.remove(&id).unwrap_or_default() {
+            let Some(stream) = self.streams.get_mut(child) else {
+                continue;
+            };
+            stream.is_closing = true;
+            // Frames wait only while others are in flight.
+            if stream.in_flight == 0 {
+                self.close(child, Ok(()), now, io);
+            }
+        }
+    }
+}
