@@ -11,6 +11,9 @@
 //! a longer time if a member is far. A member that answers none is asked over streams. It may run an earlier version, or receive
 //! no datagrams.
 //!
+//! While many nodes join, their digests of the cluster are rarely equal. Questions of each to each would then take the CPU time
+//! that they need to agree. So after three for each member, a search asks about the cluster only a hundred times per second.
+//!
 //! Implements `docs/internals/protocol.md`, section "First read".
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +43,10 @@ const DOUBLINGS: u32 = 3;
 const SILENT_AFTER: u32 = 5;
 /// Part of the wait for a far member's answer after which a question is first repeated. Those before the streams outlast it.
 const FIRST_REPEAT_PART: u32 = 16;
+/// Interval between questions about the cluster, on average, when the quick ones are used up.
+const PACE: Duration = Duration::from_millis(10);
+/// Quick questions for each member, and the least number of members that this counts.
+const QUICK: (u32, usize) = (3, 64);
 
 /// A search for the records that the peers had when it began.
 #[derive(Debug)]
@@ -131,9 +138,18 @@ pub(super) struct Questions {
     /// Time of the next round, `None` if no search is running.
     due: Option<Instant>,
     asked: BTreeMap<NodeTag, Asked>,
+    /// Time until which the questions about the cluster would have lasted at [`PACE`], since the last search began.
+    paced_until: Option<Instant>,
 }
 
 impl Questions {
+    /// Returns true if more questions about the cluster have been sent than pace and quick ones allow.
+    fn is_too_fast(&self, members: usize, now: Instant) -> bool {
+        let members = u32::try_from(members.max(QUICK.1)).expect("the members are limited");
+        let limit = now + PACE * QUICK.0 * members;
+        self.paced_until.is_some_and(|until| until >= limit)
+    }
+
     /// Records a question to a member, or returns `None` if the last one, of round `since` or later, is too recent. Returns
     /// true if the member seems to answer no questions.
     fn ask(&mut self, tag: NodeTag, since: u64, pause: Duration, now: Instant) -> Option<bool> {
@@ -222,6 +238,7 @@ impl Sessions {
         };
         if let Some(sync) = self.networks.get_mut(network) {
             sync.first_read = Some(read);
+            self.questions.paced_until = None;
             self.schedule_questions(after, now, io);
         }
     }
@@ -247,12 +264,21 @@ impl Sessions {
         self.questions.asked.retain(|tag, _| needed.contains(tag));
         self.questions.round += u64::from(!open.is_empty());
         let pause = self.config.digest_delay.max(REPEAT_MIN);
+        let is_too_fast = self.questions.is_too_fast(members.len(), now);
         for (node, addr, networks, since) in open {
+            let needs_cluster = self.needs_cluster_of(&node, view);
+            if needs_cluster && is_too_fast {
+                continue;
+            }
             let far = view.cluster.wait_for(node.tag(), Wait::Answer) / FIRST_REPEAT_PART;
             match self.questions.ask(node.tag(), since, pause.max(far), now) {
                 None => continue,
                 Some(false) => {}
                 Some(true) => self.ask_over_stream(&node, addr, &networks, view, io),
+            }
+            if needs_cluster {
+                let until = self.questions.paced_until.map_or(now, |it| it.max(now));
+                self.questions.paced_until = Some(until + PACE);
             }
             let question = Digests {
                 node: io.me.clone(),
@@ -351,10 +377,7 @@ impl Sessions {
         {
             return;
         }
-        if self
-            .first_reads()
-            .any(|(_, read)| read.needs_cluster(node, view))
-        {
+        if self.needs_cluster_of(node, view) {
             self.open_exchange(addr, None, view, io);
         } else if let Some(network) = networks.first() {
             self.open_sync(network, None, addr, view, io);
@@ -466,6 +489,11 @@ impl Sessions {
         let sync = self.networks.get(network);
         let read = sync.and_then(|sync| sync.first_read.as_ref());
         read.is_some_and(|read| read.needs_all) && self.is_syncing(network)
+    }
+
+    fn needs_cluster_of(&self, node: &NodeId, view: View<'_>) -> bool {
+        self.first_reads()
+            .any(|(_, read)| read.needs_cluster(node, view))
     }
 
     fn first_reads(&self) -> impl Iterator<Item = (&NetworkId, &FirstRead)> {

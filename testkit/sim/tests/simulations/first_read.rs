@@ -146,6 +146,23 @@ fn networks_that_are_joined_at_once_share_their_questions() {
 }
 
 #[test]
+fn questions_about_the_cluster_slow_down_while_many_members_do_not_agree() {
+    let other = networkdb::NetworkId::new("other").expect("a valid name");
+    let mut sim = Sim::acquainted(Setup::new(1), 100, &other);
+    sim.run_for(Duration::from_secs(1));
+    sim.partition(&[0], &Vec::from_iter(1..100));
+    sim.sent = Some(Vec::new());
+    attach(&mut sim, 0);
+    sim.run_for(Duration::from_secs(3));
+    // Three for each member, a hundred per second, and the digests of the others. Each 80 ms would be 4,000.
+    let datagrams = sim.sent.take().map_or(0, |sent| sent.len());
+    assert!((500..900).contains(&datagrams), "{datagrams}");
+    sim.heal();
+    let is_ready = |sim: &Sim| sim.ready(0).contains(&(network(), true));
+    assert!(sim.run_until(Duration::from_secs(2), is_ready).is_some());
+}
+
+#[test]
 fn entries_are_received_once_however_many_peers_hold_them() {
     const ENTRIES: usize = 5_000;
     let mut sim = attached(Setup::new(1), 5);
