@@ -3,7 +3,8 @@
 //! A rival is either measured in the same run, or its figure was recorded earlier. Each comparison says which.
 //!
 //! `targets.json` has the target of each figure, and the recorded figures with their sources: the median and, if known, the
-//! 99th percentile. Times are in seconds.
+//! 99th percentile. Times are in seconds. A target that depends on the speed of the machine is a multiple of another figure
+//! of the same run, its *floor*.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -64,6 +65,8 @@ impl Unit {
 struct Target {
     median: Option<f64>,
     p99: Option<f64>,
+    /// Name of the floor. The target is this multiple of the floor's median, or of its 99th percentile.
+    of: Option<String>,
     /// The first word of each name is a key of [`Targets::sources`].
     #[serde(default)]
     recorded: BTreeMap<String, Vec<f64>>,
@@ -119,11 +122,25 @@ pub(crate) struct Figure {
 }
 
 impl Figure {
-    /// Returns true if the target is met, `None` if there is no target.
-    pub(crate) fn is_met(&self, targets: &Targets) -> Option<bool> {
+    /// Returns whether the target is met, and its text; `None` if there is no target. One without its floor is missed.
+    pub(crate) fn verdict(&self, targets: &Targets, earlier: &[Self]) -> Option<(bool, String)> {
         let target = targets.of(self)?;
-        let median = target.median.map(|limit| self.median <= limit);
-        median.or(target.p99.map(|limit| self.p99 <= limit))
+        let (kind, limit, value): (_, _, fn(&Self) -> f64) = match (target.median, target.p99) {
+            (Some(limit), _) => ("", limit, |it| it.median),
+            (None, limit) => ("p99 ", limit?, |it| it.p99),
+        };
+        let Some(name) = &target.of else {
+            let text = format!("{kind}<= {}", self.unit.show(limit));
+            return Some((value(self) <= limit, text));
+        };
+        let Some(floor) = earlier.iter().rev().find(|it| it.what == *name) else {
+            return Some((false, format!("not measured: {name}")));
+        };
+        let ratio = value(self) / value(floor);
+        Some((
+            ratio <= limit,
+            format!("{kind}{ratio:.1} <= {limit} x {name}"),
+        ))
     }
 
     /// Formats the figure as a line of the table. `earlier` has the figures that this run has measured before.
@@ -131,15 +148,10 @@ impl Figure {
         let who = self.who.iter().map(|who| format!(" [{who}]"));
         let what = format!("{}{}", self.what, who.collect::<String>());
         let target = targets.of(self).cloned().unwrap_or_default();
-        let limit = match (target.median, target.p99) {
-            (Some(limit), _) => format!("<= {}", self.unit.show(limit)),
-            (None, Some(limit)) => format!("p99 <= {}", self.unit.show(limit)),
-            (None, None) => String::new(),
-        };
-        let verdict = match self.is_met(targets) {
-            Some(true) => "ok",
-            Some(false) => "MISS",
-            None => "",
+        let verdict = match self.verdict(targets, earlier) {
+            Some((true, limit)) => format!("ok   {limit}"),
+            Some((false, limit)) => format!("MISS {limit}"),
+            None => String::new(),
         };
         let comparison = match self.who {
             Some(_) => self.compare_in_run(earlier),
@@ -153,7 +165,7 @@ impl Figure {
                 &self.unit.show(self.p99),
                 &self.samples.to_string(),
             ],
-            &format!("{verdict:<5}{limit}"),
+            &verdict,
             &comparison,
         )
     }
@@ -196,7 +208,7 @@ pub(crate) fn heading() -> String {
 
 fn line([row, what, median, p99, samples]: [&str; 5], target: &str, others: &str) -> String {
     let text =
-        format!("{row:<11}{what:<52}{median:>11}{p99:>11}{samples:>7}  {target:<24}{others}");
+        format!("{row:<11}{what:<52}{median:>11}{p99:>11}{samples:>7}  {target:<24}  {others}");
     text.trim_end().to_owned()
 }
 
@@ -263,8 +275,12 @@ mod tests {
 
     #[test]
     fn own_figure_is_compared_with_its_target_and_recorded_figures() {
-        let expected = "100 ms 198 ms 200 ok <= 300 ms recorded: Go 3.30 s (33.0x), chitchat 200 ms 7.30 s (73.0x)";
-        assert_eq!(columns(&figure(JOIN, None, 1e-3), &[]), expected);
+        let ours = figure(JOIN, None, 1e-3);
+        let recorded = "recorded: Go 3.30 s (33.0x), chitchat 200 ms 7.30 s (73.0x)";
+        let expected = format!("100 ms 198 ms 200 ok 2.0 <= 5 x {FLOOR} {recorded}");
+        assert_eq!(columns(&ours, &[figure(FLOOR, None, 5e-4)]), expected);
+        assert!(columns(&ours, &[figure(FLOOR, None, 1e-4)]).contains("MISS 10.0 <= 5 x"));
+        assert!(columns(&ours, &[]).contains(&format!("MISS not measured: {FLOOR}")));
         let percentile = columns(&figure("400 writes/s on one node, N=5", None, 1e-3), &[]);
         assert!(percentile.ends_with("recorded: Go p99 57.0 s (287.9x)"));
     }
@@ -280,7 +296,7 @@ mod tests {
         let expected = "[rival] 400 ms 792 ms 200 same run: networkdb 100 ms (4.0x)";
         assert_eq!(columns(&rival, &earlier), expected);
         assert_eq!(columns(&rival, &[]), "[rival] 400 ms 792 ms 200 same run");
-        assert_eq!(rival.is_met(&Targets::read().unwrap()), None);
+        assert_eq!(rival.verdict(&Targets::read().unwrap(), &earlier), None);
     }
 
     #[test]
@@ -295,6 +311,7 @@ mod tests {
 
     /// A figure with a target and recorded figures.
     const JOIN: &str = "100000 entries on N=1: all readable";
+    const FLOOR: &str = "stream of 100000 keys, N=2";
 
     /// Returns a figure of the samples 1 to 200, in units of `seconds`.
     fn figure(what: &str, who: Option<&str>, seconds: f64) -> Figure {

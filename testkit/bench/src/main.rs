@@ -9,6 +9,7 @@
 //! | `floor` | limits of this machine |
 //! | `ops`, `memory` | the engine and the handle of one node |
 //! | `propagate`, `rate`, `bulk` | time until all nodes have a write |
+//! | `growth` | cost of a write with direct pushes and with trees |
 //! | `addresses` | networks and addresses of containers |
 //! | `join`, `repair`, `idle` | cost of syncs and of idle nodes |
 //! | `detect` | crashed nodes and partitions |
@@ -39,7 +40,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use figure::{Figure, Report, Targets};
-use rows::{Mode, ROOT_ROWS, ROWS, Row, Size};
+use rows::{FLOOR_ROWS, Mode, ROOT_ROWS, ROWS, Row, Size};
 
 mod addresses;
 mod attach;
@@ -53,6 +54,7 @@ mod engine;
 mod fdb;
 mod figure;
 mod floor;
+mod growth;
 mod host;
 mod idle;
 mod join;
@@ -123,10 +125,12 @@ impl Args {
 
     /// Returns the selected rows in the order of [`ROWS`], each followed by that of chitchat if `--peers` is set.
     fn rows(&self) -> Vec<(Row, bool)> {
-        let ours = ROWS.iter().filter(|row| {
-            let mut only = self.only.iter();
-            self.only.is_empty() || only.any(|name| name == row.name)
-        });
+        let is_chosen =
+            |row: &str| self.only.is_empty() || self.only.iter().any(|name| name == row);
+        let needs_floor = !self.smoke && FLOOR_ROWS.into_iter().any(is_chosen);
+        let ours = ROWS
+            .iter()
+            .filter(|row| is_chosen(row.name) || row.name == "floor" && needs_floor);
         ours.flat_map(|row| {
             let peers = PEER_ROWS.iter().filter(|_| self.peers);
             let peer = peers.filter(|peer| peer.name == row.name);
@@ -188,7 +192,7 @@ async fn run_all(args: &Args) -> Result<bool> {
         let add = |figure: Figure| {
             if !args.smoke {
                 println!("{}", figure.line(&targets, &figures));
-                verdicts.extend(figure.is_met(&targets));
+                verdicts.extend(figure.verdict(&targets, &figures).map(|(is_met, _)| is_met));
                 figures.push(figure);
             }
         };

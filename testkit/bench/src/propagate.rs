@@ -16,7 +16,7 @@ use lab::e2e::process::now;
 /// Time limit for one key.
 const LIMIT: Duration = Duration::from_secs(10);
 /// Pause between two keys, in which the digests of the first are sent.
-const PAUSE: Duration = Duration::from_millis(20);
+pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let runtime = cluster::runtime()?;

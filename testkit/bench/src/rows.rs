@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::figure::Report;
 use crate::{
-    addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, idle, join,
+    addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, growth, idle, join,
     many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, scale, services,
     traffic,
 };
@@ -80,6 +80,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row::new("ready", "a node joins many networks", addresses::ready),
     Row::new("rate", "constant writes on one of five nodes", rate::run),
     Row::new("bulk", "many keys at once on one of five nodes", bulk::run),
+    Row::new("growth", "cost of keys with 50 and 100 nodes", growth::run),
     Row::new("repair", "two nodes differ in a few entries", repair::run),
     Row::new("join", "a node joins a large network", join::run),
     Row::new("idle", "traffic and CPU time of idle nodes", idle::run),
@@ -112,6 +113,22 @@ pub(crate) const ROWS: &[Row] = &[
         crowd::containers,
     ),
     Row::new("scale", "an event in large clusters", scale::scale),
+    Row::new("faults", "the same with losses and crashes", scale::faults),
+];
+
+/// Rows with targets that are multiples of figures of the row `floor`.
+pub(crate) const FLOOR_ROWS: [&str; 11] = [
+    "ops",
+    "memory",
+    "propagate",
+    "ready",
+    "rate",
+    "bulk",
+    "repair",
+    "join",
+    "idle",
+    "datapath",
+    "names",
 ];
 
 /// Rows that need root.

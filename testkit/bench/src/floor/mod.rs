@@ -1,24 +1,23 @@
-//! Limits of this machine: loopback and a hash map without any protocol.
+//! Limits of this machine: the work of the other rows, done without any protocol. Targets are multiples of these figures.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
-use bytes::Bytes;
 
 use super::figure::{Report, Unit};
-use super::load::{Load, resident_bytes};
 use super::rows::Mode;
 use lab::e2e::process::now;
 
+mod map;
+mod nodes;
+
 /// Size of a full datagram of a node.
 const DATAGRAM_BYTES: usize = 1_400;
-/// Operations that are timed together.
-const CHUNK: u32 = 1_000;
 
 pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let time = Duration::from_millis(mode.pick(50, 500, 2_000));
@@ -27,7 +26,8 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     let what = "loopback UDP of 1,400 B, received";
     report.add(what, Unit::PerSecond, &[udp_rate(time)?]);
     report.add("loopback TCP", Unit::BytesPerSecond, &[tcp_rate(time)?]);
-    plain_map(mode.pick(CHUNK, 1_000_000, 1_000_000), report)
+    map::run(mode, report)?;
+    nodes::run(mode, report)
 }
 
 fn loopback_socket() -> Result<UdpSocket> {
@@ -103,51 +103,6 @@ fn tcp_rate(time: Duration) -> Result<f64> {
     drop(far);
     drop(sender.join());
     Ok(rate)
-}
-
-/// Measures a map behind a lock: no versions, owners or digests.
-#[expect(
-    clippy::disallowed_types,
-    reason = "the usual choice is the reference; nothing iterates over it"
-)]
-fn plain_map(entries: u32, report: Report) -> Result<()> {
-    type Map = RwLock<std::collections::HashMap<Box<str>, Bytes>>;
-    let mut load = Load::new(1);
-    let before = resident_bytes()?;
-    let map = Map::default();
-    let (mut inserts, mut gets) = (Vec::new(), Vec::new());
-    for _ in 0..entries / CHUNK {
-        let chunk: Vec<(Box<str>, Bytes)> = (0..CHUNK)
-            .map(|_| (load.key().as_str().into(), load.value()))
-            .collect();
-        let start = now();
-        for (key, value) in chunk {
-            let mut map = map
-                .write()
-                .expect("no thread panics while it holds the lock");
-            map.insert(key, value);
-        }
-        inserts.push(start.elapsed() / CHUNK);
-    }
-    let bytes = resident_bytes()?.saturating_sub(before) as f64 / f64::from(entries);
-    // The same seed gives the same keys.
-    let mut load = Load::new(1);
-    for _ in 0..entries / CHUNK {
-        let keys: Vec<Box<str>> = (0..CHUNK).map(|_| load.entry().0.as_str().into()).collect();
-        let start = now();
-        for key in &keys {
-            let map = map
-                .read()
-                .expect("no thread panics while it holds the lock");
-            std::hint::black_box(map.get(key).cloned());
-        }
-        gets.push(start.elapsed() / CHUNK);
-    }
-    report.times("plain RwLock<HashMap>, insert up to 1 M", &inserts);
-    report.times("plain RwLock<HashMap>, get at 1 M", &gets);
-    let what = "plain RwLock<HashMap>, memory per entry";
-    report.add(what, Unit::Bytes, &[bytes]);
-    Ok(())
 }
 
 fn rate_of(count: u64, time: Duration) -> f64 {
