@@ -44,6 +44,7 @@
 //! * [`Written`] waits until other nodes have a write. [`Table::create_with_consent`] creates an entry that all nodes have to
 //!   accept.
 //! * [`Watch`] reports every change of a table. [`Mirror`] is a decoded copy that follows the changes.
+//! * [`Db::members`] lists the nodes with their addresses and states. [`MemberWatch`] reports those that join, fail or leave.
 //!
 //! Nodes on several hosts should have a gossip key ([`Builder::keys`]), because everyone who can reach the port could otherwise
 //! change all tables.
@@ -122,8 +123,8 @@ pub use compat::{
 };
 #[cfg(feature = "node")]
 pub use db::{
-    BoxError, Builder, Change, Codec, Db, Entry, Mirror, Network, Raw, ReadError, Table, Watch,
-    Written,
+    BoxError, Builder, Change, Codec, Db, Entry, Member, MemberChange, MemberState, MemberWatch,
+    Mirror, Network, Raw, ReadError, Table, Watch, Written,
 };
 pub use engine::{NetworkError, Removal, SeenError, WriteError};
 pub use id::{Key, NameError, NetworkId, NodeId, NodeName, TableName, TableOptions, VersionTag};
@@ -132,3 +133,8 @@ pub use keyring::{GossipKey, KeyFileError, Keyring};
 pub use node::test;
 #[cfg(feature = "node")]
 pub use node::{Closed, StartError, StopReason};
+
+/// Makes the example of the README a test.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -12,6 +12,7 @@ use crate::node::{NetworkDb, StopReason};
 
 mod builder;
 mod codec;
+mod members;
 mod mirror;
 mod network;
 mod table;
@@ -19,6 +20,7 @@ mod watch;
 
 pub use builder::Builder;
 pub use codec::{BoxError, Codec, Raw};
+pub use members::{Member, MemberChange, MemberState, MemberWatch};
 pub use mirror::Mirror;
 pub use network::Network;
 pub use table::{Entry, ReadError, Table, Written};

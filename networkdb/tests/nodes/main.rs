@@ -5,6 +5,7 @@ mod cluster;
 mod db;
 mod first_read;
 mod identity;
+mod members;
 mod node;
 mod partition;
 mod restart;

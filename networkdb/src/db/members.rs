@@ -1,0 +1,296 @@
+//! The nodes of the cluster: their addresses, their states, and the changes of both.
+//!
+//! [`Known`] remembers what a watcher has, so the changes always add up to the live members, however slow the watcher is.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+use super::Db;
+use crate::engine::{self, Roster};
+use crate::id::{NodeId, TableName};
+use crate::node::{self, Closed, WatchEvent, WatchFilter, WatchItem};
+
+/// Interval between two looks at the addresses. The node has no event for a member that moves without failing in between.
+const ADDRESS_PERIOD: Duration = Duration::from_secs(1);
+
+/// A node of the cluster, as this node knows it. Returned by [`Db::members`].
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Member {
+    /// Id of the node.
+    pub id: NodeId,
+    /// Its last known gossip address.
+    pub addr: SocketAddr,
+    /// Its state.
+    pub state: MemberState,
+}
+
+/// State of a [`Member`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum MemberState {
+    /// The node answers.
+    Alive,
+    /// The node has missed a probe, and has some seconds to answer. It still counts as live.
+    Suspect,
+    /// The node has failed, or has stopped with a state directory. Its entries are hidden until it returns.
+    Down,
+    /// The node has left the cluster, or was removed from it.
+    Left,
+    /// Other nodes have reported the node, but this one has not reached it yet.
+    Heard,
+}
+
+/// A change of the live members.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum MemberChange {
+    /// The node is live: it was so at the start of the watch, has joined, has returned, or has a new address.
+    #[non_exhaustive]
+    Up {
+        /// Id of the node.
+        id: NodeId,
+        /// Its gossip address.
+        addr: SocketAddr,
+    },
+    /// The node has failed, and may return.
+    #[non_exhaustive]
+    Down {
+        /// Id of the node.
+        id: NodeId,
+    },
+    /// The node has left the cluster.
+    #[non_exhaustive]
+    Left {
+        /// Id of the node.
+        id: NodeId,
+    },
+}
+
+/// The live members and all changes after that. Returned by [`Db::watch_members`].
+///
+/// A program that applies every change to a map has the live members with their addresses, this node included. Suspicions are not
+/// reported. A program that falls 65,536 changes behind gets only the difference, in which a node that has left is
+/// [`Down`](MemberChange::Down).
+///
+/// The watch does not keep the node running. It is also a [`Stream`](futures_core::Stream).
+///
+/// ```
+/// use networkdb::{BoxError, Db, MemberChange};
+///
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), BoxError> {
+/// let db = Db::builder().start().await?;
+/// let mut changes = db.watch_members().await?;
+/// # let _closing = tokio::spawn(async move { db.close().await });
+/// while let Some(change) = changes.next().await {
+///     match change {
+///         MemberChange::Up { id, addr, .. } => println!("{id} is at {addr}"),
+///         MemberChange::Down { id, .. } | MemberChange::Left { id, .. } => println!("{id} is gone"),
+///         _ => {}
+///     }
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub struct MemberWatch {
+    watch: node::Watch,
+    roster: Arc<Roster>,
+    tick: Interval,
+    known: Known,
+}
+
+/// The members that a watcher has, and the changes that it has not read.
+#[derive(Debug, Default)]
+struct Known {
+    live: BTreeMap<NodeId, SocketAddr>,
+    /// Members that the present snapshot has not contained so far.
+    unconfirmed: BTreeSet<NodeId>,
+    /// The changes of one item or one look at the addresses, so at most one for each member.
+    changes: VecDeque<MemberChange>,
+}
+
+impl Db {
+    /// Lists the nodes that this one knows, itself included, sorted by id.
+    ///
+    /// A node that has failed stays in the list for a day, and one that has left for half an hour. A node without a state
+    /// directory has a new id after each start, so a name can appear more than once.
+    pub async fn members(&self) -> Result<Vec<Member>, Closed> {
+        let known = self.node.members().await?.into_iter();
+        let members = known.filter_map(|status| {
+            Some(Member {
+                addr: status.addr?,
+                state: MemberState::of(status.state),
+                id: status.id,
+            })
+        });
+        Ok(members.collect())
+    }
+
+    /// Returns the gossip address of a live node, such as the owner of an entry. Never waits.
+    #[must_use]
+    pub fn addr_of(&self, node: &NodeId) -> Option<SocketAddr> {
+        self.node.roster().addr(node)
+    }
+
+    /// Reports the live members, and then each node that joins, moves, fails or leaves.
+    pub async fn watch_members(&self) -> Result<MemberWatch, Closed> {
+        let filter = WatchFilter {
+            network: None,
+            // A filter cannot exclude all tables.
+            table: Some(TableName::new("_no-table").expect("a short name")),
+            members: true,
+        };
+        let mut tick = interval(ADDRESS_PERIOD);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(MemberWatch {
+            watch: self.node.watch(filter).await?,
+            roster: Arc::clone(self.node.roster()),
+            tick,
+            known: Known::default(),
+        })
+    }
+}
+
+impl MemberState {
+    /// Returns true for a node that is alive or suspect.
+    #[must_use]
+    pub fn is_live(self) -> bool {
+        matches!(self, Self::Alive | Self::Suspect)
+    }
+
+    fn of(state: engine::MemberState) -> Self {
+        match state {
+            engine::MemberState::Alive => Self::Alive,
+            engine::MemberState::Suspect => Self::Suspect,
+            engine::MemberState::Down => Self::Down,
+            engine::MemberState::Left => Self::Left,
+            engine::MemberState::Heard => Self::Heard,
+        }
+    }
+}
+
+impl MemberWatch {
+    /// Waits for the next change. Returns `None` when the node has stopped.
+    ///
+    /// This method is cancel safe.
+    pub async fn next(&mut self) -> Option<MemberChange> {
+        poll_fn(|context| self.poll_change(context)).await
+    }
+
+    fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<MemberChange>> {
+        loop {
+            if let Some(change) = self.known.changes.pop_front() {
+                return Poll::Ready(Some(change));
+            }
+            match self.watch.poll_next_told(context) {
+                Poll::Ready(Some(item)) => self.known.handle(item),
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Pending => {
+                    ready!(self.tick.poll_tick(context));
+                    self.known.update_addresses(self.roster.members());
+                }
+            }
+        }
+    }
+}
+
+impl Known {
+    fn handle(&mut self, item: WatchItem) {
+        let event = match item {
+            WatchItem::Snapshot(event) | WatchItem::Event(event, _) => event,
+            WatchItem::Synced(_) => {
+                for id in std::mem::take(&mut self.unconfirmed) {
+                    self.remove(id, false);
+                }
+                return;
+            }
+        };
+        match event {
+            WatchEvent::MemberUp { node, addr } => self.insert(node, addr),
+            WatchEvent::MemberDown { node, left } => self.remove(node, left),
+            WatchEvent::Resync => self.unconfirmed = self.live.keys().cloned().collect(),
+            WatchEvent::Change(_) | WatchEvent::Lost(_) => {}
+        }
+    }
+
+    /// Takes the addresses of the members that the watcher has. Events report all others.
+    fn update_addresses(&mut self, members: Vec<(NodeId, SocketAddr)>) {
+        for (id, addr) in members {
+            if self.live.contains_key(&id) {
+                self.insert(id, addr);
+            }
+        }
+    }
+
+    fn insert(&mut self, id: NodeId, addr: SocketAddr) {
+        self.unconfirmed.remove(&id);
+        if self.live.insert(id.clone(), addr) != Some(addr) {
+            self.changes.push_back(MemberChange::Up { id, addr });
+        }
+    }
+
+    fn remove(&mut self, id: NodeId, has_left: bool) {
+        if self.live.remove(&id).is_some() {
+            self.changes.push_back(match has_left {
+                true => MemberChange::Left { id },
+                false => MemberChange::Down { id },
+            });
+        }
+    }
+}
+
+impl futures_core::Stream for MemberWatch {
+    type Item = MemberChange;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll_change(context)
+    }
+}
+
+impl fmt::Debug for MemberWatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemberWatch").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{NodeName, NodeTag};
+
+    fn id(name: &str) -> NodeId {
+        NodeId::new(NodeName::new(name).unwrap(), NodeTag::default())
+    }
+
+    #[test]
+    fn new_snapshot_becomes_the_missed_changes() {
+        let addr = SocketAddr::from(([127, 0, 0, 1], 1));
+        let up = |name| {
+            let node = id(name);
+            WatchItem::Snapshot(WatchEvent::MemberUp { node, addr })
+        };
+        let mut known = Known::default();
+        known.handle(up("stays"));
+        known.handle(up("goes"));
+        known.changes.clear();
+        known.handle(WatchItem::Snapshot(WatchEvent::Resync));
+        known.handle(up("stays"));
+        known.handle(up("comes"));
+        known.handle(WatchItem::Synced("1-1".parse().unwrap()));
+        let (comes, goes) = (id("comes"), id("goes"));
+        let missed = [
+            MemberChange::Up { id: comes, addr },
+            MemberChange::Down { id: goes },
+        ];
+        assert_eq!(known.changes, missed);
+    }
+}
