@@ -107,6 +107,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Service(args)) => return block_on(service::run(&args.action)),
         Some(Command::Export(server)) => return block_on(commands::definitions::export(&server)),
         Some(Command::Apply(args)) => return block_on(commands::definitions::apply(&args)),
+        Some(Command::Table(args)) => return block_on(commands::table::run(&args)),
         Some(Command::Attach(args)) => return block_on(attach::attach(&args)),
         Some(Command::Detach(args)) => return block_on(attach::detach(&args)),
         Some(Command::Expose(args)) => return block_on(commands::expose::expose(&args)),

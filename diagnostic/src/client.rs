@@ -3,6 +3,8 @@
 //! [`Client::call`] sends a typed request to `/v1/`, [`Client::get`] any other. Each request has its own connection unless
 //! connections are kept alive.
 
+mod events;
+
 use std::fmt;
 use std::io;
 use std::marker::PhantomData;
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, StatusCode};
@@ -29,6 +32,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
+pub use self::events::{Event, Events};
 use crate::access::REQUESTED_WITH;
 use crate::tls::{ClientFiles, TlsError, client_config};
 use crate::unix::GROUP;
@@ -328,6 +332,17 @@ impl Client {
         content_type: &str,
         body: Bytes,
     ) -> Result<Answer, ClientError> {
+        let request = self.request(method, target, content_type, body)?;
+        self.exchange(self.connection().await?, request).await
+    }
+
+    fn request(
+        &self,
+        method: Method,
+        target: &str,
+        content_type: &str,
+        body: Bytes,
+    ) -> Result<Request<Full<Bytes>>, ClientError> {
         let mut request = Request::builder()
             .method(method)
             .uri(target)
@@ -339,16 +354,20 @@ impl Client {
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token);
         }
-        let request = request
+        request
             .body(Full::new(body))
             .map_err(|reason| ClientError::Request {
                 target: target.to_owned(),
                 reason,
-            })?;
+            })
+    }
+
+    /// Returns an idle connection or a new one.
+    async fn connection(&self) -> Result<Connection, ClientError> {
         while let Some(mut connection) = self.take_idle() {
             // The server may have closed an idle connection. Nothing was sent yet, so the next connection can be tried.
             if connection.sender.ready().await.is_ok() {
-                return self.exchange(connection, request).await;
+                return Ok(connection);
             }
         }
         let connected = timeout(CONNECT_TIMEOUT, self.connect())
@@ -362,7 +381,7 @@ impl Client {
         let (sender, connection) = connection.map_err(|reason| self.broken(reason))?;
         // Connection errors are reported by the request.
         let task = tokio::spawn(async move { drop(connection.await) });
-        self.exchange(Connection { sender, task }, request).await
+        Ok(Connection { sender, task })
     }
 
     /// Takes an idle connection.
@@ -389,26 +408,9 @@ impl Client {
         mut connection: Connection,
         request: Request<Full<Bytes>>,
     ) -> Result<Answer, ClientError> {
-        let broken = |reason| self.broken(reason);
-        let timed_out = |_| ClientError::Timeout {
-            addr: self.server.clone(),
-        };
-        let response = timeout(READ_TIMEOUT, connection.sender.send_request(request)).await;
-        let (head, mut body) = response.map_err(timed_out)?.map_err(broken)?.into_parts();
-        let mut bytes = BytesMut::new();
-        while let Some(frame) = timeout(READ_TIMEOUT, body.frame())
-            .await
-            .map_err(timed_out)?
-        {
-            let Ok(data) = frame.map_err(broken)?.into_data() else {
-                continue;
-            };
-            if bytes.len() + data.len() > BODY_BYTES_MAX {
-                let addr = self.server.clone();
-                return Err(ClientError::TooLarge { addr });
-            }
-            bytes.extend_from_slice(&data);
-        }
+        let response = self.read(connection.sender.send_request(request)).await?;
+        let (head, mut body) = response.into_parts();
+        let body = self.read_all(&mut body).await?;
         if let Some(idle) = &self.idle {
             let mut idle = idle.lock();
             if idle.len() < IDLE_CONNECTIONS_MAX && !connection.sender.is_closed() {
@@ -422,8 +424,38 @@ impl Client {
         Ok(Answer {
             status: head.status.as_u16(),
             content_type: content_type.unwrap_or_default().into_owned(),
-            body: bytes.freeze(),
+            body,
         })
+    }
+
+    /// Waits for a part of a response.
+    async fn read<T>(
+        &self,
+        part: impl Future<Output = hyper::Result<T>>,
+    ) -> Result<T, ClientError> {
+        let timed_out = |_| ClientError::Timeout {
+            addr: self.server.clone(),
+        };
+        let part = timeout(READ_TIMEOUT, part).await.map_err(timed_out)?;
+        part.map_err(|reason| self.broken(reason))
+    }
+
+    /// Waits for the next data of a body. Returns `None` at its end.
+    async fn read_data(&self, body: &mut Incoming) -> Result<Option<Bytes>, ClientError> {
+        let frame = self.read(async { body.frame().await.transpose() }).await?;
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+
+    async fn read_all(&self, body: &mut Incoming) -> Result<Bytes, ClientError> {
+        let mut bytes = BytesMut::new();
+        while let Some(data) = self.read_data(body).await? {
+            if bytes.len() + data.len() > BODY_BYTES_MAX {
+                let addr = self.server.clone();
+                return Err(ClientError::TooLarge { addr });
+            }
+            bytes.extend_from_slice(&data);
+        }
+        Ok(bytes.freeze())
     }
 
     fn broken(&self, reason: hyper::Error) -> ClientError {

@@ -61,6 +61,8 @@ mod web;
 
 pub use access::{Access, TokenError, Tokens};
 pub use client::{Answer, Call, Client, ClientError, ClientFileError, ServerAddr, UNRESERVED};
+#[doc(hidden)]
+pub use client::{Event, Events};
 #[expect(deprecated, reason = "the paths of fdc4a37")]
 pub use compat::{PathTaken, Routes};
 #[doc(hidden)]
@@ -83,8 +85,8 @@ pub mod api {
     pub use crate::v1::{
         Base64, CheckedPeer, Consistency, Digest, Entry, HeldVersion, Json, JsonBody,
         KeyDifference, Member, Members, Network, NetworkPath, Networks, NoQuery, Node, OutcomeName,
-        Page, PathParams, Peer, Peers, Problem, QueryParams, StateName, Stats, Sync, Syncs, Table,
-        Tables, no_query,
+        Page, PathParams, Peer, Peers, Problem, QueryParams, Readiness, ReadyState, StateName,
+        Stats, Sync, Syncs, Table, Tables, no_query,
     };
     pub use utoipa_axum::router::OpenApiRouter;
 }

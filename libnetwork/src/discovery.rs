@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 /// Table of a network. Its keys are the ids of endpoints.
-const TABLE: &str = "discovery";
+#[doc(hidden)]
+pub const TABLE: &str = "discovery";
 
 /// Labels that are always listed. Programs name their routes after them.
 const NAMING: [&str; 3] = [

@@ -5,6 +5,7 @@ mod containers;
 mod host;
 mod networks;
 mod services;
+pub(crate) mod tables;
 
 use std::path::PathBuf;
 
@@ -108,6 +109,11 @@ pub(crate) enum Command {
     /// Removes no network and no service, and can be repeated. Changes nothing if the file has an error. Exit codes: 0 done; 1
     /// refused or not finished; 2 wrong usage; 3 agent not reachable.
     Apply(ApplyArgs),
+    /// Read, write and watch the tables of the database
+    ///
+    /// Each network has tables, and each node that is attached to the network has a copy of them. Queries the agent of this host.
+    /// Exit codes: 0 done; 1 no such entry, or refused; 2 wrong usage; 3 the agent is not reachable or cannot know the answer.
+    Table(tables::TableArgs),
     /// Attach a container of this host to a network, and print its address
     ///
     /// Creates an interface in the network namespace of the container. No other container of the cluster has its address. The

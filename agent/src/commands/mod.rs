@@ -17,4 +17,5 @@ mod report;
 pub(crate) mod service;
 pub(crate) mod status;
 pub(crate) mod support;
+pub(crate) mod table;
 mod user;

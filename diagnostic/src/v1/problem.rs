@@ -212,6 +212,13 @@ impl Problem {
         self.kind.ends_with(":starting")
     }
 
+    /// Returns the end of the type, such as `not-attached`; empty if the status is all that is known.
+    #[must_use]
+    pub fn code(&self) -> &str {
+        let code = self.kind.strip_prefix("urn:networkdb:problem:");
+        code.unwrap_or_default()
+    }
+
     /// Returns the status.
     #[must_use]
     pub fn status(&self) -> StatusCode {

@@ -86,6 +86,13 @@ impl NetworkDb {
         self.engine.lock().seen_at()
     }
 
+    /// Returns the addresses of other members that this node would join at its next start. They include those of its last run
+    /// that have not answered yet.
+    #[must_use]
+    pub fn remembered_members(&self) -> Vec<std::net::SocketAddr> {
+        self.engine.lock().persistent().members
+    }
+
     /// Lists the nodes attached to a network, sorted by id. Includes failed ones, which may return.
     pub async fn attached_nodes(&self, network: &NetworkId) -> Result<Vec<NodeId>, Closed> {
         let network = network.clone();

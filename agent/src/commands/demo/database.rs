@@ -12,7 +12,7 @@ use networkdb::{Key, Keyring, NetworkId, NodeName, Raw, Table, TableName};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::now;
+use super::{now, own_path};
 use crate::commands::args::DemoArgs;
 use crate::keys::fresh_key;
 use crate::process::log::Log;
@@ -147,25 +147,21 @@ impl Demo {
 
     /// Prints example commands that read and change the tables.
     fn print_examples(&self) {
-        let entry = "nid=demo&tname=greetings&unsafe";
         let first = self.addrs[0];
-        let second = self.addrs.get(1).unwrap_or(&first);
+        let second = *self.addrs.get(1).unwrap_or(&first);
         print_line(&format!(
-            "\n{} nodes on network \"demo\", gossip encrypted with a random key. Try:",
+            "\n{} nodes on network \"demo\", gossip encrypted with a random key. Try in another terminal:",
             self.nodes.len()
         ));
-        // curl sends even requests for loopback to a proxy.
-        let proxies = ["http_proxy", "all_proxy", "ALL_PROXY"];
-        let curl = match proxies.iter().any(|name| std::env::var_os(name).is_some()) {
-            true => "curl --noproxy '*'",
-            false => "curl",
-        };
-        print_line(&format!("  {curl} 'http://{second}/gettable?{entry}'"));
-        print_line(&format!(
-            "  {curl} 'http://{first}/createentry?{entry}&key=you&value=hi'"
-        ));
-        print_line(&format!("  {curl} 'http://{first}/clusterpeers'"));
-        print_line(&format!("  {curl} 'http://{first}/help'"));
+        for (command, agent) in [
+            ("put demo greetings you hi", first),
+            ("get demo greetings you", second),
+            ("ls demo greetings", second),
+            ("rm demo greetings you", second),
+            ("watch demo", second),
+        ] {
+            print_line(&format!("  {} table {command} --agent {agent}", own_path()));
+        }
         print_line("Press Ctrl-C to exit.\n");
     }
 

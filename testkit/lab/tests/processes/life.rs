@@ -426,13 +426,17 @@ fn demo_of_the_database_replicates_entries_and_stops_on_interrupt() -> Result<()
         "demo: entries on all nodes {ready:.0?} after the start"
     ));
 
-    let created = "/createentry?nid=demo&tname=greetings&unsafe&key=mine&value=written+on+one";
-    ensure!(http::get(addrs[0], created)?.body == "OK");
-    until("the entry on the second node", SOON, || {
-        let table = http::get(addrs[1], target)?.body;
-        Ok(table.contains("k:`mine` -> v:`written on one`"))
-    })?;
+    let example = |number| {
+        let line = demo.line("  ", number)?;
+        let output = Command::new("sh").args(["-c", &line]).output()?;
+        ensure!(output.status.success(), "{line}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    ensure!(example(1)? == "OK\n");
     demo.line("members 3 3 3, entries 4 4 4: all equal", 1)?;
+    ensure!(example(2)? == "hi");
+    ensure!(example(3)?.contains("you    node1  hi\n"));
+    ensure!(example(4)? == "1\n");
 
     let start = now();
     demo.signal(Signal::INT)?;

@@ -12,4 +12,5 @@ mod shim;
 mod ssd;
 mod status;
 mod support;
+mod table;
 mod test_service;

@@ -1,0 +1,175 @@
+//! Commands for the tables of the database.
+
+use std::ffi::OsString;
+
+use clap::Subcommand;
+use diagnostic::flags::ServerArgs;
+use networkdb::{Key, NetworkId, TableName};
+
+use super::OutputFormat;
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct TableArgs {
+    #[command(subcommand)]
+    pub(crate) action: TableAction,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum TableAction {
+    /// List the networks of this node, the tables of a network, or the entries of a table with their owners
+    ///
+    /// Shortens long values; `get` prints them whole. Shows the records of endpoint_table and overlay_peer_table decoded.
+    #[command(alias = "list")]
+    Ls(LsArgs),
+    /// Print the value of a key, or the keys and values of a table
+    ///
+    /// A single value is printed byte for byte, without a line end, unless the output is a terminal. Several entries are printed one
+    /// per line, with a tab after the key; a key or value that is not printable text is in quotes, with escapes. The records of
+    /// endpoint_table and overlay_peer_table are decoded.
+    Get(GetArgs),
+    /// Create or replace an entry. It lives as long as this node stays in the network
+    ///
+    /// Attaches this node to the network if necessary. The node becomes the owner of the entry, also if another one was.
+    ///
+    /// The entry is removed when this node leaves the network or the cluster, or stops without a state directory. A host that has
+    /// joined a network for its containers leaves it with the last one. While the node is down, the other nodes hide the entry, and
+    /// after 24 h they remove it. A host of `networkdb up` keeps its entries over restarts.
+    #[command(alias = "set")]
+    Put(PutArgs),
+    /// Delete entries, whichever node owns them, and print their number
+    #[command(aliases = ["del", "delete", "remove"])]
+    Rm(RmArgs),
+    /// Print each change as a line, until Ctrl-C
+    ///
+    /// A line has PUT or DELETE, the table, the key and the value, with tabs between them. An entry whose owner fails counts as deleted.
+    /// If the agent restarts or is detached, the command says so on stderr, waits, and then prints what has changed in the meantime.
+    Watch(WatchArgs),
+    /// Take this node out of a network that `put` or --attach has attached it to. All nodes remove its entries there
+    Detach(DetachArgs),
+}
+
+/// Flags of all commands.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct CommonArgs {
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct LsArgs {
+    /// Name or id of the network
+    pub(crate) network: Option<NetworkId>,
+    /// Name of the table
+    pub(crate) table: Option<TableName>,
+    /// List only the keys that begin with this text
+    #[arg(value_name = "PREFIX")]
+    pub(crate) start: Option<String>,
+    /// Accepted as in the other commands
+    #[arg(long, hide = true)]
+    pub(crate) prefix: bool,
+    /// Print only the names or keys
+    #[arg(short, long, alias = "keys-only", conflicts_with = "output")]
+    pub(crate) quiet: bool,
+    /// Attach this node to the network if necessary. It stays attached
+    #[arg(long, requires = "network")]
+    pub(crate) attach: bool,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
+}
+
+/// Selects entries of a table.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct KeyArgs {
+    /// Key of the entry
+    #[arg(value_name = "KEY")]
+    pub(crate) entry: Option<String>,
+    /// Select all keys that begin with KEY
+    #[arg(long, requires = "entry")]
+    pub(crate) prefix: bool,
+    /// Attach this node to the network if necessary. It stays attached
+    #[arg(long)]
+    pub(crate) attach: bool,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct GetArgs {
+    /// Name or id of the network
+    pub(crate) network: NetworkId,
+    /// Name of the table
+    pub(crate) table: TableName,
+    #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    /// Print the bytes of one value, also of a record and also to a terminal
+    #[arg(long, requires = "entry", conflicts_with_all = ["prefix", "output"])]
+    pub(crate) raw: bool,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct PutArgs {
+    /// Name or id of the network. Any other name starts a network that has only tables
+    pub(crate) network: NetworkId,
+    /// Name of the table. It exists as soon as it has an entry
+    pub(crate) table: TableName,
+    /// Key of the entry, 1 to 255 bytes
+    #[arg(value_name = "KEY")]
+    pub(crate) entry: Key,
+    /// The value, at most 64 KiB. Without it, or with -, all bytes of standard input. Put -- before a value that begins with -
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) value: Option<OsString>,
+    /// Change a table of the agent itself. This can cut off containers
+    #[arg(long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("entries").args(["entry", "all"]).required(true))]
+#[command(override_usage = "networkdb table rm [OPTIONS] <NETWORK> <TABLE> <KEY|--all>")]
+pub(crate) struct RmArgs {
+    /// Name or id of the network
+    pub(crate) network: NetworkId,
+    /// Name of the table
+    pub(crate) table: TableName,
+    #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    /// Delete all entries of the table
+    #[arg(long, conflicts_with = "prefix")]
+    pub(crate) all: bool,
+    /// Change a table of the agent itself. This can cut off containers
+    #[arg(long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct WatchArgs {
+    /// Name or id of the network
+    pub(crate) network: NetworkId,
+    /// Name of the table [default: all tables]
+    pub(crate) table: Option<TableName>,
+    #[command(flatten)]
+    pub(crate) keys: KeyArgs,
+    /// First print the entries that exist, so that no change falls between a `get` and the watch
+    #[arg(long)]
+    pub(crate) existing: bool,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct DetachArgs {
+    /// Name or id of the network
+    pub(crate) network: NetworkId,
+    /// Detach although this host has containers or services in the network. They are cut off
+    #[arg(long)]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
+}

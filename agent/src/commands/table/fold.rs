@@ -1,0 +1,192 @@
+//! Turns the events of many streams into one series of changes.
+//!
+//! Each stream begins with a snapshot, and so does a resync. The fold compares it with what it has reported, so the changes always add
+//! up to the tables. It keeps a hash of each value.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use diagnostic::api::Base64;
+use diagnostic::{ClientError, Event};
+use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
+
+/// Table and key of an entry.
+type Name = (String, String);
+
+/// An event of a watch.
+#[derive(Clone, Debug)]
+pub(super) enum Step {
+    /// A new snapshot begins.
+    Resync,
+    /// An entry of the snapshot.
+    Existing(Change),
+    /// A change, which can also come during a snapshot.
+    Changed(Change),
+    /// The snapshot is complete.
+    Synced,
+}
+
+/// The new state of an entry.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq)]
+pub(super) struct Change {
+    pub(super) table: String,
+    pub(super) key: String,
+    /// `None` if the entry was removed.
+    value: Option<Base64>,
+}
+
+/// The entries that a watcher has.
+#[derive(Debug)]
+pub(super) struct Fold {
+    reported: BTreeMap<Name, [u8; 32]>,
+    /// Entries that the present snapshot has not contained so far.
+    unconfirmed: BTreeMap<Name, [u8; 32]>,
+    /// The first snapshot is under way, and the watcher wants only changes.
+    is_silent: bool,
+}
+
+impl Step {
+    /// Parses an event. Returns `None` for one that says nothing about the entries.
+    pub(super) fn parse(event: &Event) -> Result<Option<Self>, ClientError> {
+        let change = || {
+            serde_json::from_str(&event.data).map_err(|reason| ClientError::Unexpected {
+                target: "the watch".to_owned(),
+                reason,
+            })
+        };
+        Ok(Some(match event.name.as_str() {
+            "resync" => Self::Resync,
+            "snapshot" => Self::Existing(change()?),
+            "create" | "update" | "delete" => Self::Changed(change()?),
+            "synced" => Self::Synced,
+            _ => return Ok(None),
+        }))
+    }
+
+    pub(super) fn change(&self) -> Option<&Change> {
+        match self {
+            Self::Existing(change) | Self::Changed(change) => Some(change),
+            Self::Resync | Self::Synced => None,
+        }
+    }
+}
+
+impl Change {
+    pub(super) fn value(&self) -> Option<&Bytes> {
+        self.value.as_ref().map(|value| &value.0)
+    }
+}
+
+impl Fold {
+    pub(super) fn new(reports_existing: bool) -> Self {
+        Self {
+            reported: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
+            is_silent: !reports_existing,
+        }
+    }
+
+    /// Returns the changes to report for an event.
+    pub(super) fn apply(&mut self, step: Step) -> Vec<Change> {
+        match step {
+            Step::Resync => self.unconfirmed.append(&mut self.reported),
+            Step::Existing(change) => {
+                if self.replace(&change) && !self.is_silent {
+                    return vec![change];
+                }
+            }
+            Step::Changed(change) => {
+                // A write of the same value counts, because programs use it as a signal.
+                if self.replace(&change) || change.value.is_some() {
+                    return vec![change];
+                }
+            }
+            Step::Synced => {
+                self.is_silent = false;
+                let gone = std::mem::take(&mut self.unconfirmed).into_keys();
+                let gone = gone.map(|(table, key)| Change {
+                    table,
+                    key,
+                    value: None,
+                });
+                return gone.collect();
+            }
+        }
+        Vec::new()
+    }
+
+    /// Stores the state of an entry. Returns true if the watcher had another one.
+    fn replace(&mut self, change: &Change) -> bool {
+        let name = (change.table.clone(), change.key.clone());
+        let unconfirmed = self.unconfirmed.remove(&name);
+        let hash = change.value().map(|value| Sha256::digest(value).into());
+        let reported = match hash {
+            Some(hash) => self.reported.insert(name, hash),
+            None => self.reported.remove(&name),
+        };
+        unconfirmed.or(reported) != hash
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_map, vec};
+    use proptest::option;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn change(key: u8, value: Option<u8>) -> Change {
+        Change {
+            table: "t".into(),
+            key: key.to_string(),
+            value: value.map(|value| Base64(vec![value].into())),
+        }
+    }
+
+    #[test]
+    fn only_the_first_snapshot_is_silent() {
+        let mut fold = Fold::new(false);
+        let existing = |key, value| Step::Existing(change(key, Some(value)));
+        let first = [existing(1, 0), existing(2, 0), existing(3, 0), Step::Synced];
+        let second = [Step::Resync, existing(1, 0), existing(2, 1), Step::Synced];
+        let steps = first.into_iter().chain(second);
+        let changes: Vec<_> = steps.flat_map(|step| fold.apply(step)).collect();
+        assert_eq!(changes, [change(2, Some(1)), change(3, None)]);
+    }
+
+    proptest! {
+        /// Each stream has a snapshot of any content, may break within it, and has changes before and after its end.
+        #[test]
+        fn changes_add_up_to_the_table(streams in vec(
+            (btree_map(0..6_u8, 0..3_u8, 0..6), vec((0..6_u8, option::of(0..3_u8)), 0..6), 0..8_usize), 1..6
+        )) {
+            let (mut fold, mut shown) = (Fold::new(true), BTreeMap::new());
+            for (mut table, changes, synced_after) in streams {
+                let mut steps = vec![Step::Resync];
+                steps.extend(table.iter().map(|(key, value)| Step::Existing(change(*key, Some(*value)))));
+                let synced_at = steps.len() + synced_after;
+                for (key, value) in changes {
+                    match value {
+                        Some(value) => table.insert(key, value),
+                        None => table.remove(&key),
+                    };
+                    steps.push(Step::Changed(change(key, value)));
+                }
+                let is_complete = synced_at <= steps.len();
+                if is_complete {
+                    steps.insert(synced_at, Step::Synced);
+                }
+                for change in steps.into_iter().flat_map(|step| fold.apply(step)) {
+                    let key: u8 = change.key.parse().unwrap();
+                    match change.value() {
+                        Some(value) => drop(shown.insert(key, value[0])),
+                        None => prop_assert!(shown.remove(&key).is_some()),
+                    }
+                }
+                prop_assert!(!is_complete || shown == table);
+            }
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! `networkdb table`: reads, writes and watches the tables of the database.
+//!
+//! An empty answer is a fact only if the node has the entries of the others. `network` finds that out for every command.
+
+mod fold;
+mod network;
+mod read;
+mod show;
+mod watch;
+mod write;
+
+use std::io;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use diagnostic::{Client, ClientError};
+use networkdb::Key;
+
+use super::args::tables::{KeyArgs, TableAction, TableArgs};
+use crate::names::line;
+use crate::process::print_error;
+
+/// Exit code for wrong usage.
+const EXIT_USAGE: u8 = 2;
+/// Exit code if the agent does not answer, or cannot know the answer.
+const EXIT_UNKNOWN: u8 = 3;
+
+/// Why a command has ended early.
+#[derive(Debug)]
+enum Failure {
+    /// The entry does not exist, or the change is not allowed.
+    Refused(String),
+    /// The arguments make no sense. Nothing has changed.
+    Usage(String),
+    /// The node cannot know the answer.
+    Unknown(String),
+    /// A request has failed.
+    Agent(ClientError),
+    /// Standard output cannot be written.
+    Output(io::Error),
+}
+
+/// The entries of a table that a command means.
+#[derive(Clone, Debug)]
+enum Keys {
+    One(Key),
+    /// All keys that begin with the text.
+    Prefix(String),
+}
+
+/// Runs the command.
+pub(crate) async fn run(args: &TableArgs) -> Result<ExitCode> {
+    let server = match &args.action {
+        TableAction::Ls(args) => &args.common.server,
+        TableAction::Get(args) => &args.common.server,
+        TableAction::Put(args) => &args.common.server,
+        TableAction::Rm(args) => &args.common.server,
+        TableAction::Watch(args) => &args.common.server,
+        TableAction::Detach(args) => &args.server,
+    };
+    let client = server.client()?;
+    let done = match &args.action {
+        TableAction::Ls(args) => read::list(&client, args).await,
+        TableAction::Get(args) => read::get(&client, args).await,
+        TableAction::Put(args) => write::put(&client, args).await,
+        TableAction::Rm(args) => write::remove(&client, args).await,
+        TableAction::Watch(args) => watch::run(&client, args).await,
+        TableAction::Detach(args) => write::detach(&client, args).await,
+    };
+    Ok(match done {
+        Ok(()) => ExitCode::SUCCESS,
+        // The reader has all that it wants, as with `| head`.
+        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+            ExitCode::SUCCESS
+        }
+        Err(failure) => {
+            let code = failure.exit_code();
+            print_error(&failure.describe(&client));
+            ExitCode::from(code)
+        }
+    })
+}
+
+/// Returns the code of the agent's refusal, such as `not-attached`.
+fn code(error: &ClientError) -> &str {
+    let ClientError::Refused(problem) = error else {
+        return "";
+    };
+    problem.code()
+}
+
+impl Failure {
+    fn exit_code(&self) -> u8 {
+        match self {
+            Self::Refused(_) | Self::Output(_) => 1,
+            Self::Usage(_) => EXIT_USAGE,
+            Self::Agent(ClientError::Refused(problem))
+                if problem.status() != 503 && problem.code() != "not-attached" =>
+            {
+                1
+            }
+            Self::Unknown(_) | Self::Agent(_) => EXIT_UNKNOWN,
+        }
+    }
+
+    fn describe(self, client: &Client) -> String {
+        match self {
+            Self::Refused(text) | Self::Usage(text) | Self::Unknown(text) => line(&text),
+            // Refusals of access have advice on further lines. All others can quote names.
+            Self::Agent(ClientError::Refused(problem)) if problem.code().is_empty() => {
+                problem.to_string()
+            }
+            Self::Agent(ClientError::Refused(problem)) => line(&problem.to_string()),
+            Self::Agent(error) => agent::describe(client, &error.into()),
+            Self::Output(error) => format!("cannot write to stdout: {error}"),
+        }
+    }
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        Self::Agent(error)
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Output(error)
+    }
+}
+
+impl Keys {
+    fn of(args: &KeyArgs) -> Result<Self, Failure> {
+        match &args.entry {
+            Some(key) if !args.prefix => Ok(Self::One(Self::check(key)?)),
+            start => Self::prefix(start.as_deref()),
+        }
+    }
+
+    fn prefix(start: Option<&str>) -> Result<Self, Failure> {
+        let start = start.unwrap_or_default();
+        if !start.is_empty() {
+            Self::check(start)?;
+        }
+        Ok(Self::Prefix(start.to_owned()))
+    }
+
+    fn check(key: &str) -> Result<Key, Failure> {
+        Key::new(key).map_err(|error| Failure::Usage(error.to_string()))
+    }
+
+    fn contains(&self, key: &str) -> bool {
+        match self {
+            Self::One(only) => only.as_str() == key,
+            Self::Prefix(start) => key.starts_with(start),
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Finds a network by name, attaches the node, and waits until its copy can be trusted.
+
+use std::time::Duration;
+
+use agent::api::definitions::overlay;
+use agent::api::networks::NetworkDetails;
+use diagnostic::api::{self, Networks, Peers, Readiness, ReadyState};
+use diagnostic::{Call, Client, ClientError, Method};
+use networkdb::{NetworkId, TableName};
+use overlay_sync::driver::{CLUSTER_NETWORK, HOST_NETWORK_PREFIX};
+use tokio::time::{sleep, timeout};
+
+use super::{Failure, code};
+use crate::names::{argument, line};
+use crate::process::print_error;
+
+/// Longest wait for the entries. It outlasts the time in which a node searches for its members.
+const READY_WAIT: Duration = Duration::from_secs(15);
+/// Pause between two questions.
+const READY_PAUSE: Duration = Duration::from_millis(50);
+
+/// A network of the database, as the user has named it.
+#[derive(Clone, Debug)]
+pub(super) struct Network<'a> {
+    pub(super) client: &'a Client,
+    pub(super) id: NetworkId,
+    /// The user's text, as a word of a command.
+    pub(super) name: String,
+    /// It is a network for containers.
+    is_defined: bool,
+}
+
+/// State of the node's copy of a network.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Replica {
+    /// The reason why entries may be missing, if there is one.
+    pub(super) doubt: Option<&'static str>,
+    /// Stored and cluster-owned tables.
+    with_options: Vec<TableName>,
+}
+
+impl<'a> Network<'a> {
+    /// Finds a network. As in the agent, the id of an attached network beats a name.
+    pub(super) async fn find(client: &'a Client, text: &NetworkId) -> Result<Self, Failure> {
+        let mut network = Self {
+            client,
+            id: text.clone(),
+            name: argument(text.as_str()),
+            is_defined: false,
+        };
+        let is_attached = network.is_attached().await?;
+        let Some(defined) = network.definition(is_attached).await? else {
+            return Ok(network);
+        };
+        let defined = defined.definition;
+        match (is_attached, defined.driver == overlay()) {
+            (true, true) if defined.id != *text => print_error(&format!(
+                "warning: this node has a network of tables with the id {}; for the network of containers, use the id {}",
+                network.name, defined.id
+            )),
+            (true, false) => {}
+            (_, true) => (network.id, network.is_defined) = (defined.id, true),
+            (false, false) => {
+                return Err(Failure::Refused(format!(
+                    "network {} belongs to this host, and has no tables",
+                    network.name
+                )));
+            }
+        }
+        Ok(network)
+    }
+
+    /// Returns the network for containers that has this name or id.
+    async fn definition(&self, is_attached: bool) -> Result<Option<NetworkDetails>, Failure> {
+        let call = NetworkDetails::get(self.id.as_str());
+        let ask = async || match agent::call(self.client, &call).await {
+            Ok(found) => Ok(Some(found)),
+            // The database alone has no definitions.
+            Err(error) if ["undefined", "unknown-path"].contains(&code(&error)) => Ok(None),
+            Err(error) => Err(Failure::from(error)),
+        };
+        let found = ask().await?;
+        if found.is_some() || is_attached {
+            return Ok(found);
+        }
+        // An agent that has just joined may not have the definition yet.
+        let id = NetworkId::new(CLUSTER_NETWORK).expect("a short name");
+        let name = id.to_string();
+        let cluster = Self {
+            id,
+            name,
+            ..self.clone()
+        };
+        if cluster.is_attached().await? {
+            cluster.open(false).await?;
+        }
+        ask().await
+    }
+
+    pub(super) async fn is_attached(&self) -> Result<bool, ClientError> {
+        let attached = self.client.call(&Networks::get()).await?;
+        Ok(attached.networks.contains(&self.id))
+    }
+
+    /// Returns true for a network in which the agents keep their own state.
+    pub(super) fn is_internal(&self) -> bool {
+        let id = self.id.as_str();
+        id == CLUSTER_NETWORK || id.starts_with(HOST_NETWORK_PREFIX)
+    }
+
+    /// Returns a request for a path below the network.
+    pub(super) fn call<T>(&self, method: Method, path: &[&str]) -> Call<T> {
+        Call::new(method, &[&["networks", self.id.as_str()], path].concat())
+    }
+
+    /// Waits until the node has the entries of the others, or knows that it cannot get them.
+    pub(super) async fn open(&self, may_attach: bool) -> Result<Replica, Failure> {
+        if may_attach && !self.is_attached().await? {
+            self.attach().await?;
+        }
+        let waiting = async {
+            loop {
+                match self.replica().await? {
+                    Some(replica) => return Ok(replica),
+                    None => sleep(READY_PAUSE).await,
+                }
+            }
+        };
+        timeout(READY_WAIT, waiting).await.unwrap_or_else(|_| {
+            Err(Failure::Unknown(format!(
+                "this node has not received the entries of network {} within {} s; for the reason, run: networkdb status",
+                self.name,
+                READY_WAIT.as_secs()
+            )))
+        })
+    }
+
+    /// Returns the state of the copy, or `None` while entries are on their way.
+    pub(super) async fn replica(&self) -> Result<Option<Replica>, Failure> {
+        let readiness = match self.client.call(&Readiness::get(self.id.as_str())).await {
+            Ok(readiness) => readiness,
+            Err(error) if code(&error) == "not-attached" => return Err(self.not_attached()),
+            Err(error) if code(&error) == "unknown-path" => return self.replica_of_older().await,
+            Err(error) => return Err(error.into()),
+        };
+        let doubt = match readiness.state {
+            ReadyState::Ready => None,
+            ReadyState::Alone => Some("this node reaches no other member"),
+            ReadyState::Syncing | ReadyState::Searching | _ => return Ok(None),
+        };
+        Ok(Some(Replica {
+            doubt,
+            with_options: readiness.tables_with_options,
+        }))
+    }
+
+    async fn replica_of_older(&self) -> Result<Option<Replica>, Failure> {
+        let syncs = self.client.call(&api::Syncs::get()).await?.networks;
+        let sync = syncs.iter().find(|sync| sync.network == self.id);
+        let is_done = sync.ok_or_else(|| self.not_attached())?.is_done;
+        Ok(is_done.then_some(Replica {
+            doubt: Some(
+                "the agent is older than 0.1.3 and does not report whether it has all entries",
+            ),
+            with_options: Vec::new(),
+        }))
+    }
+
+    async fn attach(&self) -> Result<(), Failure> {
+        let name = &self.name;
+        if self.is_internal() {
+            return Err(Failure::Refused(format!(
+                "only agents attach themselves to network {name}"
+            )));
+        }
+        let _: api::Network = self.client.call(&self.call(Method::PUT, &[])).await?;
+        let peers = self.client.call(&Peers::get(self.id.as_str())).await?.peers;
+        // A misspelt name starts a network, too.
+        let remark = match (self.is_defined, peers.len()) {
+            (true, _) => ", which cannot be removed while it is attached",
+            (false, 1) => ", which no other node uses",
+            (false, _) => "",
+        };
+        print_error(&format!(
+            "attached this node to network {name}{remark}; to undo that, run: networkdb table detach {name}"
+        ));
+        Ok(())
+    }
+
+    fn not_attached(&self) -> Failure {
+        Failure::Unknown(format!(
+            "this node is not attached to network {}, so it has no copy of its tables; add --attach, or check the name with: networkdb table ls",
+            self.name
+        ))
+    }
+}
+
+impl Replica {
+    /// Returns true for a table that only the watch of its network shows.
+    pub(super) fn has_options(&self, table: &TableName) -> bool {
+        self.with_options.contains(table)
+    }
+
+    /// Returns the failure for an entry that this node lacks.
+    pub(super) fn missing(&self, text: String) -> Failure {
+        match self.doubt {
+            Some(doubt) => Failure::Unknown(format!("{text}, as far as this node knows: {doubt}")),
+            None => Failure::Refused(text),
+        }
+    }
+
+    /// Refuses an empty list that may be wrong, and warns of any other one.
+    pub(super) fn check_list(&self, is_empty: bool) -> Result<(), Failure> {
+        match self.doubt {
+            Some(_) if is_empty => return Err(self.missing("there are no entries".to_owned())),
+            Some(doubt) => print_error(&line(&format!("warning: entries may be missing: {doubt}"))),
+            None => {}
+        }
+        Ok(())
+    }
+}

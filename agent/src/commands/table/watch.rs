@@ -1,0 +1,195 @@
+//! `networkdb table watch`: prints changes, across restarts of the agent.
+
+use std::io::{self, BufWriter, Stdout, Write as _};
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+use diagnostic::{Client, Method};
+use networkdb::TableName;
+use serde::Serialize;
+use tokio::io::Interest;
+use tokio::net::unix::pipe::Sender;
+use tokio::time::sleep;
+
+use super::fold::{Change, Fold, Step};
+use super::network::{Network, Replica};
+use super::show::{self, JsonValue};
+use super::{EXIT_UNKNOWN, Failure, Keys};
+use crate::commands::args::OutputFormat;
+use crate::commands::args::tables::WatchArgs;
+use crate::process::print_error;
+
+/// Pause before the next attempt to open the stream.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// A watch that outlives its streams.
+#[derive(Debug)]
+struct Watcher<'a> {
+    args: &'a WatchArgs,
+    network: Network<'a>,
+    keys: Keys,
+    fold: Fold,
+    out: BufWriter<Stdout>,
+    state: State,
+}
+
+#[derive(Debug, Eq, PartialEq)]
+enum State {
+    /// No snapshot was complete so far. A failure ends the command.
+    Starting,
+    Current,
+    /// Changes do not arrive, for this reason.
+    Interrupted(String),
+}
+
+/// A line of the output in JSON.
+#[derive(Debug, Serialize)]
+#[serde(tag = "event", rename_all = "lowercase")]
+enum Line<'a> {
+    Put {
+        table: &'a str,
+        key: &'a str,
+        #[serde(flatten)]
+        value: JsonValue<'a>,
+    },
+    Delete {
+        table: &'a str,
+        key: &'a str,
+    },
+    Synced,
+    Interrupted {
+        reason: &'a str,
+    },
+}
+
+/// Prints changes until the output is closed, or the agent refuses the watch.
+pub(super) async fn run(client: &Client, args: &WatchArgs) -> Result<(), Failure> {
+    let mut watcher = Watcher {
+        args,
+        keys: Keys::of(&args.keys)?,
+        network: Network::find(client, &args.network).await?,
+        fold: Fold::new(args.existing),
+        out: BufWriter::new(io::stdout()),
+        state: State::Starting,
+    };
+    tokio::select! {
+        failure = watcher.run() => failure,
+        () = reader_gone() => Ok(()),
+    }
+}
+
+/// Waits until the reader of a pipe has ended. Otherwise `| head -1` would last until the second change.
+async fn reader_gone() {
+    // A file cannot be polled, and has no reader. Nothing is written through the copy, so it can stay blocking.
+    let copy = io::stdout().as_fd().try_clone_to_owned();
+    if let Ok(stdout) = copy.and_then(Sender::from_owned_fd_unchecked)
+        && stdout.ready(Interest::ERROR).await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
+}
+
+impl Watcher<'_> {
+    async fn run(&mut self) -> Result<(), Failure> {
+        loop {
+            let Err(failure) = self.follow().await else {
+                continue;
+            };
+            if self.state == State::Starting || failure.exit_code() != EXIT_UNKNOWN {
+                return Err(failure);
+            }
+            let reason = failure.describe(self.network.client);
+            if !matches!(&self.state, State::Interrupted(known) if *known == reason) {
+                print_error(&format!("the watch is interrupted, and waits: {reason}"));
+                self.print_json(&Line::Interrupted { reason: &reason })?;
+                self.out.flush()?;
+                self.state = State::Interrupted(reason);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Prints the changes of one stream. Returns without a failure if another stream is needed at once.
+    async fn follow(&mut self) -> Result<(), Failure> {
+        let replica = self.network.open(self.args.keys.attach).await?;
+        replica.check_list(false)?;
+        let table = self.own_stream(&replica).cloned();
+        let call = match &table {
+            Some(table) => self
+                .network
+                .call(Method::GET, &["tables", table.as_str(), "watch"]),
+            None => self.network.call(Method::GET, &["watch"]),
+        };
+        let mut events = self.network.client.watch(&call).await?;
+        self.fold.apply(Step::Resync);
+        while let Some(events) = events.next().await? {
+            let steps = events.iter().filter_map(|it| Step::parse(it).transpose());
+            let mut steps = steps.collect::<Result<Vec<_>, _>>()?;
+            steps.retain(|step| step.change().is_none_or(|it| self.selects(it)));
+            // A node that is detached reports all entries as deleted, and then stays silent.
+            let removes = |step: &Step| step.change().is_none_or(|it| it.value().is_none());
+            if events.is_empty() || steps.iter().any(removes) {
+                let now = self.network.replica().await?;
+                if now.is_none_or(|now| self.own_stream(&now) != table.as_ref()) {
+                    return Ok(());
+                }
+            }
+            for step in steps {
+                self.print(step)?;
+            }
+            self.out.flush()?;
+        }
+        Err(Failure::Unknown("the agent has stopped".to_owned()))
+    }
+
+    /// Returns the watched table if the agent has a stream for it alone.
+    fn own_stream(&self, replica: &Replica) -> Option<&TableName> {
+        let table = self.args.table.as_ref();
+        table.filter(|table| !replica.has_options(table))
+    }
+
+    fn selects(&self, change: &Change) -> bool {
+        let table = self.args.table.as_ref();
+        table.is_none_or(|it| it.as_str() == change.table) && self.keys.contains(&change.key)
+    }
+
+    fn print(&mut self, step: Step) -> io::Result<()> {
+        let is_synced = matches!(step, Step::Synced);
+        for change in self.fold.apply(step) {
+            self.print_change(&change)?;
+        }
+        if is_synced {
+            if let State::Interrupted(_) = self.state {
+                print_error("the watch continues");
+            }
+            self.state = State::Current;
+            self.print_json(&Line::Synced)?;
+        }
+        Ok(())
+    }
+
+    fn print_change(&mut self, change: &Change) -> io::Result<()> {
+        let (table, key) = (change.table.as_str(), change.key.as_str());
+        let name = || format!("{}\t{}", show::text(table), show::text(key));
+        match (self.args.common.output, change.value()) {
+            (OutputFormat::Text, Some(value)) => {
+                writeln!(self.out, "PUT\t{}\t{}", name(), show::value(table, value))
+            }
+            (OutputFormat::Text, None) => writeln!(self.out, "DELETE\t{}", name()),
+            (OutputFormat::Json, Some(value)) => {
+                let value = JsonValue::new(table, value);
+                self.print_json(&Line::Put { table, key, value })
+            }
+            (OutputFormat::Json, None) => self.print_json(&Line::Delete { table, key }),
+        }
+    }
+
+    /// Prints a line if the output is JSON.
+    fn print_json(&mut self, line: &Line<'_>) -> io::Result<()> {
+        match self.args.common.output {
+            OutputFormat::Json => show::write_json(&mut self.out, line),
+            OutputFormat::Text => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Endpoint that reports whether an entry that this node lacks can exist on others.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use networkdb::internal::node::{CheckOutcome, MemberState, NetworkDb};
+use networkdb::{NetworkId, TableName, TableOptions};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use utoipa::ToSchema;
+
+use super::extract::{NetworkPath, PathParams};
+use super::problem::Problem;
+use super::{Api, Json};
+use crate::client::Call;
+
+/// Time after its start in which a node searches for its members.
+const SEARCH_TIME: Duration = Duration::from_secs(10);
+/// Time after its start in which a node may have found its peers, and not yet begun the sync with them.
+const START_TIME: Duration = Duration::from_secs(15);
+/// Time limit for the answer of a peer or a name server.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
+
+/// Completeness of this node's copy of a network.
+#[derive(Clone, Debug, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Readiness {
+    /// The state of the copy.
+    pub state: ReadyState,
+    /// Tables that are stored or cluster-owned. Only the watch of the whole network shows their entries.
+    #[schema(value_type = Vec<String>)]
+    pub tables_with_options: Vec<TableName>,
+}
+
+/// State of a copy.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ReadyState {
+    /// This node has the entries of a peer, or there is no other node in the network.
+    Ready,
+    /// The first sync is not complete.
+    Syncing,
+    /// This node has just started, and has not found its members yet.
+    Searching,
+    /// This node reaches none of the other members.
+    Alone,
+}
+
+impl Readiness {
+    /// Requests the state of a network.
+    #[must_use]
+    pub fn get(network: &str) -> Call<Self> {
+        Call::get(&["networks", network, "readiness"])
+    }
+}
+
+/// Returns true if this node has no live member, although it should have one.
+async fn is_cut_off(db: &NetworkDb) -> Result<bool, Problem> {
+    if db.cluster_peers().len() > 1 {
+        return Ok(false);
+    }
+    let mut others = db.members().await?;
+    others.retain(|member| member.id != *db.id());
+    if !others.is_empty() {
+        return Ok(others.iter().any(|it| it.state != MemberState::Left));
+    }
+    let own = [db.advertised_addr(), db.gossip_addr()];
+    for seed in db.seeds() {
+        let addrs = timeout(ANSWER_TIME, db.resolve_member(&seed)).await;
+        let addrs = addrs.ok().and_then(Result::ok);
+        if addrs.is_none_or(|addrs| !addrs.iter().any(|addr| own.contains(addr))) {
+            return Ok(true);
+        }
+    }
+    Ok(!db.remembered_members().is_empty())
+}
+
+async fn state_of(api: &Api, network: &NetworkId) -> Result<ReadyState, Problem> {
+    let db = &api.db;
+    let uptime = db.status().await?.uptime;
+    let is_cut_off = is_cut_off(db).await?;
+    let progress = db.join_progress(network).await;
+    let progress = progress.ok_or_else(|| Problem::network_not_attached(network))?;
+    match (is_cut_off, progress.is_done) {
+        (true, _) if uptime < SEARCH_TIME => return Ok(ReadyState::Searching),
+        (true, _) => return Ok(ReadyState::Alone),
+        (false, false) => return Ok(ReadyState::Syncing),
+        (false, true) => {}
+    }
+    // A sync that has not begun counts as done, too. Either it is about to begin, or the peers have nothing new.
+    if progress.elapsed.is_zero() && uptime < START_TIME {
+        let _slot = api.checks.acquire().await;
+        let checks = db.check(network, None, ANSWER_TIME).await?;
+        if !checks.is_empty() && checks.iter().all(|it| it.outcome != CheckOutcome::Equal) {
+            return Ok(ReadyState::Syncing);
+        }
+    }
+    Ok(ReadyState::Ready)
+}
+
+/// Reports whether this node has the entries of the others.
+///
+/// In any state but `ready`, an entry that this node lacks may exist.
+#[utoipa::path(get, path = "/v1/networks/{network}/readiness", tag = "networks", operation_id = "getReadiness",
+    params(NetworkPath), responses(
+    (status = 200, description = "The state.", body = Readiness), (status = 404, response = Problem),
+))]
+pub(crate) async fn get(
+    State(api): State<Api>,
+    PathParams(names): PathParams<NetworkPath>,
+) -> Result<Json<Readiness>, Problem> {
+    let state = state_of(&api, &names.network).await?;
+    let tables = api.db.tables(&names.network).into_iter();
+    let (plain, mut others): (Vec<_>, Vec<_>) =
+        tables.partition(|table| table.options() == TableOptions::default());
+    // The paths of entries lead to the plain table of a name.
+    others.retain(|table| plain.iter().all(|it| it.as_str() != table.as_str()));
+    Ok(Json(Readiness {
+        state,
+        tables_with_options: others,
+    }))
+}
