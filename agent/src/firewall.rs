@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::Definitions;
+use libnetwork::cluster::{Definitions, life};
 use libnetwork::underlay::HIDES_ROUTES;
 use networkdb::TableName;
 use networkdb::internal::NetworkDb;
@@ -48,12 +48,13 @@ async fn follow(
     let mut events = db.watch(only_members).await?;
     let (mut members, mut live) = (Members::default(), Vec::new());
     set_networks(&mut members, definitions, data_path);
-    let mut looks = 0_u32;
+    let (mut looks, mut lives) = (0_u32, life::Cache::default());
     loop {
         let peers = db.cluster_peers();
         if peers != live || looks.is_multiple_of(LOOKS) {
             live = peers;
-            let all = libnetwork::cluster::life::members(db).await?;
+            let all = db.members().await?;
+            let all = lives.get(db, &all).await?.members(all);
             // Packets from inner addresses arrive only inside the tunnels.
             let sites = definitions.sites().borrow().peers.clone().into_iter();
             let inner = sites.filter(|it| it.site.as_ref().is_some_and(|site| site.is_inner));
