@@ -252,6 +252,12 @@ libnetwork::codes! {
         "free the port, or close it on all hosts, run: networkdb service update --network {network} --publish-rm {port} {target}";
     service_record_rejected(network: Id, record: Id, host: Id, reason: Text, request: Command) in "endpoint" after 5:
         "network {network}: record {record} of {host} is in no service: {reason}", DELETE;
+    tunnels_unchecked(count: Number) in "note":
+        "{count} tunnels to other hosts have not been tested yet",
+        "if this lasts, give the agent CAP_NET_RAW; to test a path now, run: networkdb check FROM TO";
+    tunnels_take_turns(seconds: Number) in "note":
+        "in a cluster of this size, tunnels without traffic take turns, and some were last tested {seconds} s ago",
+        "to test a path now, run: networkdb check FROM TO";
 
     // The shim.
     shim_absent(reason: Text, advice: Command) in "kernel":

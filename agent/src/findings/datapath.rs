@@ -82,6 +82,16 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     }
 }
 
+/// Returns what the verdict leaves open about the tunnels.
+pub(super) fn notes(facts: &Facts) -> impl Iterator<Item = Coded> {
+    let coverage = facts.data_path.as_ref().map(|it| it.coverage);
+    let coverage = coverage.unwrap_or_default();
+    let unchecked = (coverage.unchecked > 0).then(|| codes::tunnels_unchecked(coverage.unchecked));
+    let old = coverage.oldest.filter(|_| unchecked.is_none());
+    let old = old.map(|age| codes::tunnels_take_turns(age.as_secs()));
+    unchecked.into_iter().chain(old)
+}
+
 /// Returns the options of the command that removes the namespace of a network.
 fn cleanup(network: &str, path: &DataPathFacts) -> String {
     // The log is next to the namespaces. The shim of systemd has none, and serves the default directory.

@@ -20,6 +20,7 @@ use networkdb::{NetworkId, NodeId};
 use overlay_sync::DataPath;
 use overlay_sync::driver::{Balancing, Ended};
 use overlay_sync::kernel::wireguard;
+use overlay_sync::probe::report::Coverage;
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
 use tokio::sync::watch;
@@ -109,6 +110,7 @@ pub(super) struct DataPathFacts {
     /// Why services cannot be balanced, if so.
     pub(super) no_balancer: Option<String>,
     pub(super) networks: Vec<NetworkReport>,
+    pub(super) coverage: Coverage,
     /// They list only the services that lack something.
     pub(super) services: Vec<ServicesReport>,
     /// Networks with a namespace on this host, but without a data path.
@@ -388,6 +390,7 @@ impl Reader {
         let (path, facts) = (&source.path, &mut self.data_path);
         (facts.port, facts.wireguard_port) = (source.port, source.wireguard_port);
         facts.wireguard = source.wireguard.state();
+        facts.coverage = path.probe_coverage().unwrap_or_default();
         facts.shim = source.shim.borrow().clone();
         facts.shim_log = Some(source.dir.join("shim.log")).filter(|file| file.exists());
         facts.no_balancer = match path.balancing() {

@@ -192,11 +192,15 @@ impl Watcher {
             .into_iter()
             .map(|it| (it.finding, it.code));
         let mut status = CodedStatus::new(facts.me.name().clone(), up.count(), findings);
-        status.notes.extend(notes.iter().map(|fault| {
-            let mut note = Note::default();
-            (note.code, note.text) = (fault.code(), format!("{}; {}", fault.text, fault.remedy));
-            note
-        }));
+        let notes = notes.into_iter().map(|it| (it.code(), it.text, it.remedy));
+        let of_tunnels = datapath::notes(&facts).map(|it| (it.code.name(), it.text(), it.remedy()));
+        status
+            .notes
+            .extend(notes.chain(of_tunnels).map(|(code, text, remedy)| {
+                let mut note = Note::default();
+                (note.code, note.text) = (code, format!("{text}; {remedy}"));
+                note
+            }));
         Ok(status)
     }
 

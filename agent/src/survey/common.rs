@@ -69,8 +69,11 @@ pub(super) fn causes(all: Vec<Reported<'_>>, hosts: &[ClusterHost]) -> Vec<Clust
                     continue;
                 }
                 // Of two hosts that blame each other, the one with more accusers has the cause.
-                let of_reporter = accusers.get(&(kind, by)).filter(|it| it.contains(&about));
                 let rank = (accusers[&(kind, about)].len(), about);
+                // In a large cluster, the other end of a broken tunnel may not have probed it yet.
+                let is_late = |count: usize| place.network.is_some() && count > rank.0.max(1);
+                let of_reporter = accusers.get(&(kind, by));
+                let of_reporter = of_reporter.filter(|it| it.contains(&about) || is_late(it.len()));
                 if of_reporter.is_some_and(|it| (it.len(), by) > rank) {
                     continue;
                 }
@@ -204,6 +207,13 @@ pub(super) mod tests {
             ["h1: port Some(1) "],
             "its firewall explains them"
         );
+    }
+
+    #[test]
+    fn host_that_several_blame_is_the_cause_before_all_have_probed_it() {
+        let of = |(by, to)| (by, Kind::Tunnel, Some(to), "a");
+        let all = [(0, 1), (2, 1), (1, 3), (1, 4)].map(of);
+        assert_eq!(lines(&all), ["h0,h2: tunnel Some(1) a"]);
     }
 
     #[test]

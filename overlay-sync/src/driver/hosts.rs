@@ -104,13 +104,14 @@ impl HostProber {
         answered.is_some_and(|at| now.saturating_duration_since(*at) < ANSWER_AGE_MAX)
     }
 
-    /// Returns true if a host has ever answered.
-    pub(super) fn has_probed(&self) -> bool {
-        !self.answers.is_empty()
+    /// Returns the hosts that have ever answered.
+    pub(super) fn answered(&self) -> BTreeSet<IpAddr> {
+        self.answers.keys().copied().collect()
     }
 
     /// Forgets the hosts that no row leads to.
     pub(super) fn retain(&mut self, hosts: &Owners) {
+        self.answers.retain(|it, _| hosts.contains_key(it));
         self.answering.retain(|it| hosts.contains_key(it));
         self.confirmed.retain(|it| hosts.contains_key(it));
         self.askers.retain(|it, _| hosts.contains_key(it));
@@ -255,6 +256,7 @@ impl Prober {
                     }
                 }
                 if !nodes.is_empty() {
+                    self.probes.suspect(*host);
                     hosts.insert(*host, nodes);
                 }
             }

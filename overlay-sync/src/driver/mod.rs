@@ -9,6 +9,7 @@ pub(crate) mod probes;
 mod registration;
 mod tcp_limit;
 mod thread;
+mod traffic;
 mod watcher;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +33,7 @@ use self::watcher::TableWatcher;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Kernel, KernelError, Notification, Op, RowKey};
 use crate::network::NetworkConfig;
+use crate::probe::report::Coverage;
 use crate::reconcile::report::{NetworkReport, PlanReport};
 use crate::reconcile::rows::{RowReport, RowsReport, cursor_before};
 use crate::reconcile::services::{Balanced, ServicesReport};
@@ -240,6 +242,13 @@ impl DataPath {
     #[must_use]
     pub fn lost_probes(&self) -> broadcast::Receiver<IpAddr> {
         self.losses.subscribe()
+    }
+
+    /// Returns how much the probes know; `None` if they are off.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn probe_coverage(&self) -> Option<Coverage> {
+        self.tunnels.as_ref().map(TunnelReports::coverage)
     }
 
     /// Returns the state of all networks.

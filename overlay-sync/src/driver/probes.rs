@@ -30,10 +30,11 @@ use super::tcp_limit::TcpLimit;
 use super::{Request, clock};
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::PacketSocket;
+use crate::kernel::traffic::TrafficReader;
 use crate::mac::Mac;
 use crate::pace::until_beat;
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
-use crate::probe::report::{TunnelReport, TunnelState};
+use crate::probe::report::{Coverage, TunnelReport, TunnelState};
 use crate::probe::table::DueProbe;
 use crate::probe::turns::Probes;
 use crate::reconcile::Clock;
@@ -61,31 +62,45 @@ pub(crate) struct ProbeTargets {
     pub hosts: Vec<IpAddr>,
     /// All hosts that rows lead to, with the owners of the records.
     pub owners: Owners,
+    /// Nodes with backends of services.
+    pub with_backends: BTreeSet<NodeId>,
 }
 
 /// The targets of all networks, if they have changed since the thread took them.
 pub(crate) type SharedTargets = Arc<Mutex<Option<BTreeMap<NetworkId, ProbeTargets>>>>;
 
-/// Results of the probes by network, and the limits of TCP connections. Cheap to clone.
+/// Results of the probes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TunnelReports(Arc<Mutex<BTreeMap<NetworkId, NetworkTunnels>>>);
+pub(crate) struct TunnelReports(Arc<Mutex<Results>>);
 
-type NetworkTunnels = (Vec<TunnelReport>, Option<u32>);
+#[derive(Debug, Default)]
+struct Results {
+    /// The tunnels of each network, and the limit of its TCP connections.
+    networks: BTreeMap<NetworkId, (BTreeMap<IpAddr, TunnelReport>, Option<u32>)>,
+    coverage: Coverage,
+}
 
 impl TunnelReports {
     /// Returns the results of a network, and the largest packet of its TCP connections if that is limited.
-    pub(crate) fn of(&self, network: &str) -> NetworkTunnels {
-        self.0.lock().get(network).cloned().unwrap_or_default()
+    pub(crate) fn of(&self, network: &str) -> (Vec<TunnelReport>, Option<u32>) {
+        let results = self.0.lock();
+        let found = results.networks.get(network);
+        let found = found.map(|(tunnels, limit)| (tunnels.values().cloned().collect(), *limit));
+        found.unwrap_or_default()
+    }
+
+    pub(super) fn coverage(&self) -> Coverage {
+        self.0.lock().coverage
     }
 
     /// Returns the hosts that answer no probe, each with a network.
     pub(super) fn unreachable(&self) -> Vec<(NetworkId, IpAddr)> {
         let mut found = Vec::new();
-        for (network, (tunnels, _)) in &*self.0.lock() {
+        for (network, (tunnels, _)) in &self.0.lock().networks {
             let lost = tunnels
                 .iter()
-                .filter(|it| it.state == TunnelState::Unreachable);
-            found.extend(lost.filter_map(|it| Some((network.clone(), it.host.parse().ok()?))));
+                .filter(|(_, it)| it.state == TunnelState::Unreachable);
+            found.extend(lost.map(|(host, _)| (network.clone(), *host)));
         }
         found
     }
@@ -107,6 +122,8 @@ pub(super) struct Tunnel {
     /// The nodes that the data path knows to be unreachable.
     pub(super) unreachable: BTreeSet<NodeId>,
     tcp_limit: TcpLimit,
+    pub(super) traffic: Option<TrafficReader>,
+    pub(super) has_traffic_warned: bool,
 }
 
 /// State of the thread.
@@ -123,7 +140,9 @@ pub(super) struct Prober {
     pub(super) calm_from: Instant,
     /// Probes that wait for their tunnel, each with the time at which it became due.
     pub(super) unsent: BTreeMap<(NetworkId, NodeId), Instant>,
-    probes: Probes,
+    pub(super) probes: Probes,
+    /// Time at which the traffic was last read, and the pause after that.
+    pub(super) traffic_read: (Instant, Duration),
     /// Reports the sockets with packets, by the VNIs of their tunnels.
     pub(super) epoll: OwnedFd,
     pub(super) reports: TunnelReports,
@@ -142,6 +161,7 @@ pub(super) fn start(
     (targets, losses): (SharedTargets, broadcast::Sender<IpAddr>),
 ) -> io::Result<TunnelReports> {
     let reports = TunnelReports::default();
+    let mut rng = StdRng::try_from_rng(&mut SysRng).map_err(io::Error::other)?;
     let prober = Prober {
         local,
         dir,
@@ -152,12 +172,13 @@ pub(super) fn start(
         tunnels: BTreeMap::new(),
         calm_from: clock().now(),
         unsent: BTreeMap::new(),
-        probes: Probes::default(),
+        probes: Probes::new(rng.random()),
+        traffic_read: (clock().now(), Duration::ZERO),
         epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
         reports: reports.clone(),
         losses,
         clock: clock(),
-        rng: StdRng::try_from_rng(&mut SysRng).map_err(io::Error::other)?,
+        rng,
         has_warned: false,
     };
     spawn_thread("probes", move || match prober.run() {
@@ -173,10 +194,12 @@ impl Prober {
         let mut targets_at = self.clock.now();
         let (mut hosts_at, mut send_at) = (targets_at, targets_at);
         while !self.requests.is_closed() {
-            let (now, mut changed) = (self.clock.now(), BTreeSet::new());
+            let now = self.clock.now();
             if now >= targets_at || self.targets.lock().is_some() {
                 self.take_targets(now);
-                changed = self.update_tunnels(now);
+                for (network, hosts) in self.update_tunnels(now) {
+                    self.publish_reports(network, &hosts, now);
+                }
                 self.report_unreachable();
                 targets_at = now + until_beat(self.db.unix_time(), TARGETS_PERIOD);
             }
@@ -186,8 +209,9 @@ impl Prober {
             if now >= send_at && self.send(now) {
                 send_at = now + SLEEP_MIN;
             }
-            changed.append(&mut self.probes.take_changed());
-            self.publish_reports(changed, now);
+            for (network, hosts) in self.probes.take_changed() {
+                self.publish_reports(network, &hosts, now);
+            }
             let probe_at = self.probes.deadline().map(|at| at.max(send_at));
             let next = probe_at
                 .into_iter()
@@ -208,7 +232,7 @@ impl Prober {
             return;
         };
         let (mut before, mut probed) = (std::mem::take(&mut self.tunnels), Vec::new());
-        let earlier_run = earlier_run();
+        let (earlier_run, mut with_backends) = (earlier_run(), BTreeSet::new());
         for (network, mut targets) in targets {
             let Some((vni, mtu)) = targets.segment else {
                 continue;
@@ -223,6 +247,8 @@ impl Prober {
                 has_earlier_rows: false,
                 unreachable: BTreeSet::new(),
                 tcp_limit: TcpLimit::default(),
+                traffic: None,
+                has_traffic_warned: false,
             });
             if tunnel.vni != vni {
                 (tunnel.packets, tunnel.hosts.packets) = (None, None);
@@ -231,17 +257,27 @@ impl Prober {
             tunnel.hosts.retain(&tunnel.owners);
             tunnel.has_earlier_rows = tunnel.owners.values().any(|it| it.contains(&earlier_run));
             targets.hosts.retain(|host| *host != self.local);
+            with_backends.extend(targets.hosts.iter().filter(|host| {
+                let owners = tunnel.owners.get(host);
+                owners.is_some_and(|it| !it.is_disjoint(&targets.with_backends))
+            }));
             probed.push((network.clone(), mtu, targets.hosts));
             self.tunnels.insert(network, tunnel);
         }
         self.probes.set(probed.into_iter(), now);
-        let is_kept = |network: &NetworkId, _: &mut _| self.tunnels.contains_key(network);
-        self.reports.0.lock().retain(is_kept);
+        self.probes.set_backends(with_backends);
+        let mut results = self.reports.0.lock();
+        results.coverage = self.probes.coverage(now);
+        results.networks.retain(|network, (reports, _)| {
+            let table = self.probes.table(network);
+            reports.retain(|host, _| table.is_some_and(|it| it.contains(*host)));
+            table.is_some()
+        });
     }
 
-    /// Opens missing sockets, and follows the MTUs of the paths. Returns the networks whose reports may change without a probe.
-    fn update_tunnels(&mut self, now: Instant) -> BTreeSet<NetworkId> {
-        let (mut changed, count) = (BTreeSet::new(), self.tunnels.len());
+    /// Opens missing sockets, and follows the MTUs of the paths. Returns the tunnels whose reports may change without a probe.
+    fn update_tunnels(&mut self, now: Instant) -> BTreeMap<NetworkId, BTreeSet<IpAddr>> {
+        let (mut changed, count) = (BTreeMap::new(), self.tunnels.len());
         for (network, tunnel) in &mut self.tunnels {
             let Some(table) = self.probes.table(network) else {
                 continue;
@@ -257,10 +293,13 @@ impl Prober {
                 let place = (self.dir.as_path(), network);
                 tunnel.tcp_limit.follow(place, path, count, now);
             }
-            if limit != tunnel.tcp_limit.get() || tunnel.hosts.has_probed() {
-                changed.insert(network.clone());
+            let answered = tunnel.hosts.answered();
+            if limit != tunnel.tcp_limit.get() || !answered.is_empty() {
+                changed.insert(network.clone(), answered);
             }
             if tunnel.packets.is_none() {
+                // The namespace may be another one.
+                tunnel.traffic = None;
                 match PacketSocket::open(&self.dir, network, tunnel.vni, ETHER_TYPE) {
                     Ok(packets) => {
                         tunnel.packets = packets;
@@ -280,8 +319,17 @@ impl Prober {
     }
 
     /// Sends the probes that are due. Returns true if there were any.
-    fn send(&mut self, now: Instant) -> bool {
+    fn send(&mut self, mut now: Instant) -> bool {
+        let is_beat = self.probes.is_beat_due(now);
+        if is_beat {
+            self.prepare_turns(now);
+            // That time is no part of a round trip.
+            now = self.clock.now();
+        }
         let due = self.probes.start_due(now, BURST, || self.rng.random());
+        if is_beat {
+            self.reports.0.lock().coverage = self.probes.coverage(now);
+        }
         for (network, probe) in &due {
             let DueProbe {
                 host,
@@ -359,30 +407,26 @@ impl Prober {
         hearsay
     }
 
-    /// Publishes the results of networks.
-    fn publish_reports(&self, networks: BTreeSet<NetworkId>, now: Instant) {
-        for network in networks {
-            let found = self.tunnels.get(&network).zip(self.probes.table(&network));
-            if let Some((tunnel, table)) = found {
-                let is_silent = |host| tunnel.hosts.is_answering(host, now);
-                let results = (table.report(is_silent), tunnel.tcp_limit.get());
-                let mut reports = self.reports.0.lock();
-                let before = reports.get(&network).into_iter().flat_map(|it| &it.0);
-                let before: BTreeMap<&str, u64> =
-                    before.map(|it| (it.host.as_str(), it.lost)).collect();
-                let has_lost = |it: &&TunnelReport| {
-                    it.lost > before.get(it.host.as_str()).copied().unwrap_or(0)
-                };
-                for host in results
-                    .0
-                    .iter()
-                    .filter(has_lost)
-                    .filter_map(|it| it.host.parse().ok())
-                {
-                    // An error means that no part listens.
-                    drop(self.losses.send(host));
-                }
-                reports.insert(network, results);
+    /// Publishes the results of some tunnels of a network, and its limit for TCP.
+    fn publish_reports(&self, network: NetworkId, hosts: &BTreeSet<IpAddr>, now: Instant) {
+        let found = self.tunnels.get(&network).zip(self.probes.table(&network));
+        let Some((tunnel, table)) = found else {
+            return;
+        };
+        let mut results = self.reports.0.lock();
+        let (reports, limit) = results.networks.entry(network).or_default();
+        *limit = tunnel.tcp_limit.get();
+        for (host, mut report) in hosts
+            .iter()
+            .filter_map(|it| Some((*it, table.report(*it)?)))
+        {
+            if report.state == TunnelState::Unreachable && tunnel.hosts.is_answering(host, now) {
+                report.state = TunnelState::Silent;
+            }
+            let lost = report.lost;
+            if lost > reports.insert(host, report).map_or(0, |it| it.lost) {
+                // An error means that no part listens.
+                drop(self.losses.send(host));
             }
         }
     }

@@ -54,8 +54,8 @@ pub use containers::{inventory, limits, namespace as container, queries};
 pub use host::routes;
 pub use host::{addresses as host_addresses, lock, watch as host_watch};
 pub use op::{Op, RowKey};
-pub(crate) use overlay::packet_socket;
 pub use overlay::{check, netlink};
+pub(crate) use overlay::{packet_socket, traffic};
 pub use sys::links::bridge_name;
 pub use sys::{mounts, netns};
 

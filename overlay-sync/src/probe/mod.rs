@@ -14,6 +14,7 @@
 //! These probes are answered by agents. If an agent does not answer, a neighbour solicitation shows whether its host still
 //! forwards packets, because the kernel answers it.
 
+mod budget;
 pub(crate) mod packet;
 pub mod report;
 pub(crate) mod solicitation;

@@ -1,5 +1,7 @@
 //! Results of the probes, for `/v1/datapath` and metrics.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -17,6 +19,17 @@ pub enum TunnelState {
     Silent,
     /// Several probes in a row were not answered.
     Unreachable,
+}
+
+/// Age and completeness of the results.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Coverage {
+    /// Number of tunnels that should have a result by now, and have none.
+    pub unchecked: usize,
+    /// Longest time since a host was probed, if that is more than a small cluster needs to report a fault.
+    pub oldest: Option<Duration>,
 }
 
 /// Tunnel of a network to one host.

@@ -18,6 +18,9 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Lost probes in a row after which a host is unreachable or a size does not pass.
 const LOST_MAX: u32 = 3;
 
+/// Hosts that stop answering, without a reply of any other in between, after which the socket may be the cause.
+const SILENCED_MAX: u32 = 5;
+
 /// Weight of the old round-trip time in the smoothed value, in eighths.
 const OLD_RTT_WEIGHT: u32 = 7;
 
@@ -32,6 +35,10 @@ pub(crate) struct ProbeTable {
     pub(super) is_paused: bool,
     /// States that turns have found, if a tunnel had another one before, or let larger packets pass.
     pub(super) news: Vec<(IpAddr, TunnelState)>,
+    /// Hosts whose results have changed.
+    pub(super) changed: BTreeSet<IpAddr>,
+    /// Number of hosts that have stopped answering since the last reply.
+    silenced: u32,
 }
 
 /// Size of the first probe after a rest.
@@ -55,6 +62,7 @@ pub(crate) struct DueProbe {
 
 #[derive(Debug)]
 struct Host {
+    added: Instant,
     /// Time of the next probe; none while it rests.
     next: Option<Instant>,
     /// Size of the next probe, unless a search decides it.
@@ -94,6 +102,8 @@ impl ProbeTable {
             active: BTreeSet::new(),
             is_paused: false,
             news: Vec::new(),
+            changed: BTreeSet::new(),
+            silenced: 0,
         }
     }
 
@@ -114,6 +124,7 @@ impl ProbeTable {
         }
         let active = self.hosts.iter().filter(|(_, it)| it.deadline().is_some());
         self.active = active.map(|(ip, _)| *ip).collect();
+        self.changed = self.hosts.keys().copied().collect();
     }
 
     pub(crate) fn contains(&self, host: IpAddr) -> bool {
@@ -153,7 +164,9 @@ impl ProbeTable {
             let Some(host) = self.hosts.get_mut(&ip) else {
                 continue;
             };
+            let was_answering = host.unanswered == 0 && host.round_trip.is_some();
             host.expire_probe(mtu, now);
+            self.silenced += u32::from(was_answering && host.unanswered > 0);
             waiting.extend(host.next.filter(|next| *next <= now).map(|next| (next, ip)));
             self.note_result(ip);
         }
@@ -192,7 +205,7 @@ impl ProbeTable {
             return false;
         };
         host.mtu = Some(mtu);
-        host.unanswered = 0;
+        (host.unanswered, self.silenced) = (0, 0);
         host.record_passed(probe, self.mtu, now);
         self.note_result(ip);
         true
@@ -203,6 +216,7 @@ impl ProbeTable {
         let Some(host) = self.hosts.get_mut(&ip) else {
             return;
         };
+        self.changed.insert(ip);
         let state = host.state(self.mtu);
         let largest = host.largest_passed;
         let is_new = |(before, passed): &mut (TunnelState, u32)| {
@@ -218,9 +232,19 @@ impl ProbeTable {
 
     /// Returns the number of lost probes if no host replies, for example after the devices were created again.
     pub(crate) fn unanswered(&self) -> Option<u64> {
-        let is_silent = self.hosts.values().all(|host| host.unanswered > 0);
-        let lost = self.hosts.values().map(|host| host.lost).sum();
-        (is_silent && lost > 0).then_some(lost)
+        // In a large cluster, most hosts have not been probed since.
+        let is_silent =
+            self.silenced >= SILENCED_MAX || self.hosts.values().all(|host| host.unanswered > 0);
+        let lost = is_silent.then(|| self.hosts.values().map(|host| host.lost).sum());
+        lost.filter(|lost| *lost > 0)
+    }
+
+    /// Counts the tunnels that have no result although they have existed for some time.
+    pub(super) fn unchecked(&self, time: Duration, now: Instant) -> usize {
+        let active = self.active.iter().filter_map(|ip| self.hosts.get(ip));
+        let old = active.filter(|host| now >= host.added + time);
+        old.filter(|host| host.state(self.mtu) == TunnelState::Unknown)
+            .count()
     }
 
     /// Returns the largest packet that passes to every reachable host, in bytes; `None` while it is not known.
@@ -231,17 +255,9 @@ impl ProbeTable {
         passing.collect::<Option<Vec<u32>>>()?.into_iter().min()
     }
 
-    /// Returns the results. `is_silent` returns true for a host whose kernel answers.
-    pub(crate) fn report(&self, is_silent: impl Fn(IpAddr) -> bool) -> Vec<TunnelReport> {
-        let hosts = self.hosts.iter();
-        let report = |(ip, host): (&IpAddr, &Host)| {
-            let mut report = host.report(*ip, self.mtu);
-            if report.state == TunnelState::Unreachable && is_silent(*ip) {
-                report.state = TunnelState::Silent;
-            }
-            report
-        };
-        hosts.map(report).collect()
+    /// Returns the result for a host.
+    pub(crate) fn report(&self, ip: IpAddr) -> Option<TunnelReport> {
+        Some(self.hosts.get(&ip)?.report(ip, self.mtu))
     }
 }
 
@@ -251,6 +267,7 @@ const SMALL_BYTES: u32 = 46;
 impl Host {
     fn new(now: Instant) -> Self {
         Self {
+            added: now,
             next: Some(now),
             size: Size::Small,
             before_turn: None,
@@ -475,7 +492,7 @@ mod tests {
         assert_eq!(table.start_due(now, 100, || 1).len(), 70);
         assert_eq!(table.start_due(now, 100, || 1).len(), 0);
         table.set_hosts(1_450, hosts().take(3), now);
-        assert_eq!(table.report(|_| false).len(), 3);
+        assert_eq!(hosts().filter_map(|it| table.report(it)).count(), 3);
         assert_eq!(table.deadline(), Some(now + REPLY_TIMEOUT));
         table.set_hosts(1_450, std::iter::empty(), now);
         assert_eq!(table.deadline(), None);

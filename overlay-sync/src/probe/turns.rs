@@ -1,7 +1,8 @@
-//! Schedules the probes of all networks, so that their cost depends only on the number of hosts. Uses no clock and no sockets.
+//! Schedules the probes of all networks, so that their cost depends neither on the number of networks nor on that of hosts. Uses no
+//! clock and no sockets.
 //!
-//! A tunnel whose state is known *rests*. Each host has a turn every 2 s, which goes to the next of its resting tunnels. Faulty
-//! tunnels have turns of their own, so the working ones do not delay the news of a repair.
+//! A tunnel whose state is known *rests*. Every 2 s the [budget](super::budget) gives turns to some hosts, and each goes to the next
+//! resting tunnel of its host. Faulty tunnels have turns of their own, so the working ones do not delay the news of a repair.
 //!
 //! Most faults concern all tunnels to a host. So if a turn changes the state of a tunnel, the others are probed at once.
 
@@ -11,52 +12,97 @@ use std::time::{Duration, Instant};
 
 use networkdb::NetworkId;
 
-use super::report::TunnelState;
+use super::budget::{Budget, Turn};
+use super::report::{Coverage, TunnelState};
 use super::table::{DueProbe, ProbeTable, Size};
 
-/// Interval between two turns of a host.
+/// Interval between two beats of the budget.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Number of turns after which the full MTU is tried again if only smaller packets pass.
 const RETRY_MTU_EVERY: usize = 10;
 
+/// Time in which a small cluster reports a broken tunnel. `status` says so if it knows less.
+const REPORT_TIME: Duration = Duration::from_secs(10);
+
 /// The probes of this host.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Probes {
     tables: BTreeMap<NetworkId, ProbeTable>,
-    hosts: BTreeMap<IpAddr, Turns>,
-    /// Networks whose results have changed since [`Probes::take_changed`].
-    changed: BTreeSet<NetworkId>,
+    budget: Budget,
+    /// Time of the next beat; `None` without hosts.
+    next_beat: Option<Instant>,
     /// Number of bursts. Each begins with another network, so that all are served under overload.
     bursts: usize,
 }
 
-#[derive(Debug)]
-struct Turns {
-    next: Instant,
-    count: usize,
-}
-
 impl Probes {
+    /// Returns probes without networks. The seed decides the order of the hosts.
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            tables: BTreeMap::new(),
+            budget: Budget::new(seed),
+            next_beat: None,
+            bursts: 0,
+        }
+    }
+
     /// Sets the networks with their MTUs and the hosts to probe. Results of other tunnels are discarded.
     pub(crate) fn set(
         &mut self,
         networks: impl Iterator<Item = (NetworkId, u32, Vec<IpAddr>)>,
         now: Instant,
     ) {
-        let mut tables = std::mem::take(&mut self.tables);
-        let mut known = std::mem::take(&mut self.hosts);
+        let (mut tables, mut all) = (std::mem::take(&mut self.tables), BTreeSet::new());
         for (network, mtu, hosts) in networks {
-            for host in &hosts {
-                let (next, count) = (now + INTERVAL, 0);
-                let turns = || known.remove(host).unwrap_or(Turns { next, count });
-                self.hosts.entry(*host).or_insert_with(turns);
-            }
+            all.extend(&hosts);
             let table = tables.remove(&network);
             let mut table = table.unwrap_or_else(|| ProbeTable::new(mtu));
             table.set_hosts(mtu, hosts.into_iter(), now);
-            self.changed.insert(network.clone());
             self.tables.insert(network, table);
+        }
+        self.budget.set_hosts(all);
+        let next = self.next_beat.unwrap_or(now + INTERVAL);
+        self.next_beat = (!self.budget.is_empty()).then_some(next);
+    }
+
+    /// Sets the number of other members of the cluster.
+    pub(crate) fn set_members(&mut self, count: usize) {
+        self.budget.members = count;
+    }
+
+    /// Sets the hosts that containers send packets to.
+    pub(crate) fn set_traffic(&mut self, hosts: BTreeSet<IpAddr>) {
+        self.budget.with_traffic = hosts;
+    }
+
+    /// Sets the hosts with backends of services.
+    pub(crate) fn set_backends(&mut self, hosts: BTreeSet<IpAddr>) {
+        self.budget.with_backends = hosts;
+    }
+
+    /// Gives a turn to a host whose node does not answer gossip.
+    pub(crate) fn suspect(&mut self, host: IpAddr) {
+        self.budget.suspects.insert(host);
+    }
+
+    /// Returns true if the cluster is so large that traffic decides who gets a turn.
+    pub(crate) fn is_short(&self) -> bool {
+        self.budget.is_short()
+    }
+
+    /// Returns true if [`Probes::start_due`] would give turns.
+    pub(crate) fn is_beat_due(&self, now: Instant) -> bool {
+        self.next_beat.is_some_and(|at| at <= now)
+    }
+
+    /// Returns how much the probes know.
+    pub(crate) fn coverage(&self, now: Instant) -> Coverage {
+        let beats = u32::try_from(self.budget.longest_wait()).unwrap_or(u32::MAX);
+        let tables = self.tables.values();
+        Coverage {
+            unchecked: tables.map(|it| it.unchecked(REPORT_TIME, now)).sum(),
+            oldest: Some(INTERVAL * beats).filter(|age| *age >= REPORT_TIME),
         }
     }
 
@@ -73,9 +119,8 @@ impl Probes {
 
     /// Returns the time of the next action; `None` without hosts.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let turns = self.hosts.values().map(|turns| turns.next);
         let tables = self.tables.values().filter_map(ProbeTable::deadline);
-        turns.chain(tables).min()
+        tables.chain(self.next_beat).min()
     }
 
     /// Starts up to `most` due probes, and returns them. `number` generates the number of each.
@@ -97,7 +142,6 @@ impl Probes {
             let probes = table.start_due(now, most - started.len(), &mut number);
             started.extend(probes.into_iter().map(|probe| (network.clone(), probe)));
             news.append(&mut table.news);
-            self.changed.insert(network.clone());
         }
         self.spread(&news, now);
         started
@@ -115,35 +159,43 @@ impl Probes {
             && table.record_reply(host, number, mtu, now)
         {
             let news = std::mem::take(&mut table.news);
-            self.changed.insert(network.clone());
             self.spread(&news, now);
         }
     }
 
-    /// Returns the networks whose results may have changed since the last call.
-    pub(crate) fn take_changed(&mut self) -> BTreeSet<NetworkId> {
-        std::mem::take(&mut self.changed)
+    /// Returns the tunnels whose results may have changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> BTreeMap<NetworkId, BTreeSet<IpAddr>> {
+        let changed = self.tables.iter_mut();
+        let changed = changed.filter(|(_, table)| !table.changed.is_empty());
+        changed
+            .map(|(network, table)| (network.clone(), std::mem::take(&mut table.changed)))
+            .collect()
     }
 
-    /// Gives the turns that are due to tunnels.
+    /// Gives the turns of a beat to tunnels, if one is due.
     fn take_turns(&mut self, now: Instant) {
-        for (host, turns) in self.hosts.iter_mut().filter(|(_, it)| it.next <= now) {
-            let count = turns.count;
-            (turns.next, turns.count) = (now + INTERVAL, count.wrapping_add(1));
-            let size = match count % 2 {
+        if !self.is_beat_due(now) {
+            return;
+        }
+        self.next_beat = Some(now + INTERVAL);
+        for turn in self.budget.beat(any_rests(&self.tables)) {
+            let size = match turn.count % 2 {
                 0 => Size::Small,
-                _ if (count + 1).is_multiple_of(RETRY_MTU_EVERY) => Size::Full,
+                _ if (turn.count + 1).is_multiple_of(RETRY_MTU_EVERY) => Size::Full,
                 _ => Size::Large,
             };
-            let resting = self.tables.values_mut();
-            let resting = resting.filter_map(|table| Some((table.resting(*host)?, table)));
-            let (working, faulty): (Vec<_>, Vec<_>) =
-                resting.partition(|(state, _)| *state == TunnelState::Passing);
-            for mut tables in [working, faulty].into_iter().filter(|it| !it.is_empty()) {
-                // Large probes are half a round ahead, so each tunnel has a probe at even intervals.
-                let index = (count / 2 + count % 2 * (tables.len() / 2)) % tables.len();
-                tables[index].1.wake(*host, (size, true), now);
-            }
+            self.take_turn(turn, size, now);
+        }
+    }
+
+    fn take_turn(&mut self, turn: Turn, size: Size, now: Instant) {
+        let tables = self.tables.values_mut();
+        let resting = tables.filter(|table| rests(table, turn.host, turn.is_faulty));
+        let mut tables: Vec<&mut ProbeTable> = resting.collect();
+        // Large probes are half a round ahead, so each tunnel has a probe at even intervals.
+        let position = turn.count / 2 + turn.count % 2 * (tables.len() / 2);
+        if let Some(index) = position.checked_rem(tables.len()) {
+            tables[index].wake(turn.host, (size, true), now);
         }
     }
 
@@ -165,8 +217,23 @@ impl Probes {
                     table.wake(*host, (size, false), now);
                 }
             }
+            if *state == TunnelState::Passing
+                && let Some(turn) = self.budget.pass_on(any_rests(&self.tables))
+            {
+                self.take_turn(turn, size, now);
+            }
         }
     }
+}
+
+/// Returns true if the tunnel to a host rests, and is faulty or works.
+fn rests(table: &ProbeTable, host: IpAddr, is_faulty: bool) -> bool {
+    let state = table.resting(host);
+    state.is_some_and(|state| (state != TunnelState::Passing) == is_faulty)
+}
+
+fn any_rests(tables: &BTreeMap<NetworkId, ProbeTable>) -> impl Fn(IpAddr, bool) -> bool {
+    |host, is_faulty| tables.values().any(|table| rests(table, host, is_faulty))
 }
 
 #[cfg(test)]

@@ -514,10 +514,12 @@ impl Network {
                 .any(|owners| owners.contains(&earlier_run()));
         let vni = self.overlay.probe_segment().filter(|_| has_endpoints);
         let segment = vni.and_then(|vni| self.overlay.desired().segments.get(&vni));
+        let services = self.service_sync.as_ref().map(|sync| &sync.services);
         ProbeTargets {
             segment: segment.map(|segment| (segment.device.vni, segment.device.mtu)),
             hosts: self.overlay.vteps().keys().copied().collect(),
             owners,
+            with_backends: services.map(|it| it.owners()).unwrap_or_default(),
         }
     }
 

@@ -6,3 +6,4 @@ mod interfaces;
 mod monitor;
 pub mod netlink;
 pub(crate) mod packet_socket;
+pub(crate) mod traffic;

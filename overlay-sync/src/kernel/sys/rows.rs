@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::neighbour::{
@@ -35,6 +36,7 @@ pub(crate) const RTM_NEWNEIGH: u16 = 28;
 pub(crate) const RTM_DELNEIGH: u16 = 29;
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
+const NDA_CACHEINFO: u16 = 3;
 const NDA_PORT: u16 = 6;
 const NDA_VNI: u16 = 7;
 const NDA_IFINDEX: u16 = 8;
@@ -47,6 +49,9 @@ const NUD_FAILED: u16 = 0x20;
 const NUD_NOARP: u16 = 0x40;
 const NUD_PERMANENT: u16 = 0x80;
 const AF_BRIDGE: u8 = 7;
+
+/// Unit of the times in `struct nda_cacheinfo` (`USER_HZ`).
+const TICK: Duration = Duration::from_millis(10);
 
 /// Errors for a row that does not exist.
 const ABSENT: &[Errno] = &[Errno::NOENT, Errno::SRCH, Errno::NODEV];
@@ -138,6 +143,24 @@ pub(crate) fn fdb(
     // Collecting sorted rows builds the map in one pass.
     fdb.sort_unstable_by_key(|(mac, _)| *mac);
     Ok((fdb.into_iter().collect(), learned))
+}
+
+/// Reads the forwarding rows that any VXLAN device has used or got `within` some time, with their hosts.
+/// Same as `bridge -statistics fdb show`.
+pub(crate) fn used_fdb(
+    socket: &mut Socket,
+    within: Duration,
+) -> Result<Vec<(Mac, IpAddr)>, RequestError> {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    socket.dump(RouteNetlinkMessage::GetNeighbour(message), |_, payload| {
+        let attributes = payload.get(12..)?;
+        let find = |wanted| Some(Attributes(attributes).find(|(it, _)| *it == wanted)?.1);
+        // `ndm_used` is the second field.
+        let ticks = u32::from_ne_bytes(*find(NDA_CACHEINFO)?.get(4..)?.first_chunk()?);
+        let host = parse_ip(find(NDA_DST).filter(|_| TICK * ticks <= within)?)?;
+        Some((Mac::new(find(NDA_LLADDR)?.try_into().ok()?).ok()?, host))
+    })
 }
 
 /// Makes a device send a copy of each frame without a row to exactly some hosts. If `is_partial`, it removes none.

@@ -1,3 +1,5 @@
+mod hosts;
+
 use super::*;
 use crate::probe::report::TunnelReport;
 
@@ -8,6 +10,7 @@ const STEP: Duration = Duration::from_millis(50);
 /// Probes in simulated time. A host replies after one millisecond.
 struct Rig {
     probes: Probes,
+    hosts: Vec<IpAddr>,
     now: Instant,
     mtu_of_host: u32,
     /// Payload of all probes so far.
@@ -71,11 +74,11 @@ fn fault_of_one_network_is_found_in_its_turn_and_its_repair_at_once() {
 fn lost_probe_is_repeated_at_once_and_wakes_no_other_network() {
     let mut rig = Rig::new(100, &[HOST]);
     rig.play(9, |_, _| true);
-    rig.bytes = 0;
-    while rig.bytes == 0 {
-        rig.step(|_, _| false);
+    let lost = 46;
+    while rig.bytes != lost {
+        rig.bytes = 0;
+        rig.step(|_, bytes| bytes > lost);
     }
-    let lost = rig.bytes;
     for _ in 0..30 {
         rig.step(|_, _| true);
     }
@@ -124,10 +127,11 @@ fn id(number: usize) -> NetworkId {
 impl Rig {
     #[expect(clippy::disallowed_methods, reason = "start of simulated time")]
     fn new(networks: usize, hosts: &[IpAddr]) -> Self {
-        let (mut probes, now) = (Probes::default(), Instant::now());
+        let (mut probes, now) = (Probes::new(7), Instant::now());
         probes.set((0..networks).map(|it| (id(it), MTU, hosts.to_vec())), now);
         Self {
             probes,
+            hosts: hosts.to_vec(),
             now,
             mtu_of_host: MTU,
             bytes: 0,
@@ -164,7 +168,8 @@ impl Rig {
 
     fn reports(&self) -> Vec<TunnelReport> {
         let tables = self.probes.tables.values();
-        tables.flat_map(|table| table.report(|_| false)).collect()
+        let reports = tables.flat_map(|table| self.hosts.iter().filter_map(|it| table.report(*it)));
+        reports.collect()
     }
 
     fn count(&self, state: TunnelState) -> usize {

@@ -63,6 +63,15 @@ impl Services {
         self.update_services(&self.views.keys().cloned().collect(), now)
     }
 
+    /// Returns the nodes with backends.
+    pub(crate) fn owners(&self) -> BTreeSet<NodeId> {
+        let keys = self.by_service.values().flatten();
+        let owners: BTreeSet<&NodeId> = keys
+            .filter_map(|key| Some(&self.claims.get(key)?.owner))
+            .collect();
+        owners.into_iter().cloned().collect()
+    }
+
     /// Returns the frontends that have changed since the last call.
     pub(crate) fn take_changed(&mut self) -> BTreeSet<Frontend> {
         std::mem::take(&mut self.changed)

@@ -1,0 +1,59 @@
+//! Reports to the probes which hosts get packets of containers.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
+use tracing::{debug, warn};
+
+use super::probes::Prober;
+use crate::kernel::traffic::TrafficReader;
+
+/// Time after a packet in which its tunnel carries traffic.
+const TRAFFIC_TIME: Duration = Duration::from_secs(10);
+
+/// The pause after a reading is this multiple of its CPU time, which grows with the number of containers.
+const PAUSE_FACTOR: u32 = 500;
+
+impl Prober {
+    /// Reads what the next turns depend on.
+    pub(super) fn prepare_turns(&mut self, now: Instant) {
+        // This host is one of them.
+        let members = self.db.cluster_peers().len().saturating_sub(1);
+        self.probes.set_members(members);
+        let (last, pause) = self.traffic_read;
+        if !self.probes.is_short() || now < last + pause {
+            return;
+        }
+        let (start, within) = (cpu_time(), TRAFFIC_TIME + pause);
+        let mut hosts = BTreeSet::new();
+        for (network, tunnel) in &mut self.tunnels {
+            let reader = match tunnel.traffic.take() {
+                Some(reader) => Ok(Some(reader)),
+                None => TrafficReader::open(&self.dir, network),
+            };
+            let read = reader.and_then(|reader| {
+                if let Some(mut reader) = reader {
+                    hosts.append(&mut reader.hosts(tunnel.vni, within)?);
+                    tunnel.traffic = Some(reader);
+                }
+                Ok(())
+            });
+            if let Err(error) = read {
+                // Any of them may get packets.
+                hosts.extend(tunnel.owners.keys());
+                match std::mem::replace(&mut tunnel.has_traffic_warned, true) {
+                    true => debug!(%network, %error, "cannot see which tunnels carry traffic"),
+                    false => warn!(%network, %error, "cannot see which tunnels carry traffic"),
+                }
+            }
+        }
+        self.probes.set_traffic(hosts);
+        self.traffic_read = (now, cpu_time().saturating_sub(start) * PAUSE_FACTOR);
+    }
+}
+
+/// Returns the CPU time of this thread. Unlike the clock, it does not grow because the machine is busy.
+fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}

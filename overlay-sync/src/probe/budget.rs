@@ -1,0 +1,289 @@
+//! Decides which hosts get a turn of the probes, so that neither probes nor answers grow with the cluster. Uses no clock and no
+//! sockets.
+//!
+//! Turns are given at each *beat*. Each [`Lane`] has a fixed number of them, which go to those of its hosts that have waited longest.
+//! No lane takes the turns of another, so none starves. A host has at most one turn per beat for its working tunnels, and one for its
+//! faulty ones. So in a cluster with up to [`ROUND_TURNS`] other hosts, each has both at every beat.
+//!
+//! Many hosts may have few peers, and all the same ones. So the lanes for idle tunnels slow down with the size of the cluster, which
+//! limits what a host has to answer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::net::IpAddr;
+
+/// Turns of each lane per beat.
+const FAULTY_TURNS: usize = 10;
+const SUSPECT_TURNS: usize = 5;
+const TRAFFIC_TURNS: usize = 20;
+const BACKEND_TURNS: usize = 3;
+const ROUND_TURNS: usize = 10;
+
+/// Turns per beat that a host gets from all others together because it has backends.
+const BACKEND_ANSWERS: usize = 20;
+
+/// A reason for a turn.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Lane {
+    /// A tunnel to the host does not work.
+    Faulty,
+    /// Its node does not answer gossip.
+    Suspect,
+    /// Containers have lately sent packets to it.
+    Traffic,
+    /// It has backends of services.
+    Backends,
+    /// Any host.
+    Round,
+}
+
+/// A turn for one of the tunnels to a host.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Turn {
+    pub(super) host: IpAddr,
+    /// It is for a faulty tunnel.
+    pub(super) is_faulty: bool,
+    /// Counts such turns of the host.
+    pub(super) count: usize,
+}
+
+/// The turns of all hosts.
+#[derive(Debug, Default)]
+pub(super) struct Budget {
+    /// Makes the order of the hosts differ between those that probe them.
+    seed: u64,
+    beat: u64,
+    peers: BTreeMap<IpAddr, Peer>,
+    /// Number of other members of the cluster.
+    pub(super) members: usize,
+    /// The hosts of some lanes. The suspects are forgotten after the turn of a working tunnel.
+    pub(super) suspects: BTreeSet<IpAddr>,
+    pub(super) with_traffic: BTreeSet<IpAddr>,
+    pub(super) with_backends: BTreeSet<IpAddr>,
+    /// Fractions of a turn that two lanes have saved. The size of the cluster is the denominator.
+    backend_credit: usize,
+    round_credit: usize,
+}
+
+#[derive(Debug)]
+struct Peer {
+    /// Orders hosts that have waited equally long.
+    rank: u64,
+    /// For the working and for the faulty tunnels: the beat of the last turn, and the count of the next.
+    turns: [(u64, usize); 2],
+}
+
+impl Budget {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            seed,
+            ..Self::default()
+        }
+    }
+
+    /// Sets the hosts that tunnels lead to.
+    pub(super) fn set_hosts(&mut self, hosts: BTreeSet<IpAddr>) {
+        self.peers.retain(|host, _| hosts.contains(host));
+        self.suspects.retain(|host| hosts.contains(host));
+        for host in hosts {
+            self.peers.entry(host).or_insert_with(|| {
+                let mut hasher = DefaultHasher::new();
+                (self.seed, host).hash(&mut hasher);
+                let rank = hasher.finish();
+                // The count decides the size of a probe, so each beat has some of each size.
+                let turns = [(self.beat, rank.to_le_bytes()[0].into()); 2];
+                Peer { rank, turns }
+            });
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.peers.is_empty()
+    }
+
+    /// Returns true if not every host has a turn at every beat.
+    pub(super) fn is_short(&self) -> bool {
+        !self.is_empty() && self.size() > ROUND_TURNS
+    }
+
+    /// Returns the largest number of beats since the last turn of a host.
+    pub(super) fn longest_wait(&self) -> u64 {
+        let last = |peer: &Peer| peer.turns[0].0.max(peer.turns[1].0);
+        self.beat - self.peers.values().map(last).min().unwrap_or(self.beat)
+    }
+
+    /// Returns the turns of the next beat. `rests` returns true if a host has a resting tunnel that works, or one that is faulty.
+    pub(super) fn beat(&mut self, rests: impl Fn(IpAddr, bool) -> bool) -> Vec<Turn> {
+        self.beat += 1;
+        let size = self.size().max(1);
+        let spend = |credit: &mut usize, earned: usize| {
+            let total = (*credit).min(size - 1) + earned;
+            *credit = total % size;
+            total / size
+        };
+        let for_backends = (BACKEND_ANSWERS * self.with_backends.len()).min(BACKEND_TURNS * size);
+        let for_round = ROUND_TURNS * self.peers.len();
+        let lanes = [
+            (Lane::Faulty, FAULTY_TURNS),
+            (Lane::Suspect, SUSPECT_TURNS),
+            (Lane::Traffic, TRAFFIC_TURNS),
+            (
+                Lane::Backends,
+                spend(&mut self.backend_credit, for_backends),
+            ),
+            (Lane::Round, spend(&mut self.round_credit, for_round)),
+        ];
+        let give = |(lane, count)| self.give(lane, count, &rests);
+        lanes.into_iter().flat_map(give).collect()
+    }
+
+    /// Passes on a turn that has found a repair. Faults of this host concern all others, and end together.
+    pub(super) fn pass_on(&mut self, rests: impl Fn(IpAddr, bool) -> bool) -> Option<Turn> {
+        self.give(Lane::Faulty, 1, &rests).pop()
+    }
+
+    /// Returns the number of other hosts that may probe the same ones as this host.
+    fn size(&self) -> usize {
+        self.members.max(self.peers.len())
+    }
+
+    /// Gives turns to those hosts of a lane that have waited longest.
+    fn give(
+        &mut self,
+        lane: Lane,
+        count: usize,
+        rests: &impl Fn(IpAddr, bool) -> bool,
+    ) -> Vec<Turn> {
+        let is_faulty = lane == Lane::Faulty;
+        let (kind, beat) = (usize::from(is_faulty), self.beat);
+        let is_in_lane = |host: &IpAddr| match lane {
+            Lane::Suspect => self.suspects.contains(host),
+            Lane::Traffic => self.with_traffic.contains(host),
+            Lane::Backends => self.with_backends.contains(host),
+            Lane::Faulty | Lane::Round => true,
+        };
+        let waiting = self.peers.iter_mut().filter(|(host, peer)| {
+            peer.turns[kind].0 < beat && is_in_lane(host) && rests(**host, is_faulty)
+        });
+        let mut waiting: Vec<(&IpAddr, &mut Peer)> = waiting.collect();
+        waiting.sort_unstable_by_key(|(_, peer)| (peer.turns[kind].0, peer.rank));
+        let turns = waiting.into_iter().take(count).map(|(host, peer)| {
+            let (host, (_, count)) = (*host, peer.turns[kind]);
+            peer.turns[kind] = (beat, count.wrapping_add(1));
+            if !is_faulty {
+                self.suspects.remove(&host);
+            }
+            Turn {
+                host,
+                is_faulty,
+                count,
+            }
+        });
+        turns.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn host(number: usize) -> IpAddr {
+        std::net::Ipv4Addr::from_bits(u32::try_from(number).unwrap()).into()
+    }
+
+    /// Returns some hosts, from one of the first 300 on.
+    fn range((first, count): (usize, usize), all: usize) -> BTreeSet<IpAddr> {
+        (first..first + count).map(|it| host(it % all)).collect()
+    }
+
+    fn ranges() -> impl Strategy<Value = (usize, usize)> {
+        (
+            0..300_usize,
+            prop_oneof![Just(0), 0..25_usize, 0..300_usize],
+        )
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 24, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        /// The lanes get other hosts every few beats.
+        #[test]
+        fn budget_is_never_exceeded_and_no_host_starves(
+            seed: u64,
+            peers in prop_oneof![1..=10_usize, 1..300_usize],
+            strangers in prop_oneof![Just(0), 0..300_usize],
+            phases in vec((1..40_u64, [ranges(), ranges(), ranges(), ranges()]), 1..5),
+        ) {
+            let mut budget = Budget::new(seed);
+            budget.members = peers + strangers;
+            budget.set_hosts(range((0, peers), peers));
+            let mut last: BTreeMap<IpAddr, u64> = (0..peers).map(|it| (host(it), 0)).collect();
+            for (beats, lanes) in phases {
+                let [faulty, suspects, with_traffic, with_backends] = lanes.map(|it| range(it, peers));
+                (budget.with_traffic, budget.with_backends) = (with_traffic, with_backends);
+                let (start, mut last_faulty) = (budget.beat, BTreeMap::new());
+                for _ in 0..beats {
+                    budget.suspects.clone_from(&suspects);
+                    let turns = budget.beat(|host, is_faulty| !is_faulty || faulty.contains(&host));
+                    let is_idle = faulty.is_empty() && suspects.is_empty() && budget.with_traffic.is_empty();
+                    let most = if is_idle { 13 } else { 48 };
+                    prop_assert!(turns.len() <= most, "{} turns", turns.len());
+                    for turn in turns {
+                        let of_kind = if turn.is_faulty { &mut last_faulty } else { &mut last };
+                        prop_assert_ne!(of_kind.insert(turn.host, budget.beat), Some(budget.beat));
+                    }
+                    let waits = |hosts: &BTreeSet<IpAddr>, last: &BTreeMap<IpAddr, u64>| {
+                        let since = hosts.iter().map(|it| last.get(it).map_or(start, |at| start.max(*at)));
+                        usize::try_from(since.min().map_or(0, |at| budget.beat - at)).unwrap()
+                    };
+                    let waited = budget.beat - last.values().min().unwrap();
+                    prop_assert!(waited < budget.members.div_ceil(10) as u64, "{waited} beats");
+                    prop_assert!(budget.longest_wait() <= waited);
+                    for (hosts, last, beats) in [
+                        (&faulty, &last_faulty, faulty.len().div_ceil(10)),
+                        (&suspects, &last, suspects.len().div_ceil(5)),
+                        (&budget.with_traffic, &last, budget.with_traffic.len().div_ceil(20)),
+                        (&budget.with_backends, &last, budget.with_backends.len().div_ceil(3).max(budget.members.div_ceil(20))),
+                    ] {
+                        prop_assert!(waits(hosts, last) < beats.max(1), "{} of {beats} beats", waits(hosts, last));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Host 0 has backends. The others have tunnels to all, or only to that one.
+    #[test]
+    fn host_that_all_others_probe_answers_a_fixed_number() {
+        for (hosts, peers, most) in [(100, 99, 22), (100, 1, 30), (300, 1, 30)] {
+            let mut turns = 0;
+            for seed in 1..hosts {
+                let mut budget = Budget::new(seed as u64);
+                (budget.members, budget.with_backends) = (hosts - 1, [host(0)].into());
+                budget.set_hosts(range((0, peers), hosts));
+                let all = (0..30).flat_map(|_| budget.beat(|_, is_faulty| !is_faulty));
+                turns += all.filter(|it| it.host == host(0)).count();
+            }
+            assert!(
+                (19 * 30..=most * 30).contains(&turns),
+                "{hosts} hosts: {turns}"
+            );
+        }
+    }
+
+    #[test]
+    fn hosts_that_start_together_probe_different_ones() {
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        for seed in 0..100 {
+            let mut budget = Budget::new(seed);
+            budget.set_hosts(range((0, 100), 100));
+            for turn in budget.beat(|_, is_faulty| !is_faulty) {
+                *counts.entry(turn.host).or_default() += 1;
+            }
+        }
+        assert!(counts.values().all(|it| *it <= 25), "{counts:?}");
+    }
+}
