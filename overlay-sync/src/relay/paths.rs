@@ -5,11 +5,14 @@
 //! too, and the first path that answers gets the traffic. Until then the traffic keeps its path.
 //!
 //! Hosts without inner addresses ping each other only while there is a reason to doubt the direct path.
+//!
+//! In a large cluster a path that works is pinged less often, so that a host sends and answers as many pings as in one of ten. The probes
+//! of the tunnels then watch the paths that carry traffic, and a lost one is a doubt. Paths to relays in use keep the full rate.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -18,6 +21,9 @@ use super::{Number, Site, Topology};
 /// Interval between two pings of a path, and the longest one for a peer that is down.
 const PERIOD: Duration = Duration::from_secs(1);
 const PERIOD_MAX: Duration = Duration::from_secs(10);
+
+/// Number of peers whose working paths are pinged at the full rate.
+const PEERS_PER_PERIOD: usize = 9;
 
 /// A ping is lost after one and a half round trips and this time.
 const SLACK: Duration = Duration::from_millis(100);
@@ -73,6 +79,8 @@ pub struct Paths {
     /// Endpoints that the device must get once.
     endpoints: BTreeMap<IpAddr, SocketAddr>,
     has_changed: bool,
+    /// Time at which all peers were last pinged because this host may have another endpoint.
+    announced: Option<Instant>,
 }
 
 /// State of the path to one peer.
@@ -80,6 +88,8 @@ pub struct Paths {
 struct Link {
     route: Route,
     has_answered: bool,
+    /// The peer is the relay of another path.
+    is_relay: bool,
     /// Pings of the route in a row without an answer.
     losses: u32,
     /// Direct pings in a row with an answer, while the route has a relay.
@@ -97,7 +107,7 @@ struct Link {
     unheard: u32,
     /// Position of the next relays to try.
     next_relay: usize,
-    /// Position of the next endpoint to try, and the time for that.
+    /// Number of endpoints that were tried, and the time for the next one.
     next_endpoint: (usize, Instant),
 }
 
@@ -118,6 +128,7 @@ impl Paths {
             links: BTreeMap::new(),
             endpoints: BTreeMap::new(),
             has_changed: true,
+            announced: None,
         };
         for (peer, alias) in relayed {
             if let Some((to, route)) = paths.path_of(*alias).filter(|it| it.0 == *peer) {
@@ -158,6 +169,7 @@ impl Paths {
             }
         }
         self.has_changed |= before != *topology;
+        self.mark_relays();
     }
 
     /// Notes that a packet for a peer was lost.
@@ -174,9 +186,36 @@ impl Paths {
             && let Some(link) = self.links.get_mut(&peer)
         {
             link.unheard = 0;
-            if route != Route::Direct {
+            // A relayed path has pings through its relay all the time.
+            if route != Route::Direct && link.route == Route::Direct {
                 link.doubted_until = now + DOUBT_TIME;
+                if link.has_answered && link.is_direct() {
+                    self.announce(now);
+                }
             }
+        }
+    }
+
+    /// Pings all peers once. If the router of this host has another address, they learn it only from a packet.
+    fn announce(&mut self, now: Instant) {
+        let pause = calm_period(&self.topology);
+        let is_due = self.announced.is_none_or(|at| now >= at + pause);
+        if self.topology.own.is_inner && pause > PERIOD && is_due {
+            self.announced = Some(now);
+            for link in self.links.values_mut().filter(|it| it.pending.is_none()) {
+                link.last_ping = None;
+            }
+        }
+    }
+
+    fn mark_relays(&mut self) {
+        let relays = self.links.values().filter_map(|link| match link.route {
+            Route::Via(relay) => Some(relay),
+            Route::Direct => None,
+        });
+        let relays: BTreeSet<IpAddr> = relays.collect();
+        for (ip, link) in &mut self.links {
+            link.is_relay = relays.contains(ip);
         }
     }
 
@@ -190,6 +229,9 @@ impl Paths {
             let before = link.path();
             link.answered(route, (sent, age));
             self.has_changed |= link.path() != before;
+            if link.route != before.route {
+                self.mark_relays();
+            }
         }
     }
 
@@ -197,8 +239,8 @@ impl Paths {
     pub fn poll(&mut self, now: Instant) -> Vec<IpAddr> {
         let is_searching = self.links.values().any(|it| it.losses > 0);
         let (mut pings, relays) = (Vec::new(), is_searching.then(|| self.relays()));
-        for (ip, site) in &self.topology.peers {
-            let link = self.links.get_mut(ip).expect("each peer has a link");
+        let mut failed = Vec::new();
+        for ((ip, site), link) in self.topology.peers.iter().zip(self.links.values_mut()) {
             if link
                 .deadline(&self.topology, site, now)
                 .is_none_or(|at| at > now)
@@ -207,6 +249,9 @@ impl Paths {
             }
             let before = link.path();
             link.note_loss(now);
+            if link.is_relay && link.losses > 0 {
+                failed.push(Route::Via(*ip));
+            }
             self.has_changed |= link.path() != before;
             if link
                 .deadline(&self.topology, site, now)
@@ -243,7 +288,20 @@ impl Paths {
                 self.has_changed = true;
             }
         }
+        if self.doubt_routes(&failed, now) {
+            pings.extend(self.poll(now));
+        }
         pings
+    }
+
+    /// Doubts the paths through relays that have lost a ping. Returns true if there are any.
+    fn doubt_routes(&mut self, routes: &[Route], now: Instant) -> bool {
+        let links = self.links.values_mut();
+        let relayed = links.filter(|link| routes.contains(&link.route));
+        relayed
+            .map(|it| it.doubted_until = now + DOUBT_TIME)
+            .count()
+            > 0
     }
 
     /// Returns the time at which [`Self::poll`] has work.
@@ -300,11 +358,18 @@ impl Paths {
     }
 }
 
+/// Returns the interval between two pings of a path that nothing is wrong with.
+fn calm_period(topology: &Topology) -> Duration {
+    let factor = topology.peers.len().div_ceil(PEERS_PER_PERIOD).max(1);
+    PERIOD * u32::try_from(factor).unwrap_or(u32::MAX)
+}
+
 impl Link {
     fn new(now: Instant) -> Self {
         Self {
             route: Route::Direct,
             has_answered: false,
+            is_relay: false,
             losses: 0,
             direct_answers: 0,
             is_direct_pending: false,
@@ -356,6 +421,8 @@ impl Link {
         };
         let pause = if self.losses > 0 && self.pending.is_none() {
             Duration::ZERO
+        } else if site.is_up && self.is_calm(site, has_inner, now) {
+            calm_period(topology)
         } else if site.is_up || !self.is_broken() && (has_inner || is_suspect) {
             PERIOD
         } else if self.is_broken() {
@@ -364,6 +431,13 @@ impl Link {
             PERIOD_MAX
         };
         Some(last + pause)
+    }
+
+    /// Returns true if the path works, and no better one is in sight.
+    fn is_calm(&self, site: &Site, roams: bool, now: Instant) -> bool {
+        let has_tried_all = !roams || self.next_endpoint.0 >= site.endpoints.len();
+        let is_final = self.route == Route::Direct || self.direct_answers == 0 && has_tried_all;
+        self.losses == 0 && now >= self.doubted_until && !self.is_relay && is_final
     }
 
     /// Counts the pending ping as lost. Call it at the deadline.
@@ -423,8 +497,8 @@ impl Link {
         if self.is_direct() || self.direct_answers > 0 || now < at {
             return None;
         }
-        let position = position.checked_rem(site.endpoints.len())?;
+        let endpoint = site.endpoints[position.checked_rem(site.endpoints.len())?];
         self.next_endpoint = (position + 1, now + ENDPOINT_TIME);
-        Some(site.endpoints[position])
+        Some(endpoint)
     }
 }

@@ -388,3 +388,59 @@ fn endpoints_are_tried_in_turn_until_the_direct_path_works() {
     world.agents[1].as_mut().unwrap().take_endpoints();
     assert_eq!(tried(&mut world), []);
 }
+
+/// Returns the pings of all hosts in one period of calm paths.
+fn idle_pings(world: &mut World) -> u64 {
+    world.run(15 * SECOND);
+    world.pings = 0;
+    world.run(12 * SECOND);
+    world.pings
+}
+
+#[test]
+fn host_among_many_sends_and_answers_as_many_pings_as_one_among_ten() {
+    for (first, others) in [("i", "r"), ("r", "i"), ("i", "i")] {
+        let [few, many] = [9, 27].map(|count| {
+            let mut world = World::new(1, &(first.to_owned() + &others.repeat(count)));
+            // With one inner address, all pings are those of its host.
+            let hosts = if others == "i" { count + 1 } else { 1 };
+            idle_pings(&mut world) / hosts as u64
+        });
+        assert!(
+            few > 0 && many <= few,
+            "{first} with {others}: {few}, {many}"
+        );
+    }
+}
+
+#[test]
+fn relayed_paths_among_many_are_calm_until_their_relay_fails() {
+    let mut world = World::new(1, &("iiii".to_owned() + &"r".repeat(33)));
+    let direct = idle_pings(&mut world);
+    (1..4).for_each(|it| world.cut(0, it));
+    // Six paths have a second ping every 4 s, and at most six relays have one every second.
+    assert!(idle_pings(&mut world) <= direct + 6 * 3 + 6 * 9);
+    let Route::Via(relay) = world.routes[0][&address(1)] else {
+        panic!("no relay");
+    };
+    let relay = world.hosts().find(|it| address(*it) == relay).unwrap();
+    // No probe of a tunnel notices it.
+    world.events.retain(|_, it| !matches!(it.1, Event::Probe));
+    world.hosts().for_each(|it| world.cut(relay, it));
+    world.run(2 * SECOND);
+    assert!((1..4).all(|it| world.carries(0, it) && world.carries(it, 0)));
+}
+
+#[test]
+fn host_that_a_peer_has_lost_pings_all_others_once() {
+    let mut world = World::new(1, &("i".to_owned() + &"r".repeat(27)));
+    world.run(SECOND);
+    let alias = world.topology(0).alias(address(1), address(2)).unwrap();
+    let (agent, now) = (world.agents[0].as_mut().unwrap(), world.now);
+    for count in [27, 0] {
+        agent.pinged_from(alias, now);
+        let pings = agent.poll(now);
+        assert_eq!(pings.len(), count);
+        pings.iter().for_each(|it| agent.answered(*it, now, now));
+    }
+}
