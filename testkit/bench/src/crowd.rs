@@ -100,19 +100,20 @@ fn measure(bed: &Overlay, networks: usize, [calm, seconds]: [u64; 2]) -> Result<
             == networks)
     })?;
     sleep(Duration::from_secs(calm));
-    let (start, cpu, bytes) = (now(), cpu_seconds(bed)?, probe_bytes(bed)?);
+    let agent = bed.agent(1)?.id();
+    let (start, cpu, bytes) = (now(), cpu_seconds(agent)?, probe_bytes(bed)?);
     sleep(Duration::from_secs(seconds));
     let elapsed = start.elapsed().as_secs_f64();
     Ok(Cost {
-        percent: 100.0 * (cpu_seconds(bed)? - cpu) / elapsed,
+        percent: 100.0 * (cpu_seconds(agent)? - cpu) / elapsed,
         resident_bytes: bed.agent(1)?.resident_bytes()? as f64,
         probe_bytes_per_second: (probe_bytes(bed)? - bytes) / elapsed,
     })
 }
 
-/// Returns the CPU time of the agent, with that of the programs that it has run.
-fn cpu_seconds(bed: &Overlay) -> Result<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", bed.agent(1)?.id()))?;
+/// Returns the CPU time of a process, with that of the programs that it has run.
+pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let (_, fields) = stat.rsplit_once(')').context("the name of the process")?;
     // `utime`, `stime`, `cutime` and `cstime` in proc_pid_stat(5).
     let times = fields.split_whitespace().skip(11).take(4);

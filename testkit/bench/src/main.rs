@@ -16,6 +16,7 @@
 //! | `fdb`, `services`, `datapath` | the data path in the kernel |
 //! | `attach`, `docker`, `podman`, `names` | containers and their names |
 //! | `crowd` | idle agents with many networks or containers |
+//! | `many_hosts` | idle hosts in a small and in a large cluster |
 //! | `scale` | large clusters, simulated |
 //! | `peers` | chitchat in the same rows (feature `peers`) |
 //!
@@ -59,6 +60,7 @@ mod host;
 mod idle;
 mod join;
 mod load;
+mod many_hosts;
 mod many_services;
 mod memory;
 mod names;

@@ -7,8 +7,8 @@ use anyhow::Result;
 use crate::figure::Report;
 use crate::{
     addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, growth, idle, join,
-    many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, scale, services,
-    traffic,
+    many_hosts, many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, scale,
+    services, traffic,
 };
 
 /// Amount of work of a row.
@@ -112,6 +112,12 @@ pub(crate) const ROWS: &[Row] = &[
         "an idle agent with 300 containers (root)",
         crowd::containers,
     ),
+    Row::new("hosts", "idle hosts among 100 (root)", many_hosts::plain),
+    Row::new(
+        "hosts-encrypted",
+        "the same with WireGuard (root)",
+        many_hosts::encrypted,
+    ),
     Row::new("scale", "an event in large clusters", scale::scale),
     Row::new("faults", "the same with losses and crashes", scale::faults),
 ];
@@ -132,7 +138,7 @@ pub(crate) const FLOOR_ROWS: [&str; 11] = [
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 13] = [
+pub(crate) const ROOT_ROWS: [&str; 15] = [
     "ps",
     "fdb",
     "services",
@@ -146,4 +152,6 @@ pub(crate) const ROOT_ROWS: [&str; 13] = [
     "names",
     "networks",
     "containers",
+    "hosts",
+    "hosts-encrypted",
 ];
