@@ -1,6 +1,7 @@
 # Other kernels, in a virtual machine: the oldest one that we support with the oldest nft, and one with its default limits.
 
 load ../helpers
+load images
 
 LIBRARY=$(/usr/bin/python3 -c 'import os; print(os.path.dirname(os.__file__))')
 FIELD=(--file /usr/bin/python3 --file "$LIBRARY" --file "$BATS_TEST_DIRNAME/../field.py:/field.py")
@@ -8,7 +9,7 @@ FIELD=(--file /usr/bin/python3 --file "$LIBRARY" --file "$BATS_TEST_DIRNAME/../f
 # Runs a script of this directory in a virtual machine: in_machine SCRIPT ARGUMENT [OPTION...]
 in_machine() {
     strip -o "$BATS_TEST_TMPDIR/networkdb" "$(command -v networkdb)"
-    testkit vm --tools --ram 2000 --time 1800 --file "$BATS_TEST_TMPDIR/networkdb:/networkdb" --file "$BATS_TEST_DIRNAME/$1:/test.sh" \
+    testkit vm --tools --ram "${RAM:-2000}" --time "${TIME:-1800}" --file "$BATS_TEST_TMPDIR/networkdb:/networkdb" --file "$BATS_TEST_DIRNAME/$1:/test.sh" \
         --file "$BATS_TEST_DIRNAME/machine.sh:/machine.sh" "${@:3}" -- "$(command -v dash)" /test.sh "$2" | tee "$BATS_TEST_TMPDIR/output"
     grep '^all passed' "$BATS_TEST_TMPDIR/output"
 }
@@ -52,6 +53,15 @@ on_oldest() {
 
 @test "it relays on the oldest kernel, in a cluster with IPv4" {
     on_oldest nat.sh 4
+}
+
+@test "the journey with Docker passes in two homes with the kernel's WireGuard" {
+    dir=$BATS_TEST_TMPDIR/root
+    copy_programs "$dir" /usr/bin/docker dockerd containerd containerd-shim-runc-v2 runc docker-proxy docker-init
+    copy_iptables "$dir"
+    ln -s /networkdb "$dir/usr/bin/networkdb"
+    tar -C "$dir" -cf "$dir.tar" .
+    RAM=4000 TIME=3000 in_machine nat-docker.sh '' --modules br_netfilter,vxlan --file "$dir.tar:/root.tar"
 }
 
 @test "100 containers reach each other with the default limits, and a full table is a finding" {
