@@ -52,11 +52,11 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         ratios.push(ours.as_secs_f64() / theirs.as_secs_f64());
         notified.push(write(&host, watched()?, peers)?.0);
     }
+    let bridge = report.on("bridge -batch");
+    bridge.times("10 k forwarding rows: programmed", &by_bridge);
     report.times("10 k peers: programmed", &programmed);
     report.times("10 k peers: verified", &verified);
     report.times("10 k peers: programmed, with notifications", &notified);
-    let bridge = report.on("bridge -batch");
-    bridge.times("10 k forwarding rows: programmed", &by_bridge);
     let what = "10 k peers: programmed, relative to bridge";
     report.add(what, Unit::Number, &ratios);
     let many = (0..mode.pick(1, 1, 5)).map(|_| write(&host, plain()?, many_peers));

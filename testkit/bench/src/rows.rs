@@ -123,14 +123,12 @@ pub(crate) const ROWS: &[Row] = &[
 ];
 
 /// Rows with targets that are multiples of figures of the row `floor`.
-pub(crate) const FLOOR_ROWS: [&str; 11] = [
+pub(crate) const FLOOR_ROWS: [&str; 9] = [
     "ops",
-    "memory",
     "propagate",
     "ready",
     "rate",
     "bulk",
-    "repair",
     "join",
     "idle",
     "datapath",
