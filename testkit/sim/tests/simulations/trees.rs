@@ -187,3 +187,18 @@ fn network_uses_trees_from_the_upgrade_of_its_last_old_node_until_a_downgrade() 
         members_agree(&mut sim);
     }
 }
+
+#[test]
+fn members_that_most_others_cannot_reach_lose_no_write() {
+    let mut sim = attached(deep(7), 20);
+    // They stay members, and so in the trees, because the others reach them through these four.
+    let (detached, far) = ([0, 1, 2], Vec::from_iter(7..20));
+    sim.partition(&detached, &far);
+    for node in 0..20 {
+        write(&mut sim, node, [node], "v");
+        sim.run_for(millis(100));
+    }
+    write(&mut sim, 10, 20..BURST, "v");
+    agree(&mut sim);
+    assert!((0..20).all(|node| len(&sim, node) == BURST));
+}
