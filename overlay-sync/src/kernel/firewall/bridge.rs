@@ -65,10 +65,13 @@ fn translated(bridge: &HostBridge) -> impl Iterator<Item = &ForwardedPort> {
 /// a connection that a container has opened, or to a published port.
 fn table_of(bridge: &HostBridge) -> Table {
     let name = &bridge.name;
-    let enters = format!("iifname != \"{name}\" oifname \"{name}\"");
+    let (enters, returns) = (
+        format!("iifname != \"{name}\""),
+        format!("iifname \"{name}\""),
+    );
     let leaves = format!("iifname \"{name}\" oifname != \"{name}\"");
-    let returns = format!("iifname \"{name}\" oifname \"{name}\"");
     let mut forward = vec![
+        format!("oifname != \"{name}\" accept"),
         format!("{enters} ct state established,related accept"),
         format!("{enters} ct status dnat accept"),
         format!("{enters} drop"),
@@ -91,10 +94,10 @@ fn table_of(bridge: &HostBridge) -> Table {
         }
     }
     let internal = format!("{leaves} reject with icmpx type admin-prohibited");
-    let internal = bridge.is_internal.then_some(internal);
+    let internal = Vec::from_iter(bridge.is_internal.then_some(internal));
     // `route_localnet` would let containers reach programs that listen on 127.0.0.1 only, and pose as the host.
-    let loopback =
-        ["daddr", "saddr"].map(|field| format!("iifname \"{name}\" ip {field} 127.0.0.0/8 drop"));
+    let leaving = ["daddr", "saddr"].map(|field| format!("ip {field} 127.0.0.0/8 drop"));
+    let loopback = [format!("iifname \"{name}\" jump leaving")];
     // A neighbour can send packets for 127.0.0.1 to this host, and the kernel refuses them only after the translation.
     let public = translated(bridge).filter(|port| !port.host_ip.is_some_and(|ip| ip.is_loopback()));
     let (public, all) = (public.map(rule), translated(bridge).map(rule));
@@ -102,16 +105,24 @@ fn table_of(bridge: &HostBridge) -> Table {
     let of_any = translated(bridge).filter(|port| port.host_ip.is_none() && port.to.is_ipv6());
     let refused = of_any.map(|port| {
         let (protocol, port) = (port.protocol.name(), port.host_port);
-        format!("ip6 daddr ::1 {protocol} dport {port} reject")
+        format!("{protocol} dport {port} reject")
     });
+    let refused = Vec::from_iter(refused);
+    let refuse = (!refused.is_empty()).then(|| "ip6 daddr ::1 jump refused".to_owned());
     let filter = "filter hook forward priority filter";
     Table::new(INET, &table_name(name), "")
+        .chain("leaving", "", leaving)
         .chain("loopback", "filter hook prerouting priority raw", loopback)
         .chain(PUBLISHED, "nat hook prerouting priority dstnat", public)
-        .chain("refuse", "filter hook output priority -110", refused)
+        .chain_if_used("refused", "", &refused)
+        .chain_if_used(
+            "refuse",
+            "filter hook output priority -110",
+            refuse.as_slice(),
+        )
         .chain("output", "nat hook output priority -100", all)
         .chain("forward", filter, forward)
-        .chain(INTERNAL, filter, internal)
+        .chain_if_used(INTERNAL, filter, &internal)
         .chain(
             "postrouting",
             "nat hook postrouting priority srcnat",
@@ -119,7 +130,7 @@ fn table_of(bridge: &HostBridge) -> Table {
         )
 }
 
-/// Returns the rule that translates the destination.
+/// Returns the rule that translates the destination. The port comes first, because `fib` looks up a route.
 fn rule(port: &ForwardedPort) -> String {
     let (header, to) = (header(port.to.ip()), port.to);
     let host = match port.host_ip {
@@ -128,5 +139,5 @@ fn rule(port: &ForwardedPort) -> String {
         None => "meta nfproto ipv6 fib daddr type local".to_owned(),
     };
     let (protocol, port) = (port.protocol.name(), port.host_port);
-    format!("{host} {protocol} dport {port} dnat {header} to {to}")
+    format!("{protocol} dport {port} {host} dnat {header} to {to}")
 }

@@ -141,8 +141,9 @@ impl Ingress {
         }
         let link = format!("\"{UPLINK_PREFIX}*\"");
         let sources = [
-            format!("oifname {link} fib saddr type local masquerade"),
-            format!("oifname {link} iifname {link} masquerade"),
+            format!("oifname != {link} return"),
+            "fib saddr type local masquerade".to_owned(),
+            format!("iifname {link} masquerade"),
             "ip daddr . ip saddr @inside4 masquerade".to_owned(),
             "ip6 daddr . ip6 saddr @inside6 masquerade".to_owned(),
         ];
@@ -154,10 +155,9 @@ impl Ingress {
         ];
         let (all, inner) = (["jump choose"], format!("iifname {link} jump begin"));
         // No rule can forward from `::1`, and the socket that reserves the port would not answer.
-        let input = [
-            &inner,
-            "ip6 daddr ::1 meta l4proto . th dport @refused6 reject",
-        ];
+        let refusal = "ip6 daddr ::1 meta l4proto . th dport @refused6 reject";
+        let refusal = elements::has_refusal(ports).then_some(refusal);
+        let input = [inner.as_str()].into_iter().chain(refusal);
         // A neighbour could otherwise send to the link directly, past the addresses of a port.
         let forward = [&inner, &format!("oifname {link} jump begin")];
         table

@@ -15,6 +15,9 @@
 //!
 //! Our tables only drop and translate. Packets that they accept must still pass the operator's rules. All state is in the kernel,
 //! so it works without an agent, and a later agent can take it over or remove it.
+//!
+//! Each packet of the host pays for each chain at its hooks, and for each rule there. So a chain at `prerouting`, `input` or `output`
+//! that filters has one rule, which selects our packets, and does not exist without a purpose.
 
 pub(super) mod bridge;
 pub(super) mod exposed;

@@ -273,7 +273,7 @@ impl Filter {
                 (foreign, ip, version)
             })
         };
-        let input = self
+        let arriving = self
             .local
             .iter()
             .flat_map(select)
@@ -284,7 +284,9 @@ impl Filter {
                     format!("{foreign} counter name dropped drop"),
                 ]
             });
-        let forward = self
+        let members = ["ip saddr @members4 accept", "ip6 saddr @members6 accept"];
+        let arriving = members.map(str::to_owned).into_iter().chain(arriving);
+        let passing = self
             .known
             .iter()
             .flat_map(select)
@@ -298,10 +300,16 @@ impl Filter {
                 "udp dport {port} {containers} {VNI} {vnis} fib saddr . iif oif missing counter name dropped drop"
             )
         });
-        let forward = forward.chain(self.stray_rules());
+        let jumps = |ports: &BTreeMap<u16, _>, to: &str| {
+            Vec::from_iter(ports.keys().map(|it| format!("udp dport {it} jump {to}")))
+        };
+        let input = jumps(&self.local, "arriving");
+        let forward = [jumps(&self.known, "passing"), self.stray_rules()].concat();
         Table::new(INET, TABLE, OBJECTS)
             .chain("forged", "filter hook prerouting priority raw", forged)
-            .chain("input", "filter hook input priority filter + 20", input)
+            .chain("arriving", "", arriving)
+            .chain_if_used("input", "filter hook input priority filter + 20", &input)
+            .chain("passing", "", passing)
             .chain(
                 "forward",
                 "filter hook forward priority filter + 20",

@@ -55,6 +55,14 @@ impl Table {
         self
     }
 
+    /// Adds a chain unless it has no rules. Even an empty one takes time for each packet.
+    pub(in crate::kernel) fn chain_if_used(self, name: &str, hook: &str, rules: &[String]) -> Self {
+        match rules {
+            [] => self,
+            rules => self.chain(name, hook, rules),
+        }
+    }
+
     /// Returns true if the kernel has exactly these chains and rules.
     pub(in crate::kernel) fn is_intact(&self) -> Result<bool, RequestError> {
         Ok(netlink::chains(self.family, &self.name)?.contains(&self.checksum()?))

@@ -89,6 +89,11 @@ pub(super) fn subnets(ports: &Ports) -> BTreeSet<IpNet> {
     all.filter(|it| it.prefix_len() > 0).copied().collect()
 }
 
+/// Returns true if a port refuses connections to `::1`.
+pub(super) fn has_refusal(ports: &Ports) -> bool {
+    ports.values().any(|it| it.refuses_loopback)
+}
+
 /// Returns the name of the map with the ports in a subnet, such as `at4-a000000-8`.
 pub(super) fn map_of(subnet: IpNet) -> String {
     match (subnet.addr(), subnet.prefix_len()) {
