@@ -9,6 +9,8 @@ mod checksum;
 mod compat;
 pub mod desired;
 pub mod driver;
+#[doc(hidden)]
+pub mod fast_path;
 pub mod kernel;
 pub mod mac;
 pub mod network;

@@ -30,6 +30,7 @@ use self::probes::{SharedTargets, TunnelReports};
 use self::registration::Registration;
 use self::thread::Driver;
 use self::watcher::TableWatcher;
+use crate::fast_path::FastPathReport;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Kernel, KernelError, Notification, Op, RowKey};
 use crate::network::NetworkConfig;
@@ -142,6 +143,7 @@ pub(crate) enum Request {
     /// Sets the nodes that answer neither gossip nor probes.
     SetUnreachable(NetworkId, BTreeSet<NodeId>),
     IncompleteServices(oneshot::Sender<Vec<ServicesReport>>),
+    FastPath(oneshot::Sender<FastPathReport>),
     RetryLayouts,
     SetSourceLeases(SourceLeases),
     Register(
@@ -360,6 +362,12 @@ impl DataPath {
     #[doc(hidden)]
     pub async fn incomplete_services(&self) -> Result<Vec<ServicesReport>, Ended> {
         self.request(Request::IncompleteServices).await
+    }
+
+    /// Returns the state of the fast path.
+    #[doc(hidden)]
+    pub async fn fast_path(&self) -> Result<FastPathReport, Ended> {
+        self.request(Request::FastPath).await
     }
 
     /// Tries the refused configurations again, for example because the interfaces of containers have got a larger MTU.

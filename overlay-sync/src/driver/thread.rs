@@ -173,6 +173,7 @@ impl<K: Kernel> Driver<K> {
                 self.reconciler.set_unreachable(&network, nodes)
             }
             Request::IncompleteServices(to) => drop(to.send(self.reconciler.incomplete_services())),
+            Request::FastPath(to) => drop(to.send(self.reconciler.fast_path_report())),
             Request::RetryLayouts => {
                 self.reconciler.handle_notification(&Notification::Underlay);
                 self.watcher.load_started(&mut self.reconciler);

@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use networkdb::NetworkId;
 
+use super::fast_path::FastPath;
+use super::fast_path::memory::MemoryFastPath;
 use super::{Actual, Device, Interface, Kernel, KernelError, Op, OpFailure, PortOf};
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
@@ -55,7 +57,7 @@ type Matcher = Box<dyn Fn(&Op) -> bool + Send>;
 
 /// In-memory kernel. Clones share their state, so a test can keep one while the reconciler uses another.
 #[derive(Clone, Debug)]
-pub struct MemoryKernel(Arc<Mutex<State>>);
+pub struct MemoryKernel(Arc<Mutex<State>>, Option<MemoryFastPath>);
 
 struct State {
     networks: BTreeMap<NetworkId, Actual>,
@@ -79,7 +81,7 @@ struct State {
 
 impl Default for MemoryKernel {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(State {
+        let state = State {
             networks: BTreeMap::new(),
             interfaces: BTreeMap::new(),
             underlay_mtu: 1_500,
@@ -90,11 +92,19 @@ impl Default for MemoryKernel {
             call_errors: VecDeque::new(),
             op_errors: VecDeque::new(),
             failing: None,
-        })))
+        };
+        Self(Arc::new(Mutex::new(state)), None)
     }
 }
 
 impl MemoryKernel {
+    /// Adds a fast path.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_fast_path(self, path: MemoryFastPath) -> Self {
+        Self(self.0, Some(path))
+    }
+
     /// Returns the actual state of a network.
     #[must_use]
     pub fn actual(&self, network: &NetworkId) -> Actual {
@@ -250,6 +260,10 @@ impl State {
 }
 
 impl Kernel for MemoryKernel {
+    fn fast_path(&mut self) -> Option<&mut dyn FastPath> {
+        Some(self.1.as_mut()?)
+    }
+
     fn dump(&mut self, network: &NetworkId) -> Result<Actual, KernelError> {
         let error = self.state().dump_errors.pop_front();
         match error {

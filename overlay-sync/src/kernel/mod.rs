@@ -17,6 +17,7 @@
 //! | `host_bridge` | bridges of this host |
 //! | `exposed` | the interfaces that this host has in networks |
 //! | `wireguard` | the device that carries encrypted networks |
+//! | `fast_path` | BPF programs on control groups and interfaces |
 //! | `overlay` | namespaces and devices of overlay networks |
 //! | `balancer` | services |
 
@@ -25,6 +26,8 @@ mod conntrack;
 mod containers;
 #[doc(hidden)]
 pub mod exposed;
+#[doc(hidden)]
+pub mod fast_path;
 pub mod firewall;
 mod host;
 pub mod host_bridge;
@@ -321,6 +324,12 @@ pub trait Kernel: Send {
                 reason: "not supported".to_owned(),
                 errno: rustix::io::Errno::OPNOTSUPP.raw_os_error(),
             })
+    }
+
+    /// Returns the fast path, if this kernel has one.
+    #[doc(hidden)]
+    fn fast_path(&mut self) -> Option<&mut dyn fast_path::FastPath> {
+        None
     }
 }
 

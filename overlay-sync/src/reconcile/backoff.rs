@@ -26,7 +26,7 @@ pub(super) struct FailureLog {
 
 /// A delay that doubles with each failure.
 #[derive(Clone, Debug, Default)]
-struct Backoff {
+pub(super) struct Backoff {
     failures: u32,
 }
 
@@ -76,7 +76,7 @@ impl FailureLog {
 
 impl Backoff {
     /// Returns the delay after one more failure.
-    fn next(&mut self) -> Duration {
+    pub(super) fn next(&mut self) -> Duration {
         let doubled = FIRST.saturating_mul(2u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
         doubled.min(LAST)

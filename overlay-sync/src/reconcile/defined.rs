@@ -49,8 +49,11 @@ impl<K: Kernel> Reconciler<K> {
     /// Sets the nodes whose containers this host does not reach, although they are not known to have failed.
     pub(crate) fn set_unreachable(&mut self, network: &NetworkId, nodes: BTreeSet<NodeId>) {
         let now = self.clock.now();
-        let network = self.running_network(network);
-        if let Some(sync) = network.and_then(|network| network.service_sync.as_mut()) {
+        let Some(network) = self.running_network(network) else {
+            return;
+        };
+        (network.fast.unreachable, network.fast.is_changed) = (nodes.clone(), true);
+        if let Some(sync) = &mut network.service_sync {
             sync.change(now, |services| services.set_unreachable(nodes, now));
         }
     }

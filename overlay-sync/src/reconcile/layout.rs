@@ -189,6 +189,7 @@ impl<K: Kernel> Reconciler<K> {
     /// Selects the way of a network's packets. No clear one leaves after this, also if the rest of the configuration is refused. A
     /// running network never becomes a plain one.
     fn set_encrypted(&mut self, id: &NetworkId, is_encrypted: bool) -> Result<(), KernelError> {
+        self.fast.schedule(self.clock.now());
         if let Some(network) = self.running_network(id) {
             if network.is_encrypted && !is_encrypted {
                 return Err(KernelError::Encrypted(id.clone()));

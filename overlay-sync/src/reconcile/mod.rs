@@ -6,6 +6,7 @@
 
 mod backoff;
 mod defined;
+mod fast_path;
 mod layout;
 mod network;
 pub mod report;
@@ -27,6 +28,7 @@ use networkdb::internal::Version;
 use networkdb::{Key, NetworkId, NodeName};
 use tracing::{error, info, warn};
 
+use self::fast_path::FastSync;
 use self::network::Network;
 pub use self::network::{Record, RecordKey};
 use self::report::{NetworkReport, PlanReport, State};
@@ -151,6 +153,7 @@ pub struct Reconciler<K> {
     multicast: BTreeSet<NetworkId>,
     /// A network may have changed since [`Reconciler::take_changed`].
     is_changed: bool,
+    fast: FastSync,
 }
 
 /// Why a query about a network failed.
@@ -186,6 +189,7 @@ impl<K: Kernel> Reconciler<K> {
     /// Creates a reconciler without networks.
     pub fn new(kernel: K, settings: Settings, clock: Clock) -> Self {
         Self {
+            fast: FastSync::new(clock.now()),
             kernel,
             balancer: None,
             balancing: Balancing::default(),
@@ -221,6 +225,7 @@ impl<K: Kernel> Reconciler<K> {
     pub fn detach(&mut self, network: &NetworkId) {
         self.started.remove(network);
         self.is_changed = true;
+        self.fast.schedule(self.clock.now());
         if let Some(AttachedNetwork::Running(_)) = self.networks.remove(network) {
             self.clear_services(network);
             let failures = self.kernel.apply(network, &[Op::RemoveNamespace]);
@@ -348,7 +353,7 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
-    /// Does all work that is due. Returns the next deadline, or `None` if no network is running.
+    /// Does all work that is due. Returns the next deadline, or `None` if nothing is running.
     pub fn poll(&mut self) -> Option<Instant> {
         self.retry_refused_configs();
         let (mut next, factor): (Option<Instant>, _) = (None, pause_factor(self.networks.len()));
@@ -367,7 +372,7 @@ impl<K: Kernel> Reconciler<K> {
             }
             next = Some(next.map_or(at, |next| next.min(at)));
         }
-        next
+        next.into_iter().chain(self.poll_fast_path(factor)).min()
     }
 
     /// Returns the state of all networks.
@@ -456,6 +461,7 @@ impl<K: Kernel> Reconciler<K> {
         else {
             return Err(not_balanced(network, &self.balancing));
         };
+        running.fast.is_changed = true;
         Ok(service_sync.full_sync(balancer, is_settling, &self.clock)?)
     }
 

@@ -16,6 +16,7 @@ use self::flooding::Flooding;
 use self::ports::Ports;
 pub use self::records::{Record, RecordKey};
 use super::backoff::FailureLog;
+use super::fast_path::FastNetwork;
 use super::report::{Counts, NetworkReport, PlanReport, SyncReport, SyncStats};
 use super::rows::{RowsReport, page};
 use super::service_sync::ServiceSync;
@@ -63,6 +64,7 @@ pub(crate) struct Network {
     last_known: Actual,
     ports: Ports,
     flooding: Flooding,
+    pub(super) fast: FastNetwork,
     /// Rows that may differ from the desired state.
     pending: BTreeSet<RowKey>,
     /// The last full sync included removals: later differences are external changes.
@@ -133,6 +135,7 @@ impl Network {
             last_known: Actual::default(),
             ports: Ports::default(),
             flooding: Flooding::default(),
+            fast: FastNetwork::default(),
             pending: BTreeSet::new(),
             has_synced: false,
             has_failed_device: false,
@@ -311,6 +314,7 @@ impl Network {
         clock: &Clock,
         now: Instant,
     ) {
+        self.fast.is_on = kernel.fast_path().is_some_and(|it| it.is_on());
         if self.removals_deferred_until.is_some_and(|by| now >= by) {
             // That is normal for a host that is alone in a network.
             info!(network = %self.id, "no complete records of other hosts within the hold time; removals allowed");
@@ -330,7 +334,10 @@ impl Network {
             self.select_addresses(now);
         }
         if let (Some(service_sync), Some(balancer)) = (&mut self.service_sync, balancer) {
-            service_sync.sync(balancer, self.removals_deferred_until.is_some(), clock, now);
+            let (is_settling, is_fast) = (self.removals_deferred_until.is_some(), self.fast.is_on);
+            let fast = kernel.fast_path().filter(|_| is_fast);
+            self.fast.is_changed |= service_sync.sync((balancer, fast), is_settling, clock, now);
+            service_sync.ended.retain(|_| is_fast);
         }
     }
 
@@ -417,6 +424,7 @@ impl Network {
     }
 
     fn apply(&mut self, kernel: &mut dyn Kernel, ops: &[Op]) -> Vec<OpFailure> {
+        self.fast.is_changed = true;
         if ops.is_empty() {
             return Vec::new();
         }

@@ -18,6 +18,7 @@ use super::backoff::FailureLog;
 use super::report::SyncStats;
 use super::{Clock, Timing};
 use crate::kernel::balancer::{Balancer, BalancerState};
+use crate::kernel::fast_path::FastPath;
 use crate::kernel::{KernelError, OpFailure};
 use crate::network::NetworkConfig;
 use crate::service::plan::{ServiceOp, plan};
@@ -62,8 +63,12 @@ pub(super) struct ServiceSync {
     has_paths: bool,
     /// Removed backends whose connections must still be ended.
     removed_targets: BTreeSet<(Frontend, Target)>,
+    /// Removed backends of VIPs whose connections the fast path must still end.
+    pub(super) ended: BTreeSet<(Frontend, Target)>,
+    /// The balancer was read or changed since [`ServiceSync::sync`] last returned.
+    is_changed: bool,
     /// The last full sync included removals: later differences are external changes.
-    has_synced: bool,
+    pub(super) has_synced: bool,
     /// Time of the next increment.
     due: Option<Instant>,
     batch_until: Instant,
@@ -100,6 +105,8 @@ impl ServiceSync {
             paths: None,
             has_paths: false,
             removed_targets: BTreeSet::new(),
+            ended: BTreeSet::new(),
+            is_changed: false,
             has_synced: false,
             due: None,
             batch_until: now,
@@ -125,6 +132,13 @@ impl ServiceSync {
     pub(super) fn set(&mut self, key: Key, claim: ServiceClaim, now: Instant) {
         let is_changed = self.services.set(key, claim, now);
         self.schedule_changes(is_changed, now);
+    }
+
+    /// Returns true if a frontend has a target, or should have it. Some balancers do not hold those that drain.
+    pub(super) fn has_target(&self, (frontend, target): &(Frontend, Target)) -> bool {
+        let both = [self.services.desired(), &self.last_known.config].into_iter();
+        both.filter_map(|it| it.services.get(frontend))
+            .any(|it| it.targets.contains_key(target))
     }
 
     /// Removes a record that was deleted or whose owner failed.
@@ -227,20 +241,20 @@ impl ServiceSync {
         others.fold(self.full_due, Instant::min)
     }
 
-    /// Does all work that is due. While `is_settling`, nothing is removed.
+    /// Does all work that is due. While `is_settling`, nothing is removed. Returns true if the balancer may have changed.
     pub(super) fn sync(
         &mut self,
-        balancer: &mut dyn Balancer,
+        (balancer, fast): (&mut dyn Balancer, Option<&mut dyn FastPath>),
         is_settling: bool,
         clock: &Clock,
         now: Instant,
-    ) {
+    ) -> bool {
         if self.services.deadline().is_some_and(|at| now >= at) {
             let is_changed = self.services.expire(now);
             self.schedule_changes(is_changed, now);
         }
         if self.drain_due.is_some_and(|due| now >= due) {
-            self.check_drains(balancer, clock, now);
+            self.check_drains((balancer, fast), clock, now);
         }
         if self.check_due.is_some_and(|due| now >= due) {
             self.find_unreported_changes(balancer, clock, now);
@@ -251,6 +265,7 @@ impl ServiceSync {
         } else if self.due.is_some_and(|due| now >= due) {
             self.sync_pending(balancer, is_settling, clock);
         }
+        std::mem::take(&mut self.is_changed)
     }
 
     /// Looks for changes that the kernel does not report. This takes at most one percent of the time.
@@ -270,9 +285,20 @@ impl ServiceSync {
     }
 
     /// Ends the drains without connections. They can last for days, so this takes at most two percent of the time.
-    fn check_drains(&mut self, balancer: &mut dyn Balancer, clock: &Clock, now: Instant) {
+    fn check_drains(
+        &mut self,
+        (balancer, fast): (&mut dyn Balancer, Option<&mut dyn FastPath>),
+        clock: &Clock,
+        now: Instant,
+    ) {
         self.drain_due = None;
-        match balancer.connections(&self.network) {
+        let counts = balancer.connections(&self.network).and_then(|mut counts| {
+            for path in fast.map_or(Ok(Vec::new()), |it| it.connections(&self.network))? {
+                *counts.entry(path).or_default() += 1;
+            }
+            Ok(counts)
+        });
+        match counts {
             Ok(counts) => {
                 let is_changed = self.services.end_idle_drains(&counts, now);
                 self.drain_due = Some(now + DRAIN_PERIOD.max(50 * (clock.now() - now)));
@@ -425,6 +451,7 @@ impl ServiceSync {
             ops => balancer.apply(&self.network, ops),
         };
         self.failed.clear();
+        self.is_changed = true;
         let mut failed = failures.iter().peekable();
         for (index, op) in ops.iter().enumerate() {
             if let Some(failure) = failed.next_if(|failure| failure.index == index) {
@@ -437,6 +464,9 @@ impl ServiceSync {
             self.last_known.apply(op);
             if let ServiceOp::EndConnections(frontend, target) = op {
                 self.removed_targets.remove(&(*frontend, *target));
+                if matches!(frontend, Frontend::Address(_)) {
+                    self.ended.insert((*frontend, *target));
+                }
             }
         }
         let index = ops.len();

@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use netlink_packet_core::{NLM_F_CREATE, NetlinkSerializable};
 use rustix::io::Errno;
 
-use crate::kernel::sys::socket::{RequestError, Socket, push_attribute};
+use crate::kernel::sys::socket::{NESTED, RequestError, Socket, push_attribute};
 
 /// Family of IPv4 (`NFPROTO_IPV4`).
 const IPV4: u8 = 2;
@@ -30,9 +30,6 @@ const HEADER: usize = 4;
 
 /// `NLM_F_APPEND`, a flag of new rules. Without it, a rule becomes the first of its chain.
 const APPEND: u16 = 0x800;
-
-/// Set in the type of an attribute that contains others (`NLA_F_NESTED`).
-const NESTED: u16 = 0x8000;
 
 /// Hook for packets of local processes (`NF_INET_LOCAL_OUT`).
 const OUTPUT: u32 = 3;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use networkdb::NetworkId;
 
+use crate::kernel::fast_path::LINK_PREFIX;
 use crate::kernel::host::uplink::NAMESPACE_END;
 use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{RequestError, Socket};
@@ -24,7 +25,9 @@ pub(in crate::kernel) fn list(
     let bridges: BTreeMap<u32, Vni> = bridges.collect();
     let is_foreign = |link: &&Link| {
         let is_device = link.vni(network).or(link.bridge_vni(network)).is_some();
-        !is_device && ![LOOPBACK, NAMESPACE_END].contains(&link.name.as_str())
+        !is_device
+            && !link.name.starts_with(LINK_PREFIX)
+            && ![LOOPBACK, NAMESPACE_END].contains(&link.name.as_str())
     };
     let mut interfaces = BTreeMap::new();
     for link in links.iter().filter(is_foreign) {

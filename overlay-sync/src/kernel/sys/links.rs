@@ -58,6 +58,7 @@ const IFLA_VXLAN_PORT: u16 = 15;
 const IFLA_VXLAN_LOCAL6: u16 = 17;
 
 const AF_UNSPEC: u8 = 0;
+const ARPHRD_ETHER: u16 = 1;
 
 /// Flag of a link that is up (`IFF_UP`).
 const UP: u32 = 1;
@@ -67,6 +68,7 @@ const UP: u32 = 1;
 pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) is_up: bool,
+    pub(crate) is_ethernet: bool,
     pub(crate) mtu: u32,
     /// Index of the bridge that the link is a port of; 0 for none.
     pub(crate) master: u32,
@@ -112,6 +114,7 @@ impl Link {
         }
         let mut link = Self {
             index: u32::from_ne_bytes(u32_at(4)?),
+            is_ethernet: u16::from_ne_bytes([header[2], header[3]]) == ARPHRD_ETHER,
             is_up: u32::from_ne_bytes(u32_at(8)?) & UP != 0,
             ..Self::default()
         };
@@ -566,6 +569,19 @@ fn up_message() -> LinkMessage {
 pub(crate) fn eui64_addresses() -> LinkAttribute {
     let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::Eui64);
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
+}
+
+/// Keeps a link from getting an IPv6 address when it comes up. Same as `ip link set DEV addrgenmode none`.
+pub(crate) fn without_link_local(index: u32) -> Request {
+    let mut message = LinkMessage::default();
+    let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
+    message.header.index = index;
+    message.attributes = vec![LinkAttribute::AfSpecUnspec(vec![mode])];
+    Request {
+        message: RouteNetlinkMessage::SetLink(message),
+        flags: 0,
+        ignored_errors: &[Errno::AFNOSUPPORT],
+    }
 }
 
 /// Moves a link into another namespace, where it is down. Same as `ip link set DEV down netns NAMESPACE name NAME`.

@@ -26,6 +26,19 @@ pub fn are_private(dir: &Path) -> Option<bool> {
     Some(!is_shared(&existing(dir)?, &mounts("self")?, &mounts("1")?))
 }
 
+/// Returns a directory that has the whole file system of a type.
+pub(in crate::kernel) fn whole_mount(kind: &str) -> std::io::Result<Option<PathBuf>> {
+    let text = String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned();
+    let whole = text.lines().filter_map(|line| {
+        let (mount, source) = line.split_once(" - ")?;
+        let is_wanted =
+            source.split(' ').next() == Some(kind) && mount.split(' ').nth(3) == Some("/");
+        Some(PathBuf::from(unescaped(Mount::parse(line)?.point))).filter(|_| is_wanted)
+    });
+    // A later mount can hide an earlier one.
+    Ok(whole.rev().find(|dir| dir.exists()))
+}
+
 /// Returns the existing part of a path, without symbolic links.
 fn existing(dir: &Path) -> Option<PathBuf> {
     let mut parts = dir.ancestors();

@@ -48,6 +48,9 @@ const ERROR_HEADER: usize = 4 + HEADER;
 /// Attribute of an answer with the error text (`NLMSGERR_ATTR_MSG`).
 const ERROR_TEXT: u16 = 1;
 
+/// Set in the type of an attribute that contains others (`NLA_F_NESTED`).
+pub(crate) const NESTED: u16 = 0x8000;
+
 thread_local! {
     /// Room for the largest message. Each network has sockets, which keep only as much as they have received.
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BYTES]);
@@ -62,6 +65,24 @@ pub(crate) struct Request<M = RouteNetlinkMessage> {
     pub(crate) flags: u16,
     /// Errors that count as success because the wanted state already exists.
     pub(crate) ignored_errors: &'static [Errno],
+}
+
+/// A message with its type, which the caller has encoded.
+#[derive(Debug)]
+pub(crate) struct Raw(pub(crate) u16, pub(crate) Vec<u8>);
+
+impl NetlinkSerializable for Raw {
+    fn message_type(&self) -> u16 {
+        self.0
+    }
+
+    fn buffer_len(&self) -> usize {
+        self.1.len()
+    }
+
+    fn serialize(&self, buffer: &mut [u8]) {
+        buffer.copy_from_slice(&self.1);
+    }
 }
 
 /// Error of a request to the kernel.

@@ -10,7 +10,8 @@
 //!
 //! Endpoints of this host that no working interface leads to are reported.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use networkdb::Key;
@@ -18,6 +19,7 @@ use networkdb::internal::input::shell_word;
 use tracing::warn;
 
 use super::Network;
+use crate::fast_path::Container;
 use crate::kernel::{
     Interface, Kernel, KernelError, Op, PortOf, RowKey, bridge_name, setting_name,
 };
@@ -55,6 +57,7 @@ pub(super) struct Ports {
 struct LocalEndpoint {
     key: Key,
     vni: Vni,
+    addresses: BTreeSet<IpAddr>,
 }
 
 impl Network {
@@ -71,7 +74,10 @@ impl Network {
         let record = self.overlay.claim(key);
         let record = record.and_then(|claim| claim.record.as_ref().ok());
         if record.is_some_and(|record| record.vtep == self.underlay.local) {
-            self.ports.due.get_or_insert(now + RECORD_DELAY);
+            match self.fast.is_on {
+                true => self.schedule_port_sync(now),
+                false => drop(self.ports.due.get_or_insert(now + RECORD_DELAY)),
+            }
         }
     }
 
@@ -115,6 +121,10 @@ impl Network {
                 format!("nsenter --net={}", shell_word(&namespace.to_string_lossy()));
         }
         self.ports.update(&interfaces, &endpoints, ended);
+        if self.fast.is_on {
+            self.fast
+                .set_containers(containers(&interfaces, &endpoints), ended);
+        }
         let pause = self.timing.full_sync_interval_min.max(4 * (ended - began));
         self.ports.paused_until = Some(ended + pause);
         match failures.first() {
@@ -168,10 +178,28 @@ impl Network {
                 return None;
             }
             let (winner, _) = self.overlay.winner(RowKey::Fdb(vni, record.mac))?;
-            let key = key.clone();
-            (is_local(winner) == Some(true)).then_some((record.mac, LocalEndpoint { key, vni }))
+            (is_local(winner) == Some(true)).then_some((key, vni, record))
         });
-        claims.collect()
+        let mut endpoints = BTreeMap::new();
+        for (key, vni, record) in claims {
+            let earlier = endpoints
+                .remove(&record.mac)
+                .filter(|it: &LocalEndpoint| it.vni == vni);
+            let (key, mut addresses) = (
+                key.clone(),
+                earlier.map(|it| it.addresses).unwrap_or_default(),
+            );
+            addresses.insert(record.endpoint.addr());
+            endpoints.insert(
+                record.mac,
+                LocalEndpoint {
+                    key,
+                    vni,
+                    addresses,
+                },
+            );
+        }
+        endpoints
     }
 
     /// Returns the faults that the agent cannot repair.
@@ -231,7 +259,7 @@ impl Ports {
         endpoint: &LocalEndpoint,
         interfaces: &BTreeMap<u32, Interface>,
     ) -> Option<FaultReport> {
-        let LocalEndpoint { key, vni } = endpoint;
+        let LocalEndpoint { key, vni, .. } = endpoint;
         let (enter, bridge) = (&self.enter, bridge_name(*vni));
         let is_port = |interface: &&Interface| interface.bridge == PortOf::Segment(*vni);
         let all = || interfaces.values();
@@ -268,4 +296,33 @@ impl Ports {
             ),
         }
     }
+}
+
+/// Returns the endpoints that have exactly one working interface, by its index.
+fn containers(
+    interfaces: &BTreeMap<u32, Interface>,
+    endpoints: &BTreeMap<Mac, LocalEndpoint>,
+) -> BTreeMap<u32, Container> {
+    let mut ports: BTreeMap<Mac, Vec<u32>> = BTreeMap::new();
+    for (index, interface) in interfaces {
+        if let Some((mac, endpoint)) = interface.mac.and_then(|it| endpoints.get_key_value(&it))
+            && interface.is_up
+            && interface.bridge == PortOf::Segment(endpoint.vni)
+        {
+            ports.entry(*mac).or_default().push(*index);
+        }
+    }
+    let single = ports.into_iter().filter(|(_, all)| all.len() == 1);
+    let container = |(mac, all): (Mac, Vec<u32>)| {
+        let (vni, addresses) = (endpoints[&mac].vni, endpoints[&mac].addresses.clone());
+        (
+            all[0],
+            Container {
+                vni,
+                mac,
+                addresses,
+            },
+        )
+    };
+    single.map(container).collect()
 }

@@ -4,7 +4,7 @@ mod carrier;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use networkdb::NetworkId;
@@ -14,6 +14,7 @@ use tokio::sync::mpsc::Sender;
 use super::devices::{Carrier, DeviceError, OpenNamespace};
 use super::interfaces;
 use super::monitor::{Monitor, Unreported};
+use crate::kernel::fast_path::{FastPath, KernelFastPath};
 use crate::kernel::firewall::{Firewall, Tunnels};
 use crate::kernel::sys::links::{self, Link, vxlan_name};
 use crate::kernel::sys::mounts::are_private;
@@ -45,6 +46,8 @@ pub struct NetlinkKernel {
     tunnels: Option<Tunnels>,
     /// `None` until [`Self::wireguard`] is called.
     wireguard: Option<WireGuard>,
+    /// `None` until [`Self::set_fast_path`] is called.
+    fast_path: Option<KernelFastPath>,
 }
 
 impl NetlinkKernel {
@@ -59,6 +62,7 @@ impl NetlinkKernel {
             translated: None,
             tunnels: None,
             wireguard: None,
+            fast_path: None,
         })
     }
 
@@ -86,6 +90,13 @@ impl NetlinkKernel {
     pub fn behind_nat(mut self, announced: IpAddr) -> Self {
         self.translated = Some(announced);
         self
+    }
+
+    /// Turns the fast path on for the address and the port of VXLAN. With `None`, the reconciler removes that of an earlier run.
+    #[doc(hidden)]
+    pub fn set_fast_path(&mut self, tunnel: Option<SocketAddr>) -> io::Result<()> {
+        self.fast_path = Some(KernelFastPath::new(self.namespaces.clone(), tunnel)?);
+        Ok(())
     }
 
     /// Returns the firewall of this host, which follows the devices and rows from now on. It starts with those of an earlier run.
@@ -428,6 +439,10 @@ impl Kernel for NetlinkKernel {
         is_encrypted: bool,
     ) -> Result<(), KernelError> {
         self.select_carrier(network, is_encrypted)
+    }
+
+    fn fast_path(&mut self) -> Option<&mut dyn FastPath> {
+        Some(self.fast_path.as_mut()?)
     }
 
     fn set_flooding(

@@ -1,0 +1,121 @@
+//! Plans the operations that bring the fast path from its actual to the desired state.
+//!
+//! A packet that the receiver sends into a missing link is lost. So a port exists only while its link works, and the receiver of an
+//! earlier run, whose ports are unknown, goes before any link changes.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use networkdb::NetworkId;
+
+use super::{Client, Found, Group, Place, Port, State};
+use crate::vni::Vni;
+
+/// Change of the fast path. `None` removes the object. Operations are idempotent.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum FastOp {
+    /// Sets the backends of a VIP.
+    Service(Place, Option<Vec<IpAddr>>),
+    /// Attaches the programs of this run to a control group, instead of earlier ones.
+    Client(Group, Option<Client>),
+    /// Attaches the program to the interface of the host, or with false removes it from all.
+    Receiver(bool),
+    /// Creates or repairs the veth pair of a segment.
+    Link(Vni, Option<NetworkId>),
+    /// Accepts the packets of a host, or with false ends that.
+    Member(Place, bool),
+    /// Sets the way to an address.
+    Port(Place, Option<Port>),
+}
+
+impl fmt::Display for FastOp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (is_set, object) = match self {
+            Self::Service((_, vip), to) => (to.is_some(), format!("VIP {vip}")),
+            Self::Client(group, to) => (to.is_some(), format!("control group {:?}", group.path)),
+            Self::Receiver(is_set) => (*is_set, "the filter of the host's interface".to_owned()),
+            Self::Link(vni, to) => (to.is_some(), format!("the link of VNI {}", vni.number())),
+            Self::Member((_, host), is_set) => (*is_set, format!("host {host}")),
+            Self::Port((_, ip), to) => (to.is_some(), format!("the port of {ip}")),
+        };
+        write!(f, "{} {object}", if is_set { "set" } else { "remove" })
+    }
+}
+
+/// Lists the operations that turn `actual` into `desired`.
+///
+/// While `is_taking_over`, control groups and links of an earlier run stay, because their networks may not have started yet.
+pub(crate) fn plan(desired: &State, actual: &State, is_taking_over: bool) -> Vec<FastOp> {
+    let mut ops = Vec::new();
+    let gone = actual.services.keys();
+    let gone = gone.filter(|vip| !desired.services.contains_key(vip));
+    ops.extend(gone.map(|vip| FastOp::Service(*vip, None)));
+    for (vip, backends) in &desired.services {
+        if actual.services.get(vip) != Some(backends) {
+            ops.push(FastOp::Service(*vip, Some(backends.clone())));
+        }
+    }
+    let clients = changes(&desired.clients, &actual.clients, is_taking_over);
+    ops.extend(clients.map(|(group, client)| FastOp::Client(group, client)));
+
+    if actual.receiver.is_some() && actual.receiver != desired.receiver {
+        ops.push(FastOp::Receiver(false));
+    }
+    let gone = actual.members.difference(&desired.members);
+    ops.extend(gone.map(|host| FastOp::Member(*host, false)));
+    let links: BTreeMap<_, _> = changes(&desired.links, &actual.links, is_taking_over).collect();
+    let mut kept = actual.ports.clone();
+    let gone = kept.extract_if(.., |place, _| {
+        links.contains_key(&place.0) || !desired.ports.contains_key(place)
+    });
+    ops.extend(gone.map(|(place, _)| FastOp::Port(place, None)));
+    ops.extend(links.into_iter().map(|(vni, to)| FastOp::Link(vni, to)));
+    let ports = changes(&desired.ports, &kept, false);
+    ops.extend(ports.map(|(place, port)| FastOp::Port(place, port)));
+    let new = desired.members.difference(&actual.members);
+    ops.extend(new.map(|host| FastOp::Member(*host, true)));
+    if desired.receiver.is_some() && actual.receiver != desired.receiver {
+        ops.push(FastOp::Receiver(true));
+    }
+    ops
+}
+
+/// Lists the keys to remove, and then those to set.
+fn changes<'a, K: Clone + Ord, V: Clone + Eq>(
+    desired: &'a BTreeMap<K, Found<V>>,
+    actual: &'a BTreeMap<K, Found<V>>,
+    keeps_stale: bool,
+) -> impl Iterator<Item = (K, Option<V>)> + 'a {
+    let gone = actual.iter().filter(move |(key, held)| {
+        !(desired.contains_key(key) || keeps_stale && **held == Found::Stale)
+    });
+    let differing = desired.iter().filter_map(|(key, wanted)| match wanted {
+        Found::Current(value) if actual.get(key) != Some(wanted) => {
+            Some((key.clone(), Some(value.clone())))
+        }
+        Found::Current(_) | Found::Stale => None,
+    });
+    gone.map(|(key, _)| (key.clone(), None)).chain(differing)
+}
+
+impl State {
+    /// Updates this state as the kernel does when the operation succeeds.
+    pub(crate) fn apply(&mut self, op: &FastOp) {
+        fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+            match value {
+                Some(value) => map.insert(key, value),
+                None => map.remove(&key),
+            };
+        }
+        match op.clone() {
+            FastOp::Service(vip, backends) => set(&mut self.services, vip, backends),
+            FastOp::Client(group, to) => set(&mut self.clients, group, to.map(Found::Current)),
+            FastOp::Receiver(is_set) => self.receiver = is_set.then_some(Found::Current(())),
+            FastOp::Link(vni, to) => set(&mut self.links, vni, to.map(Found::Current)),
+            FastOp::Member(host, true) => drop(self.members.insert(host)),
+            FastOp::Member(host, false) => drop(self.members.remove(&host)),
+            FastOp::Port(place, to) => set(&mut self.ports, place, to.map(Found::Current)),
+        }
+    }
+}

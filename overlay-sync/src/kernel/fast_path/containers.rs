@@ -1,0 +1,164 @@
+//! Finds the containers behind the ports of a network: their processes, control groups and devices.
+//!
+//! No engine is asked. A port names the namespace of its peer, and `/proc` names that of each process.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
+use rustix::io::Errno;
+
+use super::groups;
+use crate::fast_path::{Group, Inside};
+use crate::kernel::sys::links::{self, LOOPBACK, Link};
+use crate::kernel::sys::netns::{self, NamespaceId};
+use crate::kernel::sys::socket::{Attributes, Raw, RequestError, Socket, push_attribute};
+
+// From linux/rtnetlink.h and linux/net_namespace.h.
+const RTM_GETNSID: u16 = 90;
+const NETNSA_NSID: u16 = 1;
+const NETNSA_FD: u16 = 3;
+
+/// A network namespace with processes.
+#[derive(Debug)]
+struct Sandbox {
+    id: NamespaceId,
+    pids: Vec<u32>,
+}
+
+/// Looks into the containers behind some ports in the namespace of a network.
+pub(super) fn inspect(
+    network: &File,
+    ports: &BTreeSet<u32>,
+) -> Result<BTreeMap<u32, Inside>, RequestError> {
+    let mut socket = netns::inside(network, Socket::open)?;
+    let (sandboxes, root) = (sandboxes(&mut socket)?, groups::root()?);
+    let mut found = BTreeMap::new();
+    for port in links::list(&mut socket, InfoKind::Veth)? {
+        let Some(peer) = port.peer_namespace.filter(|_| ports.contains(&port.index)) else {
+            continue;
+        };
+        let mut inside = Inside {
+            has_only_veths: has_only_veths(&mut socket, peer),
+            ..Inside::default()
+        };
+        if let Some((sandbox, root)) = sandboxes.get(&peer).zip(root.as_ref())
+            && let Some(file) = sandbox.open()
+        {
+            inside.namespace = netns::inside(&file, cookie)?;
+            inside.groups = sandbox.groups(root);
+        }
+        found.insert(port.index, inside);
+    }
+    Ok(found)
+}
+
+/// Opens the namespaces that have processes and a port in the namespace of a network.
+pub(super) fn namespaces(network: &File) -> Result<impl Iterator<Item = File>, RequestError> {
+    let found = sandboxes(&mut netns::inside(network, Socket::open)?)?;
+    Ok(found.into_values().filter_map(|it| it.open()))
+}
+
+/// Returns the namespaces with processes, except that of the host, by the number that they have in the namespace of a socket.
+fn sandboxes(socket: &mut Socket) -> Result<BTreeMap<i32, Sandbox>, RequestError> {
+    let mut all: BTreeMap<NamespaceId, Vec<u32>> = BTreeMap::new();
+    for entry in fs::read_dir("/proc")? {
+        if let Some(pid) = entry?.file_name().to_str().and_then(|it| it.parse().ok())
+            && let Ok(id) = NamespaceId::of(&namespace_of(pid))
+        {
+            all.entry(id).or_default().push(pid);
+        }
+    }
+    all.remove(&netns::id_of(&netns::current()?)?);
+    let mut found = BTreeMap::new();
+    for (id, pids) in all {
+        let sandbox = Sandbox { id, pids };
+        if let Some(file) = sandbox.open()
+            && let Some(number) = number_of(socket, &file)?
+        {
+            found.insert(number, sandbox);
+        }
+    }
+    Ok(found)
+}
+
+impl Sandbox {
+    /// Returns `None` if its processes have ended.
+    fn open(&self) -> Option<File> {
+        let files = self.pids.iter().map(|pid| File::open(namespace_of(*pid)));
+        files
+            .flatten()
+            .find(|file| netns::id_of(file).is_ok_and(|id| id == self.id))
+    }
+
+    /// See [`Inside::groups`].
+    fn groups(&self, root: &Path) -> BTreeMap<Group, bool> {
+        let all = self.pids.iter();
+        let all: BTreeSet<_> = all.filter_map(|it| groups::of_process(root, *it)).collect();
+        let is_own = |pid: &u32| match NamespaceId::of(&namespace_of(*pid)) {
+            Ok(id) => id == self.id,
+            // It has ended.
+            Err(error) => *pid != 0 && error.kind() == io::ErrorKind::NotFound,
+        };
+        let judge = |group: Group| {
+            let pids = groups::processes(&group)?;
+            Some((group, !pids.is_empty() && pids.iter().all(is_own)))
+        };
+        all.into_iter().filter_map(judge).collect()
+    }
+}
+
+fn namespace_of(pid: u32) -> PathBuf {
+    format!("/proc/{pid}/ns/net").into()
+}
+
+/// Returns the number of a namespace in that of the socket, if it has one. Same as `ip netns list-id`.
+fn number_of(socket: &mut Socket, namespace: &File) -> Result<Option<i32>, RequestError> {
+    let mut payload = vec![0; 4];
+    push_attribute(
+        &mut payload,
+        NETNSA_FD,
+        &namespace.as_raw_fd().to_ne_bytes(),
+    );
+    socket.get(Raw(RTM_GETNSID, payload), |_, answer| {
+        let (_, value) = Attributes(answer.get(4..)?).find(|(kind, _)| *kind == NETNSA_NSID)?;
+        Some(i32::from_ne_bytes(*value.first_chunk()?)).filter(|it| *it >= 0)
+    })
+}
+
+/// Returns true if no other kind of device is up in the namespace with a number. One that cannot be read may have any.
+fn has_only_veths(socket: &mut Socket, namespace: i32) -> bool {
+    let mut message = LinkMessage::default();
+    message.attributes = vec![LinkAttribute::IfNetnsId(namespace)];
+    let is_plain =
+        |it: &Link| it.index == LOOPBACK || !it.is_up || it.kind.as_deref() == Some("veth");
+    let found = socket.dump(RouteNetlinkMessage::GetLink(message), Link::parse);
+    found.is_ok_and(|links| links.iter().all(is_plain))
+}
+
+/// Returns the cookie of the calling thread's namespace, `None` if the kernel does not tell it.
+#[expect(unsafe_code, reason = "no crate has this option")]
+fn cookie() -> io::Result<Option<u64>> {
+    /// From asm-generic/socket.h.
+    const SO_NETNS_COOKIE: i32 = 71;
+    let socket = std::os::unix::net::UnixDatagram::unbound()?;
+    let (mut cookie, mut size) = (0_u64, 8);
+    let (fd, level, value) = (
+        socket.as_raw_fd(),
+        nix::libc::SOL_SOCKET,
+        (&raw mut cookie).cast(),
+    );
+    // SAFETY: the kernel writes at most `size` bytes, which `cookie` has.
+    if unsafe { nix::libc::getsockopt(fd, level, SO_NETNS_COOKIE, value, &raw mut size) } == 0 {
+        return Ok(Some(cookie));
+    }
+    let error = io::Error::last_os_error();
+    match Errno::from_io_error(&error) {
+        Some(Errno::NOPROTOOPT) => Ok(None),
+        _ => Err(error),
+    }
+}

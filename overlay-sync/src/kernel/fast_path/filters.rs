@@ -1,0 +1,166 @@
+//! Our filter at the ingress of an interface. A filter that is set by netlink outlives the process.
+//!
+//! Numbers and layouts are those of linux/rtnetlink.h, linux/pkt_sched.h and linux/pkt_cls.h.
+
+use std::os::fd::{AsFd as _, AsRawFd as _};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rustix::io::Errno;
+
+use super::objects::{Loaded, PREFIX};
+use crate::kernel::sys::links::parse_u32;
+use crate::kernel::sys::socket::{
+    Attributes, NESTED, Raw, Request, RequestError, Socket, push_attribute,
+};
+
+// Types of messages.
+const NEW_QDISC: u16 = 36;
+const DELETE_QDISC: u16 = 37;
+const GET_QDISC: u16 = 38;
+const NEW_FILTER: u16 = 44;
+const DELETE_FILTER: u16 = 45;
+const GET_FILTER: u16 = 46;
+
+// Attributes, and those within the options.
+const KIND: u16 = 1;
+const OPTIONS: u16 = 2;
+const BPF_FD: u16 = 6;
+const BPF_NAME: u16 = 7;
+const BPF_FLAGS: u16 = 8;
+const BPF_ID: u16 = 11;
+
+/// The result of the program is the action.
+const DIRECT_ACTION: u32 = 1;
+
+/// Parent and handle of the queueing discipline `clsact`, and the parents of its filters.
+const CLSACT: u32 = 0xffff_fff1;
+const CLSACT_HANDLE: u32 = 0xffff_0000;
+const INGRESS: u32 = 0xffff_fff2;
+const EGRESS: u32 = 0xffff_fff3;
+
+/// Priority 65,000 for all protocols. The filters of other software come first, and see the packets as they arrive.
+const PLACE: u32 = 65_000 << 16 | 3_u16.to_be() as u32;
+
+/// Handles of our filter. The second one says that we have added the queueing discipline, and so remove it.
+const HANDLES: [u32; 2] = [0x6e64_0000, 0x6e64_0001];
+
+/// Size of `struct tcmsg`.
+const HEADER: usize = 20;
+
+/// Our filter.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Filter {
+    handle: u32,
+    /// Id of its program.
+    pub(super) program: u32,
+}
+
+/// Lists the interfaces that can have filters at their ingress.
+pub(super) fn candidates(socket: &mut Socket) -> Result<Vec<u32>, RequestError> {
+    let found = socket.dump(message(GET_QDISC, [0; 4], &[]), |_, answer| {
+        parse_u32(answer.get(4..)?).filter(|_| answer.get(12..).and_then(parse_u32) == Some(CLSACT))
+    });
+    // A kernel without traffic control has no filters.
+    found.or_else(|error| error.is(Errno::OPNOTSUPP).then(Vec::new).ok_or(error))
+}
+
+/// Returns our filter of an interface. Same as `tc filter show dev DEV ingress`.
+pub(super) fn find(socket: &mut Socket, link: u32) -> Result<Option<Filter>, RequestError> {
+    let found = socket.dump(
+        message(GET_FILTER, [link, 0, INGRESS, 0], &[]),
+        |_, answer| {
+            let get = |all, wanted| Some(Attributes(all).find(|(kind, _)| *kind == wanted)?.1);
+            let (handle, options) = (
+                parse_u32(answer.get(8..)?)?,
+                get(answer.get(HEADER..)?, OPTIONS)?,
+            );
+            let is_ours = HANDLES.contains(&handle)
+                && parse_u32(&answer[16..]) == Some(PLACE)
+                && get(options, BPF_NAME)?.starts_with(PREFIX.as_bytes());
+            let program = parse_u32(get(options, BPF_ID)?)?;
+            is_ours.then_some(Filter { handle, program })
+        },
+    )?;
+    Ok(found.first().copied())
+}
+
+/// Adds our filter or replaces its program. Same as `tc filter replace dev DEV ingress pref 65000 bpf da`.
+pub(super) fn set(socket: &mut Socket, link: u32, program: &Loaded) -> Result<(), RequestError> {
+    let (handle, flags) = match find(socket, link)? {
+        Some(filter) => (filter.handle, NLM_F_REPLACE),
+        None => match send(socket, clsact(NEW_QDISC, link), NLM_F_CREATE | NLM_F_EXCL) {
+            Ok(()) => (HANDLES[1], NLM_F_EXCL),
+            Err(error) if error.is(Errno::EXIST) => (HANDLES[0], NLM_F_EXCL),
+            Err(error) => return Err(error),
+        },
+    };
+    let (mut options, fd) = (Vec::new(), program.fd.as_fd().as_raw_fd());
+    push_attribute(&mut options, BPF_FD, &fd.to_ne_bytes());
+    push_attribute(
+        &mut options,
+        BPF_NAME,
+        format!("{}\0", program.name).as_bytes(),
+    );
+    push_attribute(&mut options, BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes());
+    let attributes = [(KIND, &b"bpf\0"[..]), (OPTIONS | NESTED, &options)];
+    let filter = message(NEW_FILTER, [link, handle, INGRESS, PLACE], &attributes);
+    send(socket, filter, NLM_F_CREATE | flags).inspect_err(|_| {
+        // The error of the filter is the one that matters.
+        drop(remove_own_qdisc(socket, link, handle));
+    })
+}
+
+/// Removes our filter, if the interface has it.
+pub(super) fn remove(socket: &mut Socket, link: u32) -> Result<(), RequestError> {
+    let Some(Filter { handle, .. }) = find(socket, link)? else {
+        return Ok(());
+    };
+    let filter = message(
+        DELETE_FILTER,
+        [link, handle, INGRESS, PLACE],
+        &[(KIND, b"bpf\0")],
+    );
+    send(socket, filter, 0)?;
+    remove_own_qdisc(socket, link, handle)
+}
+
+/// Removes the queueing discipline if we have added it, unless other software uses it by now.
+fn remove_own_qdisc(socket: &mut Socket, link: u32, handle: u32) -> Result<(), RequestError> {
+    let mut is_unused = handle == HANDLES[1];
+    for parent in [INGRESS, EGRESS] {
+        let list = message(GET_FILTER, [link, 0, parent, 0], &[]);
+        is_unused = is_unused && socket.dump(list, |_, _| Some(()))?.is_empty();
+    }
+    match is_unused {
+        true => send(socket, clsact(DELETE_QDISC, link), 0),
+        false => Ok(()),
+    }
+}
+
+fn clsact(kind: u16, link: u32) -> Raw {
+    message(
+        kind,
+        [link, CLSACT_HANDLE, CLSACT, 0],
+        &[(KIND, b"clsact\0")],
+    )
+}
+
+/// Returns a message with the interface, the handle, the parent and the place.
+fn message(kind: u16, header: [u32; 4], attributes: &[(u16, &[u8])]) -> Raw {
+    let mut payload = [&[0; 4], header.map(u32::to_ne_bytes).as_flattened()].concat();
+    for (kind, value) in attributes {
+        push_attribute(&mut payload, *kind, value);
+    }
+    Raw(kind, payload)
+}
+
+fn send(socket: &mut Socket, message: Raw, flags: u16) -> Result<(), RequestError> {
+    let request = Request {
+        message,
+        flags,
+        ignored_errors: &[],
+    };
+    let mut outcome = Ok(());
+    socket.batch([request], |_, error| outcome = Err(error));
+    outcome
+}

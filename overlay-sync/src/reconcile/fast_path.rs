@@ -1,0 +1,349 @@
+//! Keeps the fast path in line with the networks: an increment after each of their changes, and full syncs on a timer.
+//!
+//! It runs after the syncs of the networks, and copies the services that their balancers have. So readiness, draining and the hold
+//! after a start need no rules of their own.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use networkdb::{NetworkId, NodeId};
+use tracing::{info, warn};
+
+use super::backoff::Backoff;
+use super::network::Network;
+use super::{AttachedNetwork, Clock, Reconciler, Timing};
+use crate::fast_path::{
+    Container, FastOp, FastPathReport, Inside, NetworkView, Obstacles, State, desired, plan,
+};
+use crate::kernel::fast_path::FastPath;
+use crate::kernel::{Kernel, KernelError};
+
+/// Interval at which the links, the filters and the obstacles are checked. A packet for a broken link is lost.
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
+
+/// Time after a start for which the programs of the earlier run stay, unless those of this run replace them.
+const TAKEOVER: Duration = Duration::from_secs(10);
+
+/// First pause between two looks into a container. The kernel does not report when its processes start.
+const FIRST_LOOK: Duration = Duration::from_millis(20);
+
+/// Longest time for which changes are collected after a slow increment.
+const BATCH_MAX: Duration = Duration::from_millis(100);
+
+/// The fast path of this host.
+#[derive(Debug)]
+pub(super) struct FastSync {
+    /// Kernel state at the last read, with the operations applied since; `None` if a full sync must read it first.
+    last_known: Option<State>,
+    obstacles: Obstacles,
+    /// A network has changed.
+    is_changed: bool,
+    batch_until: Instant,
+    /// `None` when the fast path is off and nothing of it is left.
+    full_due: Option<Instant>,
+    check_due: Instant,
+    takeover_until: Instant,
+    backoff: Backoff,
+    last_error: Option<String>,
+    drift: u64,
+}
+
+/// The part of a network that only the fast path needs.
+#[derive(Debug, Default)]
+pub(super) struct FastNetwork {
+    pub(super) is_on: bool,
+    /// Something has changed that the desired state depends on.
+    pub(super) is_changed: bool,
+    /// The nodes whose probes fail.
+    pub(super) unreachable: BTreeSet<NodeId>,
+    /// The connections of an earlier run were compared with the backends.
+    has_checked_connections: bool,
+    /// By the index of their ports.
+    containers: BTreeMap<u32, Watched>,
+}
+
+#[derive(Debug)]
+struct Watched {
+    container: Container,
+    inside: Inside,
+    /// Time of the next look, and the pause before it.
+    look: (Instant, Duration),
+}
+
+impl FastNetwork {
+    /// Replaces the containers. Those that are unchanged keep what is known of them.
+    pub(super) fn set_containers(&mut self, all: BTreeMap<u32, Container>, now: Instant) {
+        let before = self.containers.len();
+        self.containers
+            .retain(|port, it| all.get(port) == Some(&it.container));
+        self.is_changed |= self.containers.len() != before;
+        for (port, container) in all {
+            self.containers.entry(port).or_insert(Watched {
+                container,
+                inside: Inside::default(),
+                look: (now, FIRST_LOOK / 2),
+            });
+        }
+    }
+
+    fn next_look(&self) -> Option<Instant> {
+        self.containers.values().map(|it| it.look.0).min()
+    }
+
+    /// Looks into the containers that are due, and those that soon will be. The pauses double up to `pause_max`.
+    fn look(
+        &mut self,
+        (path, network): (&mut dyn FastPath, &NetworkId),
+        pause_max: Duration,
+        clock: &Clock,
+    ) -> Result<(), KernelError> {
+        let began = clock.now();
+        if self.next_look().is_none_or(|due| began < due) {
+            return Ok(());
+        }
+        let due = self.containers.iter_mut();
+        let due = due.filter(|(_, it)| it.look.0 <= began + it.look.1 / 2);
+        let due: BTreeMap<u32, &mut Watched> = due.map(|(port, it)| (*port, it)).collect();
+        let mut found = path.inspect(network, &due.keys().copied().collect());
+        let ended = clock.now();
+        for (port, watched) in due {
+            // A look reads all processes of the host, so it gets at most a tenth of the time.
+            let pause = (2 * watched.look.1)
+                .min(pause_max)
+                .max(10 * (ended - began));
+            watched.look = (ended + pause, pause);
+            if let Ok(found) = &mut found {
+                let (before, new) = (watched.inside.clone(), found.remove(&port));
+                watched.inside.update(new.unwrap_or_default());
+                self.is_changed |= watched.inside != before;
+            }
+        }
+        found.map(drop)
+    }
+}
+
+impl Network {
+    /// Ends the translated connections to removed backends. By the time of a retry, a backend may have returned.
+    fn end_connections(
+        &mut self,
+        path: &mut dyn FastPath,
+        is_retry: bool,
+    ) -> Result<(), KernelError> {
+        let Some(sync) = self.service_sync.as_mut().filter(|_| path.is_on()) else {
+            return Ok(());
+        };
+        let mut ended = sync.ended.clone();
+        ended.retain(|it| !(is_retry && sync.has_target(it)));
+        // The earlier run may have stopped between the removal of a backend and this step.
+        let is_first = sync.has_synced && !self.fast.has_checked_connections;
+        if is_first {
+            let open = path.connections(&self.id)?.into_iter();
+            ended.extend(open.filter(|it| !sync.has_target(it)));
+        }
+        if !ended.is_empty() {
+            path.end_connections(&self.id, &ended)?;
+        }
+        sync.ended.clear();
+        self.fast.has_checked_connections |= is_first;
+        Ok(())
+    }
+
+    fn fast_view(&self) -> NetworkView<'_> {
+        let hosts = self.overlay.hosts().iter().filter(|(host, owners)| {
+            let is_lost = owners.keys().any(|it| self.fast.unreachable.contains(it));
+            !is_lost && self.overlay.vteps().contains_key(host)
+        });
+        let containers = self.fast.containers.iter();
+        NetworkView {
+            id: &self.id,
+            config: &self.config,
+            accepts_clear_packets: !self.is_encrypted && self.has_devices(),
+            hosts: hosts.map(|(host, _)| *host).collect(),
+            containers: containers
+                .map(|(port, it)| (*port, &it.container, &it.inside))
+                .collect(),
+            services: self
+                .service_sync
+                .as_ref()
+                .map(|it| &it.last_known.config.services),
+        }
+    }
+}
+
+impl FastSync {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            last_known: None,
+            obstacles: Obstacles::default(),
+            is_changed: false,
+            batch_until: now,
+            full_due: Some(now),
+            check_due: now,
+            takeover_until: now + TAKEOVER,
+            backoff: Backoff::default(),
+            last_error: None,
+            drift: 0,
+        }
+    }
+
+    /// Makes the next poll follow a network that was reconfigured or removed. One that is now encrypted cannot wait for a batch.
+    pub(super) fn schedule(&mut self, now: Instant) {
+        (self.is_changed, self.batch_until) = (true, now);
+    }
+
+    /// Does all work that is due, and returns the next deadline.
+    fn sync(
+        &mut self,
+        path: &mut dyn FastPath,
+        networks: &mut [&mut Network],
+        (timing, factor): (&Timing, u32),
+        clock: &Clock,
+    ) -> Option<Instant> {
+        let (mut full_due, interval) = (self.full_due?, timing.full_sync_interval * factor);
+        let mut outcome = Ok(());
+        for network in networks.iter_mut() {
+            outcome = outcome.and(network.fast.look((path, &network.id), interval, clock));
+            self.is_changed |= std::mem::take(&mut network.fast.is_changed);
+        }
+        let now = clock.now();
+        if path.is_on() && now >= self.check_due {
+            self.check_due = now + CHECK_PERIOD * factor;
+            self.set_obstacles(path.obstacles());
+            if !path.are_hooks_intact() {
+                full_due = now;
+            }
+        }
+        let is_full = now >= full_due;
+        if is_full || self.is_changed && now >= self.batch_until {
+            outcome = outcome.and(self.apply(path, networks, is_full, now));
+            let ended = clock.now();
+            self.batch_until = ended + (ended - now).min(BATCH_MAX);
+        }
+        self.full_due = match outcome {
+            Err(error) => {
+                let (error, retry) = (error.to_string(), clock.now() + self.backoff.next());
+                if self.last_error.replace(error.clone()).as_ref() != Some(&error) {
+                    warn!(error, "a change of the fast path has failed, retrying");
+                }
+                Some(if is_full { retry } else { retry.min(full_due) })
+            }
+            Ok(()) if is_full => {
+                (self.backoff, self.last_error) = (Backoff::default(), None);
+                let takeover = Some(self.takeover_until).filter(|it| now < *it);
+                path.is_on().then(|| takeover.unwrap_or(now + interval))
+            }
+            Ok(()) => Some(full_due),
+        };
+        let others = [
+            path.is_on().then_some(self.check_due),
+            self.is_changed.then_some(self.batch_until),
+        ];
+        let looks = networks.iter().map(|it| it.fast.next_look());
+        let all = others.into_iter().chain(looks).flatten();
+        Some(all.fold(self.full_due?, Instant::min))
+    }
+
+    fn set_obstacles(&mut self, obstacles: Obstacles) {
+        if obstacles != self.obstacles {
+            (self.obstacles, self.is_changed) = (obstacles, true);
+            info!(problems = ?self.problems(), "the fast path has changed its scope");
+        }
+    }
+
+    /// Applies the difference, and then ends the connections to removed backends. Their clients would otherwise return to them.
+    fn apply(
+        &mut self,
+        path: &mut dyn FastPath,
+        networks: &mut [&mut Network],
+        is_full: bool,
+        now: Instant,
+    ) -> Result<(), KernelError> {
+        self.is_changed = false;
+        let mut outcome = Ok(());
+        if is_full || self.last_known.is_none() {
+            // If the kernel cannot be read, a removed backend must still leave the maps.
+            outcome = path.read().map(|actual| self.set_last_known(actual));
+        }
+        let Some(actual) = &mut self.last_known else {
+            return outcome;
+        };
+        let views = networks.iter().filter(|_| path.is_on());
+        let views: Vec<_> = views.map(|it| it.fast_view()).collect();
+        let is_taking_over =
+            path.is_on() && self.obstacles.connect.is_none() && now < self.takeover_until;
+        let mut has_services = true;
+        for op in plan(&desired(&views, &self.obstacles), actual, is_taking_over) {
+            let applied = path.apply(&op).map(|()| actual.apply(&op));
+            has_services &= applied.is_ok() || !matches!(op, FastOp::Service(..));
+            outcome = outcome.and(applied);
+        }
+        for network in networks.iter_mut().filter(|_| has_services) {
+            outcome = outcome.and(network.end_connections(path, self.last_error.is_some()));
+        }
+        outcome
+    }
+
+    fn set_last_known(&mut self, actual: State) {
+        if let Some(mut expected) = self.last_known.take()
+            && self.last_error.is_none()
+        {
+            // The group of a container that has ended is no drift.
+            expected
+                .clients
+                .retain(|it, _| actual.clients.contains_key(it));
+            if expected != actual {
+                self.drift += 1;
+                warn!("the fast path was changed externally; repairing");
+            }
+        }
+        self.last_known = Some(actual);
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let all = [
+            ("VIPs are not translated", &self.obstacles.connect),
+            ("packets are not received with BPF", &self.obstacles.receive),
+            ("it is incomplete", &self.last_error),
+        ];
+        let found = all.into_iter();
+        found
+            .filter_map(|(what, why)| Some(format!("{what}: {}", why.as_ref()?)))
+            .collect()
+    }
+}
+
+impl<K: Kernel> Reconciler<K> {
+    /// Does the work of the fast path that is due, and returns the next deadline.
+    pub(super) fn poll_fast_path(&mut self, factor: u32) -> Option<Instant> {
+        let path = self.kernel.fast_path()?;
+        self.fast.full_due?;
+        let running = self.networks.values_mut().filter_map(|entry| match entry {
+            AttachedNetwork::Running(network) => Some(&mut **network),
+            AttachedNetwork::Unconfigured | AttachedNetwork::Refused { .. } => None,
+        });
+        let (mut running, timing): (Vec<_>, _) = (running.collect(), &self.settings.timing);
+        self.fast
+            .sync(path, &mut running, (timing, factor), &self.clock)
+    }
+
+    /// Returns the state of the fast path.
+    pub(crate) fn fast_path_report(&mut self) -> FastPathReport {
+        let (fast, mut report) = (&self.fast, FastPathReport::default());
+        if let Some(path) = self.kernel.fast_path() {
+            [
+                report.connections,
+                report.fast_packets,
+                report.ordinary_packets,
+            ] = path.counts();
+            report.on = path.is_on();
+        }
+        if let Some(state) = &fast.last_known {
+            (report.control_groups, report.addresses) = (state.clients.len(), state.ports.len());
+        }
+        (report.problems, report.drift) = (fast.problems(), fast.drift);
+        report
+    }
+}
