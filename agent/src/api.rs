@@ -20,6 +20,7 @@ use std::net::IpAddr;
 use clap::ValueEnum;
 use diagnostic::{Call, Method};
 use networkdb::{NetworkId, NodeName};
+use overlay_sync::fast_path::FastPathReport;
 use overlay_sync::reconcile::report::{NetworkReport, PlanReport};
 use overlay_sync::reconcile::rows::RowsReport;
 use overlay_sync::reconcile::services::{Balanced, ServicesReport};
@@ -329,6 +330,12 @@ pub fn delete_endpoint(network: &str, endpoint: &str) -> Call<()> {
         Method::DELETE,
         &["datapath", network, "endpoints", endpoint],
     )
+}
+
+/// Requests the state of the fast path.
+#[must_use]
+pub fn fast_path() -> Call<FastPathReport> {
+    Call::get(&["fast-path"])
 }
 
 /// Requests a comparison of a network with the kernel.

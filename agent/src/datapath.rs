@@ -51,6 +51,7 @@ pub(crate) struct DataPathSettings {
     timing: Timing,
     dir: PathBuf,
     probes: bool,
+    has_fast_path: bool,
     load_balancer: LoadBalancer,
     configs: BTreeMap<NetworkId, NetworkConfig>,
 }
@@ -113,6 +114,7 @@ impl DataPathSettings {
                 .clone()
                 .unwrap_or_else(|| netns::DIR.into()),
             probes: args.data_path_probe != Some(Switch::Off),
+            has_fast_path: args.fast_path.unwrap_or(false),
             load_balancer: args.load_balancer.unwrap_or_default(),
             configs,
         }))
@@ -237,6 +239,8 @@ impl DataPathSettings {
         };
         limits::raise();
         let (mut access, shim) = self.host(local, address.is_translated(local)?)?;
+        let tunnel = self.has_fast_path.then(|| (local, self.port).into());
+        access.kernel.set_fast_path(tunnel).context("--fast-path")?;
         let (firewall, wireguard) = (access.kernel.firewall(), access.kernel.wireguard());
         let started = DataPath::start(db, access, self.configs.clone(), settings);
         let (mut path, running) = started.context("--data-path on: cannot start the thread")?;

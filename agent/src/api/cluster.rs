@@ -68,6 +68,14 @@ pub struct ClusterHost {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub wireguard: Option<String>,
+    /// True if its fast path is on; absent if it did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub fast_path: Option<bool>,
+    /// The parts of its fast path that do not work, each with its reason.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub fast_path_problems: Vec<String>,
     /// The tunnels that it has a finding about.
     pub broken_tunnels: Vec<BrokenTunnel>,
 }

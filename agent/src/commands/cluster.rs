@@ -70,9 +70,30 @@ pub(crate) async fn nodes(args: &ListArgs) -> Result<ExitCode> {
                 "\nwireguard-go encrypts on {hosts}. It is slower than a kernel with WireGuard."
             ));
         }
+        print_fast_paths(&cluster.hosts);
         Ok(())
     };
     Ok(exit_code(&client, listed.await))
+}
+
+/// Names the hosts with a fast path, and what limits it. Prints nothing if there are none.
+fn print_fast_paths(hosts: &[ClusterHost]) {
+    let on: Vec<_> = hosts
+        .iter()
+        .filter(|it| it.fast_path == Some(true))
+        .collect();
+    if on.len() == hosts.len() {
+        print_line("\nThe fast path is on for all hosts.");
+    } else if !on.is_empty() {
+        let names: Vec<String> = on.iter().map(|it| shown(&it.name)).collect();
+        print_line(&format!("\nThe fast path is on for {}.", names.join(", ")));
+    }
+    for host in on {
+        for problem in &host.fast_path_problems {
+            let (name, problem) = (shown(&host.name), line(problem));
+            print_line(&format!("On {name} it is limited, because {problem}."));
+        }
+    }
 }
 
 /// Runs `ps`.

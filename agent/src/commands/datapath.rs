@@ -12,7 +12,7 @@ use overlay_sync::kernel::Op;
 use overlay_sync::kernel::balancer::{Balancer as _, BalancerKind, KernelBalancer};
 use overlay_sync::kernel::check::check;
 use overlay_sync::kernel::netlink::NetlinkKernel;
-use overlay_sync::kernel::{firewall, lock};
+use overlay_sync::kernel::{fast_path, firewall, lock};
 use overlay_sync::reconcile::report::{NetworkReport, State};
 use overlay_sync::shim::Shim;
 use serde_json::{Value, json};
@@ -240,6 +240,7 @@ async fn cleanup(args: &CleanupArgs) -> Result<ExitCode> {
         && !args.dry_run
         && let Err(error) = balancer
             .clear_host()
+            .and(fast_path::clear(&args.data_path_dir))
             .and(firewall::clear())
             .and(kernel.wireguard().remove())
     {

@@ -10,6 +10,7 @@ use diagnostic::api::{
 use networkdb::{Key, NetworkId};
 use overlay_sync::desired::Refusal;
 use overlay_sync::driver::{DataPathError, RegisterError};
+use overlay_sync::fast_path::FastPathReport;
 use overlay_sync::reconcile::QueryError;
 use overlay_sync::reconcile::report::PlanReport;
 use overlay_sync::reconcile::rows::RowsReport;
@@ -60,6 +61,7 @@ const ROWS: [u16; 2] = [100, 1_000];
 pub(super) fn endpoints(path: &DataPath) -> OpenApiRouter {
     OpenApiRouter::new()
         .routes(routes!(report))
+        .routes(routes!(fast_path))
         .routes(routes!(plan))
         .routes(routes!(repair))
         .routes(routes!(delete))
@@ -83,6 +85,14 @@ async fn report(State(path): State<DataPath>) -> Result<Json<Report>, Problem> {
         networks,
         leftovers: leftovers.into_iter().collect(),
     }))
+}
+
+/// Returns the state of the fast path: what keeps it from working, and its counters.
+#[utoipa::path(get, path = "/v1/fast-path", tag = "datapath", operation_id = "getFastPath", responses(
+    (status = 200, description = "The fast path.", body = FastPathReport)
+))]
+async fn fast_path(State(path): State<DataPath>) -> Result<Json<FastPathReport>, Problem> {
+    Ok(Json(path.fast_path().await.map_err(Problem::closed)?))
 }
 
 /// Compares the desired state of a network with the kernel, without changing anything.

@@ -3,6 +3,7 @@
 use diagnostic::{Families, Labels};
 use overlay_sync::DataPath;
 use overlay_sync::driver::Balancing;
+use overlay_sync::fast_path::FastPathReport;
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
 use overlay_sync::reconcile::services::ServicesReport;
@@ -25,7 +26,42 @@ pub(super) async fn families(path: DataPath) -> Families {
     if let Ok(reports) = path.services().await {
         services(&mut families, &reports);
     }
+    if let Ok(report) = path.fast_path().await {
+        fast_path(&mut families, &report);
+    }
     families
+}
+
+/// Adds the state and the counters of the fast path.
+fn fast_path(families: &mut Families, report: &FastPathReport) {
+    let is_whole = report.problems.is_empty();
+    let states = [
+        ("on", report.on && is_whole),
+        ("limited", report.on && !is_whole),
+        ("off", !report.on),
+    ];
+    families.gauges(
+        "fast_path",
+        "State of the fast path on this host: 1 for the current one.",
+        "state",
+        states.map(|(name, is_current)| (name, f64::from(u8::from(is_current)))),
+    );
+    families.counters(
+        "fast_path_packets_total",
+        "VXLAN packets that the fast path has seen, by the path that they took. Merged packets count once.",
+        "path",
+        [("fast", report.fast_packets), ("ordinary", report.ordinary_packets)],
+    );
+    families.counter(
+        "fast_path_connections_total",
+        "Connections to VIPs that were translated at connect time.",
+        report.connections,
+    );
+    families.counter(
+        "fast_path_drift_total",
+        "External changes of the fast path that were repaired.",
+        report.drift,
+    );
 }
 
 /// Adds the state of load balancing.

@@ -29,6 +29,8 @@ pub(crate) struct Report {
     pub(crate) findings: Vec<Located>,
     /// The implementation of its WireGuard device.
     pub(crate) wireguard: Option<String>,
+    /// What limits its fast path; `None` if that is off.
+    pub(crate) fast_path: Option<Vec<String>>,
     /// Time that it needed for the report.
     pub(crate) took: Duration,
 }
@@ -73,7 +75,12 @@ impl Rpc {
             .definitions
             .wireguard()
             .and_then(|it| it.state().device?.ok());
+        let fast_path = match &parts.data_path {
+            Some(it) => it.path.fast_path().await.ok().filter(|it| it.on),
+            None => None,
+        };
         Ok(Report {
+            fast_path: fast_path.map(|it| it.problems),
             wireguard: device.map(|it| it.to_string()),
             networks: networks.collect(),
             reserved,

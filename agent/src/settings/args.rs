@@ -134,6 +134,10 @@ pub(crate) struct AgentArgs {
     /// from an earlier release use relays
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) relay: Option<bool>,
+    /// Translate VIPs at connect time and receive TCP with BPF. Backends then see the address of the client, and a new firewall rule
+    /// does not cut open connections [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) fast_path: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]
     pub(crate) data_path_probe: Option<Switch>,
@@ -276,6 +280,7 @@ impl AgentArgs {
             data_path_port: self.data_path_port.or(file.data_path_port),
             wireguard_port: self.wireguard_port.or(file.wireguard_port),
             encrypted: self.encrypted.or(file.encrypted),
+            fast_path: self.fast_path.or(file.fast_path),
             relay: self.relay.or(file.relay),
             ephemeral: self.ephemeral.or(file.ephemeral),
             data_path_hold: self.data_path_hold.or(file.data_path_hold),

@@ -48,6 +48,10 @@ pub(crate) struct UpArgs {
     /// from an earlier release use relays
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) relay: Option<bool>,
+    /// Speed up TCP between containers with BPF; false ends that. Backends then see the address of the client, and a new firewall
+    /// rule does not cut open connections. Hosts that join later inherit it
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) fast_path: Option<bool>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
@@ -137,6 +141,7 @@ impl UpArgs {
                 .map(|it| format!("--data-path-port={it}")),
             self.encrypted.map(|it| format!("--encrypted={it}")),
             self.relay.map(|it| format!("--relay={it}")),
+            self.fast_path.map(|it| format!("--fast-path={it}")),
             self.ephemeral.map(|it| format!("--ephemeral={it}")),
             self.wireguard_port
                 .map(|it| format!("--wireguard-port={it}")),

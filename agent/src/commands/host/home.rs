@@ -30,7 +30,7 @@ const DIAGNOSTIC_PORT: u16 = 2_000;
 const PORTS_MAX: u16 = 100;
 
 /// Keys of the config file that should be equal on all hosts. A token passes them on.
-const SHARED: [&str; 7] = [
+const SHARED: [&str; 8] = [
     "cluster",
     "preset",
     "memory-max",
@@ -38,6 +38,7 @@ const SHARED: [&str; 7] = [
     "wireguard-port",
     "compat",
     "diagnostic-changes",
+    "fast-path",
 ];
 
 /// Content of the config file.

@@ -12,6 +12,7 @@ use agent::api::{Finding, Kind, Status};
 use anyhow::{Context as _, Result, bail, ensure};
 use diagnostic::ClientError;
 use diagnostic::api::{Members, Node, StateName};
+use overlay_sync::fast_path::FastPathReport;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -125,6 +126,8 @@ struct Report {
     /// Number of the members that are up, with this one.
     members: usize,
     findings: Vec<Finding>,
+    fast_path: bool,
+    fast_path_problems: Vec<String>,
     #[serde(skip)]
     lines: Vec<String>,
 }
@@ -142,6 +145,7 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
         ],
         false,
     );
+    let mut fast_path = FastPathReport::default();
     if home::is_observer() {
         let port = home.settings().network_diagnostic_port.unwrap_or_default();
         lines.push(format!(
@@ -149,6 +153,7 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
         ));
     } else {
         changed = encryption::set_up(home, args.encrypted, &mut lines).await?;
+        fast_path = describe_fast_path(home, &mut lines).await?;
         lines.extend(connect_engines(home).await);
     }
     let status = timeout(STATUS_MAX, home.client().call(&Status::get())).await;
@@ -165,9 +170,26 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
             .filter(|it| it.state == StateName::Alive)
             .count(),
         findings: findings.unwrap_or_default(),
+        fast_path: fast_path.on,
+        fast_path_problems: fast_path.problems,
         changed,
         lines,
     })
+}
+
+/// Adds the lines about the fast path, if it is on.
+async fn describe_fast_path(home: &Home, lines: &mut Vec<String>) -> Result<FastPathReport> {
+    let report = match home.client().call(&agent::api::fast_path()).await {
+        // The agent that runs is older than this program.
+        Err(ClientError::Refused(problem)) if problem.status() == 404 => FastPathReport::default(),
+        report => report?,
+    };
+    if report.on && report.problems.is_empty() {
+        lines.push("The fast path is on.".to_owned());
+    }
+    let problems = report.problems.iter();
+    lines.extend(problems.map(|it| format!("The fast path is limited, because {it}.")));
+    Ok(report)
 }
 
 /// Writes the settings and starts the agent, again if they have changed. Returns when containers can be attached, with
@@ -291,6 +313,12 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     }
     if let Some(relays) = args.relay {
         config.insert("relay".to_owned(), json!(relays));
+    }
+    match args.fast_path {
+        Some(true) => drop(config.insert("fast-path".to_owned(), json!(true))),
+        // Earlier releases refuse the key.
+        Some(false) => drop(config.remove("fast-path")),
+        None => {}
     }
     if let Some(is_ephemeral) = args.ephemeral {
         config.insert("ephemeral".to_owned(), json!(is_ephemeral));
