@@ -33,7 +33,7 @@ containers() {
 
 # Forms a cluster of all hosts.
 cluster() {
-    on 1 networkdb up
+    on 1 networkdb up ${TESTKIT_FAST_PATH:+--fast-path}
     join 2
     join 3
     containers 1 2 3

@@ -13,7 +13,7 @@ prints() {
 
 # Forms a cluster whose networks are encrypted.
 encrypted_cluster() {
-    on 1 networkdb up --encrypted
+    on 1 networkdb up --encrypted ${TESTKIT_FAST_PATH:+--fast-path}
     join 2
     join 3
     containers 1 2 3

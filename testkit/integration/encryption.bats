@@ -127,7 +127,7 @@ gets_clear_frame() {
 
 @test "a host without WireGuard refuses containers, and a closed port is a finding" {
     ! has_kernel_wireguard || skip 'this kernel has WireGuard'
-    on 1 networkdb up --encrypted
+    on 1 networkdb up --encrypted ${TESTKIT_FAST_PATH:+--fast-path}
     join 2
     containers 1 2
     on 3 unshare --mount --propagation slave sh -c "mount --bind /dev/null $(command -v wireguard-go); $(on 1 networkdb token)"
@@ -149,7 +149,7 @@ gets_clear_frame() {
     own_subnet 1
     own_subnet 2
     profile_nat 3
-    on 1 networkdb up --encrypted
+    on 1 networkdb up --encrypted ${TESTKIT_FAST_PATH:+--fast-path}
     join 2
     join 3 "${FLAG[3]}"
     containers 1 2 3

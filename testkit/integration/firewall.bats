@@ -143,7 +143,7 @@ arrives() {
     eventually is_settled 1
     before=$(snapshot on 1)
 
-    on 1 networkdb up
+    on 1 networkdb up ${TESTKIT_FAST_PATH:+--fast-path}
     on 1 networkdb network create app
     on 1 networkdb run --network app --name out --publish 8080:80 -- ping -c 1 192.168.70.2
     on 1 networkdb network create both --driver bridge --subnet 192.168.91.0/24 --subnet fd00:91::/64

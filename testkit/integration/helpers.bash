@@ -1,14 +1,21 @@
 # Functions of the integration tests. Each file runs agents on simulated hosts of its own, as `testkit hosts` makes them.
+#
+# With TESTKIT_FAST_PATH, the hosts have the fast path, and each container has a control group.
 
 bats_require_minimum_version 1.5.0
 AGENT=127.0.0.1:2000
 NAME_SERVER=10.77.0.1
 HOSTS=${HOSTS:-bats$$}
+HAS_GROUPS=${TESTKIT_FAST_PATH:-}
 
 # Runs a command on a host: on HOST COMMAND...
 on() {
     local host=$1
     shift
+    # A host has a new /sys. A mount with other options would change those of the machine.
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    [ -z "$HAS_GROUPS" ] || set -- sh -c 'mount -t cgroup2 -o "$0" cgroup2 /sys/fs/cgroup && exec "$@"' \
+        "$(findmnt --first-only --noheadings --types cgroup2 --output FS-OPTIONS)" "$@"
     testkit hosts exec "$HOSTS" "$host" -- "$@"
 }
 
@@ -33,7 +40,8 @@ start_agent() {
     local dir=$BATS_FILE_TMPDIR/$1
     mkdir -p "$dir/netns"
     on "$1" sh -c 'echo $$ >"$0/pid"; exec networkdb agent --node-id "n$1" --insecure-gossip --network-diagnostic-port 2000 \
-        --data-path on --state-dir "$0/state" --data-path-dir "$0/netns" --join host1' "$dir" "$1" >>"$dir/log" 2>&1 3>&- &
+        --data-path on --state-dir "$0/state" --data-path-dir "$0/netns" --join host1 ${TESTKIT_FAST_PATH:+--fast-path}' \
+        "$dir" "$1" >>"$dir/log" 2>&1 3>&- &
     eventually networks "$1"
 }
 
@@ -107,7 +115,19 @@ container() {
 inside() {
     local name=$1
     shift
-    ip netns exec "$HOSTS-$name" "$@"
+    if [ -z "$HAS_GROUPS" ]; then
+        ip netns exec "$HOSTS-$name" "$@"
+        return
+    fi
+    mkdir -p "$(group_of "$name")"
+    # `ip` hides the control groups behind a new /sys.
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    ip netns exec "$HOSTS-$name" sh -c 'echo $$ >&9 && exec "$@" 9>&-' - "$@" 9>"$(group_of "$name")/cgroup.procs"
+}
+
+# Prints the directory of a container's control group: group_of NAME
+group_of() {
+    echo "$(findmnt --first-only --noheadings --types cgroup2 --output TARGET)/$HOSTS-$1"
 }
 
 # Starts a server in a container that answers each connection to port 80 with the name of the container: serve NAME
@@ -174,6 +194,11 @@ remove_containers() {
             kill -9 "$pid"
         done
         ip netns del "$(basename "$file")"
+    done
+    for file in "$(group_of '')"*; do
+        [ -d "$file" ] || continue
+        xargs --no-run-if-empty kill -9 <"$file/cgroup.procs" 2>/dev/null || true
+        eventually rmdir "$file"
     done
 }
 

@@ -46,7 +46,7 @@ shim() {
 @test "the package is installed and upgraded, and containers keep their connections" {
     [[ $(dpkg-deb --field "$BATS_FILE_TMPDIR/1.deb" Depends) == "libc6 (>= 2."*nftables* ]]
     install_version 1
-    in_system 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted}
+    in_system 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
     command=$(in_system 1 networkdb token)
     on 2 sh -c "$command"
     in_system 1 networkdb network create app

@@ -12,7 +12,7 @@ setup_file() {
     export HOSTS
     testkit hosts up "$HOSTS" --hosts 3 >/dev/null
     start_engine 1
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted}
+    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
     at 1 networkdb network create --subnet 10.60.0.0/24 app
     local host
     for host in 2 3; do

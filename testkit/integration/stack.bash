@@ -6,7 +6,7 @@ start_cluster() {
     testkit hosts up "$HOSTS" --hosts "${1:-2}" >/dev/null
     start_engine 1
     start_engine 2
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted}
+    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
     at 2 sh -c "$(at 1 networkdb token)"
 }
 

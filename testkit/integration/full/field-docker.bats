@@ -14,7 +14,7 @@ setup_file() {
     routed_hosts 3
     far_machine
     for host in 1 2 3; do start_engine $host; done
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted}
+    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
     for host in 2 3; do at $host sh -c "$(at 1 networkdb token)"; done
     at 1 networkdb network create app --subnet 10.50.0.0/24
     at 1 networkdb network create aaa --subnet 10.51.0.0/24

@@ -10,7 +10,7 @@ load ../remedies
 # Forms a cluster with the network `app`, and the service `web` on port 8080.
 start() {
     far_machine
-    on 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted}
+    on 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
     join 2
     join 3
     on 1 networkdb network create app --subnet 10.50.0.0/24 --subnet fd50::/64

@@ -47,6 +47,10 @@ on_oldest() {
     on_oldest field.sh nftables "${FIELD[@]}"
 }
 
+@test "the fast path works on the oldest kernel" {
+    on_oldest fast-path.sh ipvs "${FIELD[@]}" --file "$BATS_TEST_DIRNAME/../fast.py:/fast.py"
+}
+
 @test "the kernel's WireGuard relays between two homes, in a cluster with IPv6" {
     in_machine nat.sh 6
 }

@@ -1,0 +1,34 @@
+# The fast path. Host 1 is 10.77.0.2, and has the container `client`. full/fast-path.bats has the cases that take longer.
+
+load helpers
+load profiles
+load cluster
+load fast
+
+@test "VIPs are translated, and only sound packets of members are received" {
+    local dropped=(truncated non-member other-host other-mac other-vni vlan fragment ip-length ip-checksum udp-length udp-checksum
+        vxlan-flags reserved group-sender)
+    local doubtful=(syn congested other-subnet inner-fragment inner-length inner-checksum inner-offset) before
+    start --fast-path
+    grep -x 'The fast path is on.' "$BATS_TEST_TMPDIR/up"
+    on 2 networkdb node ls | grep -x 'The fast path is on for all hosts.'
+    eventually gets ConnectionRefusedError "$VIP"
+    server 1 app near 10.50.0.12 --service web
+    server 2 app far 10.50.0.22 --service web
+    eventually gets "far 10.50.0.11 $VIP,near 10.50.0.11 $VIP" "$VIP"
+    gets "far 10.50.0.11 ::ffff:$VIP,near 10.50.0.11 ::ffff:$VIP" "::ffff:$VIP"
+    eventually gets "far 10.50.0.22 $VIP,near 10.50.0.22 $VIP" "$VIP" far
+    (($(metric 1 connections_total) >= 12))
+
+    watch_client
+    eventually shows 1 addresses 4
+    before=$(fast_packets 1)
+    send sound sound sound sound
+    eventually has_fast_packets 1 $((before + 2))
+
+    before=$(fast_packets 1)
+    send "${dropped[@]}" "${doubtful[@]}" "${dropped[@]}" "${doubtful[@]}"
+    eventually awk '/inner-offset/ { count++ } END { exit count < 2 }' "$SEEN"
+    diff <(printf '%s\n' watching sound "${doubtful[@]}" | sort) <(sort -u "$SEEN")
+    [ "$(fast_packets 1)" = "$before" ]
+}
