@@ -59,7 +59,7 @@ impl Unit {
     }
 }
 
-/// Target of a figure, an upper bound, and recorded figures of other systems.
+/// Target of a figure, usually an upper bound, and recorded figures of other systems.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Target {
@@ -67,6 +67,8 @@ struct Target {
     p99: Option<f64>,
     /// Name of the floor. The target is this multiple of the floor's median, or of its 99th percentile.
     of: Option<String>,
+    /// A lower bound of the median.
+    least: Option<f64>,
     /// The first word of each name is a key of [`Targets::sources`].
     #[serde(default)]
     recorded: BTreeMap<String, Vec<f64>>,
@@ -125,6 +127,12 @@ impl Figure {
     /// Returns whether the target is met, and its text; `None` if there is no target. One without its floor is missed.
     pub(crate) fn verdict(&self, targets: &Targets, earlier: &[Self]) -> Option<(bool, String)> {
         let target = targets.of(self)?;
+        if let Some(limit) = target.least {
+            return Some((
+                self.median >= limit,
+                format!(">= {}", self.unit.show(limit)),
+            ));
+        }
         let (kind, limit, value): (_, _, fn(&Self) -> f64) = match (target.median, target.p99) {
             (Some(limit), _) => ("", limit, |it| it.median),
             (None, limit) => ("p99 ", limit?, |it| it.p99),

@@ -14,6 +14,7 @@
 //! | `join`, `repair`, `idle` | cost of syncs and of idle nodes |
 //! | `detect` | crashed nodes and partitions |
 //! | `fdb`, `services`, `datapath` | the data path in the kernel |
+//! | `traffic`, `fast_path`, `cost` | TCP between containers |
 //! | `attach`, `docker`, `podman`, `names` | containers and their names |
 //! | `crowd` | idle agents with many networks or containers |
 //! | `many_hosts` | idle hosts in a small and in a large cluster |
@@ -47,11 +48,13 @@ mod addresses;
 mod attach;
 mod bulk;
 mod cluster;
+mod cost;
 mod crowd;
 mod datapath;
 mod detect;
 mod docker;
 mod engine;
+mod fast_path;
 mod fdb;
 mod figure;
 mod floor;

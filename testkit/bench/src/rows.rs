@@ -6,9 +6,9 @@ use anyhow::Result;
 
 use crate::figure::Report;
 use crate::{
-    addresses, attach, bulk, crowd, datapath, detect, docker, fdb, floor, growth, idle, join,
-    many_hosts, many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair, scale,
-    services, traffic,
+    addresses, attach, bulk, crowd, datapath, detect, docker, fast_path, fdb, floor, growth, idle,
+    join, many_hosts, many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair,
+    scale, services, traffic,
 };
 
 /// Amount of work of a row.
@@ -95,6 +95,7 @@ pub(crate) const ROWS: &[Row] = &[
         many_services::run,
     ),
     Row::new("traffic", "speed between containers (root)", traffic::run),
+    Row::new("fast-path", "BPF and our rules (root)", fast_path::run),
     Row::new("nat", "speed from behind a NAT (root)", nat::run),
     Row::new("ps", "containers of 5 and of 50 hosts (root)", ps::run),
     Row::new("datapath", "from host to host (root)", datapath::run),
@@ -136,12 +137,13 @@ pub(crate) const FLOOR_ROWS: [&str; 9] = [
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 15] = [
+pub(crate) const ROOT_ROWS: [&str; 16] = [
     "ps",
     "fdb",
     "services",
     "balancing",
     "traffic",
+    "fast-path",
     "nat",
     "datapath",
     "attach",
