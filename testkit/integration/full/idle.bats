@@ -71,6 +71,10 @@ has_sent() {
     (($(tunnel "$2" "$3" sent) >= $1))
 }
 
+has_members() {
+    [ "$(on 1 curl -sf localhost:2000/v1/members | grep -o '"alive"' | wc -l)" = "$1" ]
+}
+
 has_note() {
     on "$1" networkdb status | grep '^note: .* tunnels without traffic take turns'
 }
@@ -81,6 +85,31 @@ has_note() {
 
 @test "ten reachable hosts send no more than those of the release" {
     sends_no_more 10
+}
+
+@test "among many members without containers, a tunnel with traffic gets more probes than one without" {
+    CLUSTERS=("$HOSTS")
+    up 3
+    create 1 app --subnet 10.50.0.0/16
+    for host in 1 2 3; do
+        eventually container $host app "c$host" --ip "10.50.$host.1"
+    done
+    for number in $(seq 28); do
+        on 3 setsid networkdb agent --node-id "m$number" --insecure-gossip --bind-port 0 --join host1 >/dev/null 2>&1 3>&- &
+    done
+    eventually eventually has_members 31
+    # New rows count as used for a while.
+    inside c1 ping -q 10.50.2.1 >/dev/null 2>&1 3>&- &
+    sleep 15
+    busy=$(tunnel 1 2 sent) idle=$(tunnel 1 3 sent)
+    for count in 3 6 9; do
+        eventually has_sent $((busy + count)) 1 2
+    done
+    busy=$(($(tunnel 1 2 sent) - busy)) idle=$(($(tunnel 1 3 sent) - idle))
+    echo "# $busy probes of a tunnel with traffic, $idle of one without" >&3
+    has_members 31
+    # The turns for any host go to the idle one, at two of three beats.
+    ((idle > 0 && 6 * idle < 5 * busy))
 }
 
 @test "among 52 hosts traffic comes first, status says what it knows, and a host of the release sees no fault" {

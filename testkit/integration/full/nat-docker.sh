@@ -98,10 +98,10 @@ for host in 1 2 3; do
     tar -C /image -c . | on $host docker import - box
 done
 
-on 1 networkdb up --encrypted
+# An emulated host can take longer than `up` waits.
+eventually on 1 networkdb up --encrypted
 join=$(on 1 networkdb token)
 for host in 2 3; do
-    # An emulated host can take longer than the command waits.
     eventually on $host sh -c "$join | grep 'They reach it through WireGuard'"
 done
 eventually on 2 networkdb network create app
@@ -125,7 +125,7 @@ on 3 networkdb key rotate
 # The kernel relays without agents.
 for host in 1 2 3; do on $host networkdb down; done
 gets 2 docker3
-for host in 1 2 3; do on $host networkdb up; done
+for host in 1 2 3; do eventually on $host networkdb up; done
 check_traffic
 
 on 3 docker rm -f replica
