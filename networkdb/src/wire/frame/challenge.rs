@@ -11,8 +11,9 @@ use bytes::Bytes;
 
 use super::datagram::{BootId, CHALLENGE_NONCE_BYTES};
 
-/// Time in which a challenge can be answered.
-pub(super) const CHALLENGE_LIFETIME: Duration = Duration::from_secs(2);
+/// Time in which a challenge can be answered. On an overloaded host, challenge and response wait for seconds in the queue of a
+/// socket. A node that refuses such responses trusts no new member, and their repeated calls keep it overloaded.
+pub(super) const CHALLENGE_LIFETIME: Duration = Duration::from_secs(10);
 /// Minimum interval between two challenges sent to the same address for one boot id.
 pub(super) const CHALLENGE_PERIOD: Duration = Duration::from_millis(100);
 /// Maximum number of unanswered challenges. The oldest is dropped first.

@@ -270,6 +270,19 @@ fn idle_sender_is_challenged_again() {
 }
 
 #[test]
+fn response_that_waited_in_full_queues_is_accepted() {
+    let (mut a, mut b, mut now) = pair();
+    let datagram = a.seal.seal(b"good day", ANY, now);
+    let challenge = b.open_from(1, &datagram, now).unwrap().reply.unwrap();
+    now += Duration::from_secs(4);
+    let response = a.open_from(2, &challenge, now).unwrap().reply.unwrap();
+    now += Duration::from_secs(4);
+    b.open_from(1, &response, now).unwrap();
+    let next = a.seal.seal(b"next", ANY, now);
+    assert_eq!(b.open_from(1, &next, now).unwrap().payloads, ["next"]);
+}
+
+#[test]
 fn late_response_is_rejected() {
     let (mut a, mut b, mut now) = pair();
     let datagram = a.seal.seal(b"good day", ANY, now);
@@ -640,7 +653,7 @@ proptest! {
     }
 
     /// Delivers datagrams of two runs of a sender in any order and number, and loses replies. The engine of the
-    /// receiver gets every payload at most once. A restarted receiver accepts none that is older than three seconds.
+    /// receiver gets every payload at most once. A restarted receiver accepts none that is older than eleven seconds.
     #[test]
     fn no_order_of_recordings_bypasses_the_challenge(
         steps in proptest::collection::vec((0..7_u8, any::<usize>()), 1..200)
