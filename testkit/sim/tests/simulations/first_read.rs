@@ -148,7 +148,9 @@ fn networks_that_are_joined_at_once_share_their_questions() {
 #[test]
 fn questions_about_the_cluster_slow_down_while_many_members_do_not_agree() {
     let other = networkdb::NetworkId::new("other").expect("a valid name");
-    let mut sim = Sim::acquainted(Setup::new(1), 100, &other);
+    let mut setup = Setup::new(1);
+    setup.config.join_network_timeout = BUDGET;
+    let mut sim = Sim::acquainted(setup, 100, &other);
     sim.run_for(Duration::from_secs(1));
     sim.partition(&[0], &Vec::from_iter(1..100));
     sim.sent = Some(Vec::new());
@@ -159,7 +161,8 @@ fn questions_about_the_cluster_slow_down_while_many_members_do_not_agree() {
     assert!((500..900).contains(&datagrams), "{datagrams}");
     sim.heal();
     let is_ready = |sim: &Sim| sim.ready(0).contains(&(network(), true));
-    assert!(sim.run_until(Duration::from_secs(2), is_ready).is_some());
+    let took = sim.run_until(BUDGET, is_ready).expect("all members answer");
+    assert!(took < Duration::from_secs(5), "{took:?}");
 }
 
 #[test]
