@@ -269,7 +269,7 @@ impl Receive {
         let deliver = &self.loaded().ok_or_else(not_loaded)?.deliver;
         filters::set(&mut inside, inner, deliver)?;
         for (socket, index) in [(&mut self.host, outer), (&mut inside, inner)] {
-            socket.request(links::without_link_local(index))?;
+            socket.request(addresses::without_link_local(index))?;
             socket.request(links::set_master(index, 0))?;
             socket.request(links::set_up(index, Vec::new()))?;
         }

@@ -316,7 +316,7 @@ impl OpenNamespace {
             .bridges(network)?
             .remove(&vni)
             .ok_or_else(removed_meanwhile)?;
-        let mut eui64 = links::set_up(created.index, vec![links::eui64_addresses()]);
+        let mut eui64 = links::set_up(created.index, vec![addresses::eui64_addresses()]);
         eui64.ignored_errors = NO_IPV6;
         self.socket.request(eui64)?;
         Ok(created)

@@ -7,6 +7,9 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
 };
+use netlink_packet_route::link::{
+    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute, LinkMessage,
+};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
@@ -193,5 +196,25 @@ fn new_default_route(index: u32, is_v6: bool, gateway: Option<IpAddr>) -> Reques
         message: RouteNetlinkMessage::NewRoute(message),
         flags: NLM_F_CREATE | NLM_F_EXCL,
         ignored_errors: &[],
+    }
+}
+
+/// Returns the setting that derives the link-local address from the MAC address. Neighbour probes are sent from that
+/// address. Same as `ip link set DEV addrgenmode eui64`.
+pub(crate) fn eui64_addresses() -> LinkAttribute {
+    let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::Eui64);
+    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
+}
+
+/// Keeps a link from getting an IPv6 address when it comes up. Same as `ip link set DEV addrgenmode none`.
+pub(crate) fn without_link_local(index: u32) -> Request {
+    let mut message = LinkMessage::default();
+    let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
+    message.header.index = index;
+    message.attributes = vec![LinkAttribute::AfSpecUnspec(vec![mode])];
+    Request {
+        message: RouteNetlinkMessage::SetLink(message),
+        flags: 0,
+        ignored_errors: &[Errno::AFNOSUPPORT],
     }
 }

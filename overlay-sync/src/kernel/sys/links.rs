@@ -11,9 +11,8 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort,
-    InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags,
-    LinkInfo, LinkMessage,
+    BridgeStpState, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind,
+    InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use networkdb::NetworkId;
 use rustix::io::Errno;
@@ -562,26 +561,6 @@ fn up_message() -> LinkMessage {
     message.header.flags = LinkFlags::Up;
     message.header.change_mask = LinkFlags::Up;
     message
-}
-
-/// Returns the setting that derives the link-local address from the MAC address. Neighbour probes are sent from that
-/// address. Same as `ip link set DEV addrgenmode eui64`.
-pub(crate) fn eui64_addresses() -> LinkAttribute {
-    let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::Eui64);
-    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
-}
-
-/// Keeps a link from getting an IPv6 address when it comes up. Same as `ip link set DEV addrgenmode none`.
-pub(crate) fn without_link_local(index: u32) -> Request {
-    let mut message = LinkMessage::default();
-    let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
-    message.header.index = index;
-    message.attributes = vec![LinkAttribute::AfSpecUnspec(vec![mode])];
-    Request {
-        message: RouteNetlinkMessage::SetLink(message),
-        flags: 0,
-        ignored_errors: &[Errno::AFNOSUPPORT],
-    }
 }
 
 /// Moves a link into another namespace, where it is down. Same as `ip link set DEV down netns NAMESPACE name NAME`.
