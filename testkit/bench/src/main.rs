@@ -155,7 +155,7 @@ fn main() -> ExitCode {
     }
     if args.list {
         for row in ROWS {
-            println!("{:<11}{}", row.name, row.about);
+            println!("{:<17}{}", row.name, row.about);
         }
         return ExitCode::SUCCESS;
     }
