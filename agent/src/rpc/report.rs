@@ -29,7 +29,7 @@ pub(crate) struct Report {
     pub(crate) findings: Vec<Located>,
     /// The implementation of its WireGuard device.
     pub(crate) wireguard: Option<String>,
-    /// What limits its fast path; `None` if that is off.
+    /// Limits of its fast path; `None` if that is off.
     pub(crate) fast_path: Option<Vec<String>>,
     /// Time that it needed for the report.
     pub(crate) took: Duration,

@@ -94,7 +94,7 @@ pub enum MemberChange {
 /// while let Some(change) = changes.next().await {
 ///     match change {
 ///         MemberChange::Up { id, addr, .. } => println!("{id} is at {addr}"),
-///         MemberChange::Down { id, .. } | MemberChange::Left { id, .. } => println!("{id} is gone"),
+///         MemberChange::Down { id, .. } | MemberChange::Left { id, .. } => println!("{id} is down or has left"),
 ///         _ => {}
 ///     }
 /// }

@@ -24,7 +24,7 @@ pub(crate) struct Container {
     pub(crate) addresses: BTreeSet<IpAddr>,
 }
 
-/// What the fast path needs to know of a network.
+/// The settings of a network that the fast path needs.
 #[derive(Debug)]
 pub(crate) struct NetworkView<'a> {
     pub(crate) id: &'a NetworkId,

@@ -71,7 +71,7 @@ pub struct Group {
 /// The container of a control group.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Client {
-    /// The cookie of its network namespace. Linux tells it from 5.14 on.
+    /// The cookie of its network namespace. Linux reports it from 5.14 on.
     pub namespace: Option<u64>,
     /// Its addresses.
     pub own: Vec<Place>,
@@ -88,7 +88,7 @@ pub struct Port {
     pub prefix: u8,
 }
 
-/// What the kernel shows of the container behind a port.
+/// The container behind a port, as the kernel shows it.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Inside {
     /// See [`Client::namespace`].

@@ -229,7 +229,7 @@ fn service(network: u8) -> impl Strategy<Value = VirtualService> {
     )
 }
 
-/// The state of another host, of which some objects are stale or missing.
+/// The state of another host, with some stale or missing objects.
 fn actual_states() -> impl Strategy<Value = State> {
     fn spoil<T>(found: &mut Found<T>, choices: &mut Vec<u8>) -> bool {
         let choice = choices.pop().unwrap_or_default();

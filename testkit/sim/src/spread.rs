@@ -1,4 +1,4 @@
-//! How one write spreads in a large network, with and without faults.
+//! The spread of one write in a large network, with and without faults.
 //!
 //! The nodes have no failure detector here. So those that have failed stay in every tree and list, as in the first seconds after
 //! a failure.

@@ -1,4 +1,4 @@
-//! Broadcast trees: who passes a write on to whom, in a network that is too large for the writer to reach each node itself.
+//! Broadcast trees: the relays of a write in a network that is too large for the writer to reach each node itself.
 //!
 //! Each node has a position in each of two trees, which follows from its tag. A message names a range of positions, its
 //! *route*. The receiver splits that range among the nodes that it knows in it, and sends the message to one node of each

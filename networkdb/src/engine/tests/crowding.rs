@@ -1,4 +1,4 @@
-//! Many nodes at one address or in one IPv6 network: who fits, and what the others are told.
+//! Many nodes at one address or in one IPv6 network: the limits, and the reason that a refused node gets.
 
 use std::net::Ipv6Addr;
 

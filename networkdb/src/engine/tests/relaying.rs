@@ -1,4 +1,4 @@
-//! What a node passes on along a broadcast tree, and how much it keeps for a child that does not read.
+//! Relaying along a broadcast tree, and the limit of the queue for a child that does not read.
 
 use std::time::Duration;
 

@@ -140,7 +140,7 @@ fn has_only_veths(socket: &mut Socket, namespace: i32) -> bool {
     found.is_ok_and(|links| links.iter().all(is_plain))
 }
 
-/// Returns the cookie of the calling thread's namespace, `None` if the kernel does not tell it.
+/// Returns the cookie of the calling thread's namespace, `None` if the kernel does not report it.
 #[expect(unsafe_code, reason = "no crate has this option")]
 fn cookie() -> io::Result<Option<u64>> {
     /// From asm-generic/socket.h.

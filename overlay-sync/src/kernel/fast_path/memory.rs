@@ -15,7 +15,7 @@ use crate::service::{Frontend, Target};
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFastPath(Arc<Mutex<Content>>);
 
-/// What a test can read and change.
+/// The state that a test can read and change.
 #[derive(Debug, Default)]
 pub struct Content {
     /// See [`FastPath::is_on`].

@@ -128,7 +128,7 @@ impl Earlier {
         let mut found = Self::default();
         for program in loaded_programs().map_while(|it| match it {
             Ok(program) => Some(Some(program)),
-            // It has ended meanwhile.
+            // It has ended since it was listed.
             Err(ProgramError::SyscallError(error)) if error.call != "bpf_prog_get_next_id" => {
                 Some(None)
             }
