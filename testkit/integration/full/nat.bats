@@ -81,6 +81,17 @@ works_without() {
     transfers 2 3
 }
 
+@test "a server without containers publishes a service that runs at home" {
+    mixed_cluster server random-ports
+    on 1 networkdb network create app
+    ip netns add "$HOSTS-c2"
+    serve c2
+    on 1 networkdb service create --network app --publish 8080:80 web
+    eventually on 2 networkdb attach --network app --name c2 --service web --netns "/run/netns/$HOSTS-c2"
+    eventually receives c2 10.77.0.2/8080 ip netns exec "tk-$HOSTS-sw"
+    eventually on 1 networkdb status --all
+}
+
 @test "the homes follow a new address of the only server with its new token" {
     mixed_cluster server home
     containers 1 2
