@@ -287,7 +287,7 @@ mod tests {
         let peer = |number: u64| Peer {
             tag: NodeTag(number << 40),
             addr: ([127, 0, 0, 1], 1).into(),
-            has_trees: number % 3 != 0,
+            has_trees: !number.is_multiple_of(3),
         };
         let all = Trees::new((1..=90).map(peer).collect());
         assert!(all.has_old_nodes());
