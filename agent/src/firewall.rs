@@ -9,6 +9,7 @@ use networkdb::TableName;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::{Closed, MemberState, WatchFilter};
 use overlay_sync::kernel::firewall::Members;
+use overlay_sync::pace::calm_factor;
 use tokio::time::sleep;
 
 use crate::parts::{DataPathParts, Parts};
@@ -17,7 +18,7 @@ use crate::process::until_tick;
 /// Interval between two looks at the live members, besides those after an event. No event reports a new address.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The failed members are read after this many looks, and after each change of the live ones.
+/// The failed members are read after this many looks, more in a large cluster, and after each change of the live ones.
 const LOOKS: u32 = 2;
 
 /// Looks after a start within which the other members have answered.
@@ -51,7 +52,7 @@ async fn follow(
     let (mut looks, mut lives) = (0_u32, life::Cache::default());
     loop {
         let peers = db.cluster_peers();
-        if peers != live || looks.is_multiple_of(LOOKS) {
+        if peers != live || looks.is_multiple_of(LOOKS * calm_factor(live.len())) {
             live = peers;
             let all = db.members().await?;
             let all = lives.get(db, &all).await?.members(all);

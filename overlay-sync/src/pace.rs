@@ -1,4 +1,4 @@
-//! Keeps the cost of periodic checks from growing with the number of networks.
+//! Keeps the cost of periodic checks from growing with the number of networks or hosts.
 //!
 //! These checks find only what the kernel does not report. Changes that it reports are repaired at once in any number of
 //! networks.
@@ -14,11 +14,11 @@ pub(crate) fn pause_factor(networks: usize) -> u32 {
     u32::try_from(factor).unwrap_or(u32::MAX)
 }
 
-/// Returns the factor by which the pause between two passes over all networks grows while nothing changes: one for each 16
-/// networks, up to five.
+/// Returns the factor by which the pause between two passes over all networks, or over all hosts, grows while nothing changes: one
+/// for each 16 of them, up to five.
 #[must_use]
-pub fn calm_factor(networks: usize) -> u32 {
-    u32::try_from(networks.div_ceil(16).clamp(1, 5)).unwrap_or(1)
+pub fn calm_factor(count: usize) -> u32 {
+    u32::try_from(count.div_ceil(16).clamp(1, 5)).unwrap_or(1)
 }
 
 /// Returns the time until the wall clock, which shows `unix`, reaches a multiple of `period` that is not very near.

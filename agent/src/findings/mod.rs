@@ -2,7 +2,7 @@
 //!
 //! `facts` reads the state of the node, of its members, tables and data path. [`causes`] is the one function that judges them.
 //! A cause that lasts is a finding (`tracker`). One task repeats this every second, or less often while a host with many
-//! networks is well. `/v1/status`, the log, the metrics, the page
+//! networks or members is well. `/v1/status`, the log, the metrics, the page
 //! `/ui` and the commands show its findings, and none of them judges again.
 
 mod address;
@@ -173,7 +173,8 @@ impl Watcher {
         };
         let is_idle = causes.is_empty() && self.reader.is_idle() && !facts.others().any(is_silent);
         let networks = facts.data_path.as_ref().filter(|_| is_idle);
-        self.pause = PERIOD * calm_factor(networks.map_or(0, |it| it.networks.len()));
+        let count = networks.map_or(0, |it| it.networks.len().max(facts.others().count()));
+        self.pause = PERIOD * calm_factor(count);
         for change in self.tracker.update(causes, now(), &named) {
             match change {
                 Change::Found(Located { finding, code, .. }) => {

@@ -12,6 +12,7 @@ use networkdb::internal::node::{MemberState, MemberStatus, WatchFilter};
 use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
 use networkdb::{Closed, GossipKey, Key, Keyring, NodeId, TableName, WriteError};
 use overlay_sync::kernel::wireguard::{Config, WireGuard, WireGuardError};
+use overlay_sync::pace::calm_factor;
 use overlay_sync::relay::Topology;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -58,6 +59,8 @@ struct Keeper {
     checked: BTreeMap<Key, (Vec<u8>, Option<Attestation>)>,
     /// The keyring with which a revoked host keeps away from the others.
     isolation: Option<Keyring>,
+    /// The knock of a host stands for its record.
+    has_introductions: bool,
 }
 
 impl Revocations {
@@ -155,12 +158,19 @@ impl Definitions {
             view: View::default(),
             checked: BTreeMap::new(),
             isolation: None,
+            has_introductions: false,
         };
         loop {
             let ring = keyring.borrow_and_update().clone();
             let checked = keeper.check(ring).await;
             let checked = checked
                 .inspect_err(|error| debug!(%error, "could not keep the keys; trying again"));
+            let pause = match checked {
+                // Introductions end by time.
+                Ok(()) if keeper.has_introductions => PERIOD,
+                Ok(()) => PERIOD * calm_factor(keeper.checked.len()),
+                Err(_) => RETRY_PAUSE,
+            };
             let observed = async { observed.as_mut()?.changed().await.ok() };
             tokio::select! {
                 biased;
@@ -171,7 +181,7 @@ impl Definitions {
                 _ = site.changed() => {}
                 Some(()) = observed => {}
                 event = members.next() => drop(event.ok_or(Closed)?),
-                () = sleep(if checked.is_ok() { PERIOD } else { RETRY_PAUSE }) => {}
+                () = sleep(pause) => {}
             }
         }
     }
@@ -189,6 +199,7 @@ impl Keeper {
         let uptime = db.status().await.map_err(|_| WriteError::Closed)?.uptime;
         let introduced = self.definitions.introductions(uptime);
         let times = self.read(&introduced);
+        self.has_introductions = !introduced.is_empty();
         let is_introduced = |tag| introduced.iter().any(|it| it.0 == tag);
         // A host that was removed while it was cut off comes back with a knock.
         let ended = lives

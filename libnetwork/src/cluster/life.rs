@@ -8,12 +8,14 @@ use std::time::Duration;
 use networkdb::internal::engine::{Digest, MemberState, MemberStatus, RemovalError};
 use networkdb::internal::{Epoch, NetworkDb, NodeTag, tasks};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, TableName, WriteError};
+use overlay_sync::pace::calm_factor;
 use overlay_sync::record::PEER_TABLE;
 use tracing::info;
 
 use super::hosts::known_records;
 use super::keys::{KEYS, Revocations};
 use super::leases::{end_leases_of, failed_owners};
+use super::upkeep::PERIOD;
 use super::{Definitions, cluster, table};
 use crate::hosts::HostRecord;
 use crate::life::{End, Facts, Life, Lives, Planner, Profile, Step};
@@ -59,6 +61,8 @@ pub(super) struct Upkeep {
     planner: Planner,
     /// Uptime at the last calls, and the number of all calls.
     called: (Duration, usize),
+    /// Uptime before which a large cluster needs no check, because the last one found nothing to do.
+    calm_until: Duration,
 }
 
 impl Cache {
@@ -221,7 +225,7 @@ impl Definitions {
         uptime: Duration,
     ) -> Result<(), WriteError> {
         let (db, closed) = (&self.node, |Closed| WriteError::Closed);
-        if self.is_leaving.load(Ordering::Relaxed) {
+        if self.is_leaving.load(Ordering::Relaxed) || uptime < upkeep.calm_until {
             return Ok(());
         }
         let members = db.members().await.map_err(closed)?;
@@ -236,7 +240,11 @@ impl Definitions {
             upkeep.called = (uptime, calls + CALLS_MAX);
         }
         let forwarding = forwarding(db, lives).into_keys().collect();
-        for step in upkeep.planner.plan(lives, &forwarding, uptime) {
+        let steps = upkeep.planner.plan(lives, &forwarding, uptime);
+        if steps.is_empty() && upkeep.planner.is_idle() && lives.down().next().is_none() {
+            upkeep.calm_until = uptime + PERIOD * (calm_factor(members.len()) - 1);
+        }
+        for step in steps {
             self.make_step(step, lives).await?;
         }
         Ok(())

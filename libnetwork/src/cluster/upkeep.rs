@@ -25,7 +25,7 @@ use crate::definitions::{NetworkDefinition, Networks};
 use crate::services::ServiceDefinition;
 
 /// Interval between two checks.
-const PERIOD: Duration = Duration::from_secs(1);
+pub(super) const PERIOD: Duration = Duration::from_secs(1);
 
 /// Number of checks between two searches for stale records of hosts, and for copies of definitions that have changed. The
 /// latter grows with the number of networks.
@@ -69,7 +69,18 @@ impl Definitions {
                 }
             }
             self.keep_hosts(status, &mut lives).await;
-            if check.is_multiple_of(STALE_CHECKS) {
+            // A record that was stale at the last search is deleted at the next one.
+            let hosts = || self.node.cluster_peers().len();
+            let factor = || {
+                if stale.is_empty() {
+                    calm_factor(hosts())
+                } else {
+                    1
+                }
+            };
+            if check.is_multiple_of(STALE_CHECKS)
+                && (check / STALE_CHECKS).is_multiple_of(factor().into())
+            {
                 match self.delete_stale_hosts(&stale).await {
                     Ok(found) => stale = found,
                     Err(error) => {

@@ -51,6 +51,11 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
+    /// Returns true if the last plan had no step that is due or waits.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.waited.is_empty()
+    }
+
     /// Returns the steps to make now. The containers of the `forwarding` hosts answer, although their agents do not.
     pub(crate) fn plan(
         &mut self,

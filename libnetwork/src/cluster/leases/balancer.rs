@@ -21,16 +21,28 @@ use super::{Addresses, AssignError, Host, Place};
 /// Interval between two checks while the balancer has or needs an address.
 const PERIOD: Duration = Duration::from_secs(2);
 
+/// Checks that are skipped while nothing changes. The records of a host without an agent can appear, which changes no digest.
+const SKIPS: u32 = 14;
+
 impl Addresses {
     /// Leases the addresses that the balancer of a data path needs in defined networks. Ends with the data path.
     pub async fn serve_balancer(self, path: DataPath) {
         let mut changes = path.watch_source_needs();
         let mut unneeded = BTreeSet::new();
+        let (mut served, mut skips) = (None, 0);
         loop {
             let needs = changes.borrow_and_update().clone();
-            let leases = self.lease_for_balancer(&needs).await;
-            if path.set_source_leases(leases).await.is_err() {
-                return;
+            let state = Some((needs.clone(), self.host.inputs()));
+            if state == served && skips > 0 {
+                skips -= 1;
+            } else {
+                let leases = self.lease_for_balancer(&needs).await;
+                let is_exhausted = leases.values().any(|it| *it == SourceLease::Exhausted);
+                served = state.filter(|_| leases.len() == needs.len() && !is_exhausted);
+                skips = SKIPS;
+                if path.set_source_leases(leases).await.is_err() {
+                    return;
+                }
             }
             let changed = match needs.is_empty() && self.balancer_endpoints().is_empty() {
                 true => Ok(changes.changed().await),

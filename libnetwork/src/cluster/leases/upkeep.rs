@@ -27,6 +27,12 @@ const NETWORKS_PER_SKIP: usize = 4;
 /// It skips another one for every so many endpoints.
 const ENDPOINTS_PER_SKIP: usize = 50;
 
+/// It skips another one for every so many hosts.
+const HOSTS_PER_SKIP: usize = 16;
+
+/// Digests of all networks, and the live members. While they stay the same, so do the leases and the records.
+pub(super) type Inputs = (Vec<Digest>, Vec<Peer>);
+
 /// Task that looks after the leases of this host.
 #[derive(Debug)]
 pub(super) struct Upkeep {
@@ -34,8 +40,8 @@ pub(super) struct Upkeep {
     changed: mpsc::Receiver<NetworkId>,
     /// Changes because of conflicts that the last round has found.
     proposed: BTreeMap<NetworkId, Changes>,
-    /// Digests of all networks and the live members before the last complete round.
-    checked: Option<(Vec<Digest>, Vec<Peer>)>,
+    /// The inputs before the last complete round.
+    checked: Option<Inputs>,
     /// Number of rounds that can still be skipped.
     skips: usize,
 }
@@ -86,16 +92,17 @@ impl Upkeep {
             debug!(%error, "no leases yet");
             return Ok(());
         }
-        let (db, networks) = (&self.host.db, self.host.db.networks());
-        let digests = networks.iter().filter_map(|network| db.digest(network));
-        let state = Some((digests.collect(), db.peers(&cluster())));
+        let inputs = self.host.inputs();
+        let (networks, hosts) = (inputs.0.len(), inputs.1.len());
+        let state = Some(inputs);
         let is_calm = state == self.checked && self.proposed.is_empty() && self.host.is_current();
         if is_calm && self.skips > 0 {
             self.skips -= 1;
             return Ok(());
         }
         self.checked = None;
-        self.skips = networks.len().saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP;
+        self.skips = networks.saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP;
+        self.skips += hosts / HOSTS_PER_SKIP;
         self.host.resume().await?;
         // Those of this host before it lost its disk.
         let ended = end_leases(&self.host.db, self.host.db.id().name()).await?;
@@ -158,6 +165,12 @@ impl Upkeep {
 }
 
 impl Host {
+    pub(super) fn inputs(&self) -> Inputs {
+        let networks = self.db.networks().into_iter();
+        let digests = networks.filter_map(|network| self.db.digest(&network));
+        (digests.collect(), self.db.peers(&cluster()))
+    }
+
     /// Calls [`Host::resume`] if the other hosts may have dropped the leases of this one.
     pub(super) async fn resume_after_absence(&self) -> Result<(), WriteError> {
         match self.is_current() {
