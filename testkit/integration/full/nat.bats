@@ -75,8 +75,12 @@ works_without() {
     gap 1 2 redial 2 10.77.0.122
     gap 3 1 redial 2 10.77.0.123
     works 1 2 3
-    gap 3 2 in_network 2 'ip -4 address flush dev eth0; ip address add 192.168.1.77/24 dev eth0; ip route add default via 192.168.1.1'
-    works 1 2 3
+    for address in 192.168.1.{77,78}; do
+        gap 3 2 in_network 2 "ip -4 address flush dev eth0; ip address add $address/24 dev eth0; ip route add default via 192.168.1.1"
+        works 1 2 3
+    done
+    # `wireguard-go` would send from the lost address for 15 s.
+    prints_no udp-blocked on 2 cat /var/lib/networkdb/agent.log
     on_router 2 'ip link set wan down'
     transfers 2 3
 }

@@ -118,7 +118,8 @@ fn settings(
     allowed.retain(|it| is_replaced || !actual.allowed.contains(it));
     let keepalive = if is_inner { KEEPALIVE } else { 0 };
     Settings {
-        endpoint: endpoint.filter(|it| actual.endpoint != Some(*it)),
+        // `wireguard-go` keeps a source address with each endpoint, for 15 s after the host has lost it. Setting the endpoint ends that.
+        endpoint: endpoint.filter(|it| actual.endpoint != Some(*it) || tries.contains_key(&ip)),
         keepalive: Some(keepalive).filter(|it| actual.keepalive != *it),
         is_replaced,
         allowed,
@@ -202,6 +203,10 @@ mod tests {
         let changes = plan(&config, &[(peer, endpoint((50, 1)))].into(), &actual);
         apply(&mut actual, changes);
         assert!(actual.peers[&[1; 32]].endpoint == Some(endpoint((50, 1))));
+        assert!(plan(&config, &none, &actual).is_empty());
+        let changes = plan(&config, &[(peer, endpoint((50, 1)))].into(), &actual);
+        let again = Some(endpoint((50, 1)));
+        assert!(matches!(&changes.peers[..], [(_, PeerChange::Set(it))] if it.endpoint == again));
 
         config.topology.as_mut().unwrap().own.number = None;
         let changes = plan(&config, &none, &actual);
