@@ -39,6 +39,12 @@ boot() {
     on "$1" env DOCKER_RAMDISK=1 dockerd --storage-driver vfs --containerd /run/containerd/containerd.sock >"/tmp/$1/docker.log" 2>&1 &
 }
 
+# Starts a container that serves the large file. The agent waits a minute for that, which an emulated host can exceed: starts HOST NAME FLAG VALUE
+starts() {
+    on "$1" docker rm -f "$2"
+    on "$1" docker run -d --name "$2" --network app "$3" "$4" --stop-signal KILL box sh -c "$SERVE"
+}
+
 # Succeeds if a command prints the large file: fetches COMMAND...
 fetches() {
     [ "$("$@" | wc -c)" = $BYTES ]
@@ -107,7 +113,7 @@ done
 eventually on 2 networkdb network create app
 for host in 1 2 3; do
     eventually on $host docker network inspect app
-    on $host docker run -d --name docker$host --network app --publish 8080:80 --stop-signal KILL box sh -c "$SERVE"
+    eventually starts $host docker$host --publish 8080:80
 done
 check_traffic
 [ "$(on 2 networkdb node ls -o json | grep -c '"wireguard": "kernel"')" = 3 ]
@@ -115,7 +121,7 @@ eventually fetches timeout 60 wget -qO- http://192.168.2.2:8080/large
 
 # A container at home serves the other home, and the Internet through the server.
 on 3 networkdb service create --network app --publish 8081:80 web
-on 3 docker run -d --name replica --network app --label networkdb.service=web --stop-signal KILL box sh -c "$SERVE"
+eventually starts 3 replica --label networkdb.service=web
 gets 2 web
 eventually fetches timeout 60 wget -qO- http://10.77.0.1:8081/large
 eventually on 2 sh -c 'networkdb ps | grep replica'
