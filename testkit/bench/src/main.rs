@@ -42,7 +42,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use figure::{Figure, Report, Targets};
-use rows::{FLOOR_ROWS, Mode, ROOT_ROWS, ROWS, Row, Size};
+use rows::{FLOOR_ROWS, LONG_ROWS, Mode, ROOT_ROWS, ROWS, Row, Size};
 
 mod addresses;
 mod attach;
@@ -258,7 +258,8 @@ async fn run_row(args: &Args, row: &Row, is_peer: bool, mut add: impl FnMut(Figu
         child.wait().await
     };
     // At an interval of 1 s chitchat takes longer.
-    let limit = args.mode().time_limit() * if is_peer { 3 } else { 1 };
+    let is_long = is_peer || LONG_ROWS.contains(&row.name);
+    let limit = args.mode().time_limit() * if is_long { 3 } else { 1 };
     let ended = timeout(limit, follow).await;
     // Kills a row that exceeded its time, and the processes that a row left behind.
     if let Some(group) = group {

@@ -6,7 +6,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::thread::sleep;
+use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -20,9 +20,12 @@ use super::figure::{Report, Unit};
 use super::rows::{Mode, Size};
 
 /// Time limit for a step of one host.
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(300);
 
 const REPLICAS: usize = 3;
+
+/// Hosts that join at the same time.
+const AT_ONCE: usize = 4;
 
 /// Hosts of `networkdb up`.
 struct Cluster {
@@ -97,31 +100,38 @@ impl Cluster {
         let join = cluster.run(1, &["token"])?;
         let join = join.split_whitespace().skip_while(|word| *word != "up");
         let join: Vec<&str> = join.collect();
-        for host in 1..=count {
-            if host > 1 {
-                cluster.run(host, &join)?;
-            }
-            let container = Container::new("app", 0, &[])?;
-            let (name, path) = (format!("c{host}"), container.path().display().to_string());
-            let mut attach = vec![
-                "attach",
-                "--network",
-                "app",
-                "--name",
-                &name,
-                "--netns",
-                &path,
-            ];
-            if host <= REPLICAS {
-                attach.extend(["--service", "web"]);
-            }
-            cluster.run(host, &attach)?;
-            cluster.containers.push(container);
+        // Each member reads its tables again after a change. Hosts that join together share that work.
+        for batch in Vec::from_iter(1..=count).chunks(AT_ONCE) {
+            let added: Result<Vec<Container>> = scope(|scope| {
+                let (cluster, join) = (&cluster, &join);
+                let add = |&host| scope.spawn(move || cluster.add(host, join));
+                let threads = Vec::from_iter(batch.iter().map(add)).into_iter();
+                threads.map(|it| it.join().expect("no panic")).collect()
+            });
+            cluster.containers.extend(added?);
         }
         until("all hosts to be well", LIMIT, || {
             Ok(cluster.run(1, &["status", "--all"]).is_ok())
         })?;
         Ok(cluster)
+    }
+
+    /// Lets a host join, unless it is the first, and attaches its container.
+    fn add(&self, host: usize, join: &[&str]) -> Result<Container> {
+        // On a busy machine, the members may not answer in time.
+        let repeat = |args: &[&str]| until(args[0], LIMIT, || Ok(self.run(host, args).is_ok()));
+        if host > 1 {
+            repeat(join)?;
+        }
+        let container = Container::new("app", 0, &[])?;
+        let (name, path) = (format!("c{host}"), container.path().display().to_string());
+        let mut attach = vec!["attach", "--network", "app"];
+        attach.extend(["--name", &name, "--netns", &path]);
+        if host <= REPLICAS {
+            attach.extend(["--service", "web"]);
+        }
+        repeat(&attach)?;
+        Ok(container)
     }
 
     /// Runs `networkdb` on a host, and returns what it prints.

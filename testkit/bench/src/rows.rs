@@ -155,3 +155,6 @@ pub(crate) const ROOT_ROWS: [&str; 16] = [
     "hosts",
     "hosts-encrypted",
 ];
+
+/// Rows that start many hosts or engines, and get more time than the others.
+pub(crate) const LONG_ROWS: [&str; 3] = ["fast-path", "hosts", "hosts-encrypted"];
