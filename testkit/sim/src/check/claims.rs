@@ -17,8 +17,8 @@ use crate::op::EntryRef;
 
 /// Table of the claims.
 const TABLE: &str = "claims";
-/// Time after which every request must have ended: the detection time of a large cluster and 1 s.
-const LIMIT: Duration = Duration::from_secs(10);
+/// Time after which every request must have ended: the longest detection time, which is 13 round trips of 1.5 s, and 1 s.
+const LIMIT: Duration = Duration::from_secs(21);
 /// Time after which all other nodes know one that has started, was resumed or has attached.
 const KNOWN_AFTER: Duration = Duration::from_secs(10);
 
