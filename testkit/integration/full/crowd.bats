@@ -20,7 +20,7 @@ teardown() {
 
 # start NODE PROGRAM
 start() {
-    nsenter --net="/run/netns/$NAMESPACE" "$2" agent --node-id "n$1" --bind-port $((7000 + $1)) --join 127.0.0.1:7001 --key-file key \
+    nsenter --net="/run/netns/$NAMESPACE" "$2" agent --node-id "n$1" --bind-addr 127.0.0.1 --bind-port $((7000 + $1)) --join 127.0.0.1:7001 --key-file key \
         --state-dir "state$1" --network app --diagnostic-socket "$PWD/$1.sock" >/dev/null 2>>"$1.log" 3>&- &
     echo $! >"$1.pid"
 }
