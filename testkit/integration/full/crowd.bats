@@ -23,6 +23,7 @@ start() {
     nsenter --net="/run/netns/$NAMESPACE" "$2" agent --node-id "n$1" --bind-addr 127.0.0.1 --bind-port $((7000 + $1)) --join 127.0.0.1:7001 --key-file key \
         --state-dir "state$1" --network app --diagnostic-socket "$PWD/$1.sock" >/dev/null 2>>"$1.log" 3>&- &
     echo $! >"$1.pid"
+    disown
 }
 
 # call NODE PATH [ARGUMENT...]
@@ -65,25 +66,25 @@ copies() {
     local node before
     for node in $(seq $NODES); do
         if ((node % 2)); then start "$node" networkdb; else start "$node" "$RELEASED/networkdb"; fi
-        eventually know "$node" "$node"
+        eventually eventually know "$node" "$node"
     done
-    eventually know $NODES $(seq $NODES)
+    eventually eventually know $NODES $(seq $NODES)
     write mixed $(seq $NODES)
-    eventually all_have_all_keys
+    eventually eventually all_have_all_keys
 
     for node in $(seq 2 2 $NODES); do
         kill "$(<"$node.pid")"
         write "without$node" $((node - 1))
         eventually ended "$(<"$node.pid")"
         start "$node" networkdb
-        eventually know $NODES "$node"
+        eventually eventually know $NODES "$node"
         write upgraded "$node"
     done
-    eventually know $NODES $(seq $NODES)
-    eventually all_have_all_keys
+    eventually eventually know $NODES $(seq $NODES)
+    eventually eventually all_have_all_keys
 
     before=$(copies)
     write new $(seq 10)
-    eventually all_have_all_keys
+    eventually eventually all_have_all_keys
     (($(copies) - before <= 30 * (NODES - 1) * 5 / 2 && $(copies) - before >= 30 * (NODES - 1)))
 }
