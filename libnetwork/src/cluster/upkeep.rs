@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use networkdb::internal::engine::{Lookup, Store};
 use networkdb::internal::node::NodeStatus;
-use networkdb::{Closed, Key, NetworkError, NetworkId, Raw, Table, WriteError};
+use networkdb::{Closed, Key, NetworkError, NetworkId, NodeId, Raw, Table, WriteError};
 use overlay_sync::pace::{calm_factor, until_beat};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, info};
@@ -22,6 +22,7 @@ use super::changes::CheckedChanges;
 use super::vips::CheckedVips;
 use super::{COPY_TABLE, ChangeError, Definitions, life, table_name};
 use crate::definitions::{NetworkDefinition, Networks};
+use crate::hosts::HostRecord;
 use crate::services::ServiceDefinition;
 
 /// Interval between two checks.
@@ -69,24 +70,8 @@ impl Definitions {
                 }
             }
             self.keep_hosts(status, &mut lives).await;
-            // A record that was stale at the last search is deleted at the next one.
-            let hosts = || self.node.cluster_peers().len();
-            let factor = || {
-                if stale.is_empty() {
-                    calm_factor(hosts())
-                } else {
-                    1
-                }
-            };
-            if check.is_multiple_of(STALE_CHECKS)
-                && (check / STALE_CHECKS).is_multiple_of(factor().into())
-            {
-                match self.delete_stale_hosts(&stale).await {
-                    Ok(found) => stale = found,
-                    Err(error) => {
-                        debug!(%error, "could not delete the record of a host; trying again")
-                    }
-                }
+            if check.is_multiple_of(STALE_CHECKS) {
+                self.search_stale(check / STALE_CHECKS, &mut stale).await;
             }
             let state = (
                 self.node.digest(&self.cluster),
@@ -115,6 +100,18 @@ impl Definitions {
             if let Err(error) = self.separate_vips(&mut checked, uptime).await {
                 debug!(%error, "could not move a VIP; trying again");
             }
+        }
+    }
+
+    /// Deletes the records of hosts that were `stale` at the last search, too. While there are none, a large cluster skips searches.
+    async fn search_stale(&self, search: u64, stale: &mut Vec<(NodeId, HostRecord)>) {
+        let factor = calm_factor(self.node.cluster_peers().len());
+        if stale.is_empty() && !search.is_multiple_of(factor.into()) {
+            return;
+        }
+        match self.delete_stale_hosts(stale).await {
+            Ok(found) => *stale = found,
+            Err(error) => debug!(%error, "could not delete the record of a host; trying again"),
         }
     }
 
