@@ -145,8 +145,10 @@ both_say() {
     for map in $(bpftool prog show id "$program" | sed -n 's/.*map_ids //p' | tr , ' '); do
         ! bpftool map show id "$map" | grep -q ndb_members || members=$map
     done
+    repairs=0
     for sabotage in 'tc filter del dev eth0 ingress pref 65000' "ip link set $link down" "ip link del $link"; do
         in_network 1 "$sabotage"
+        eventually shows 1 drift $((++repairs))
         are_fast 1
     done
     open_overlay 1
