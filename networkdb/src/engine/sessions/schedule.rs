@@ -6,7 +6,7 @@
 //! own digests.
 //!
 //! Broadcast trees send only two copies, so their networks rely more on digests. Nodes with equal records choose their peers
-//! so that each node gets one digest, and they repeat it three times.
+//! so that each node gets one digest, and they repeat it six times.
 //!
 //! Implements `docs/internals/protocol.md`, section "Anti-entropy".
 
@@ -37,7 +37,10 @@ const FEED_IDLE: Duration = Duration::from_secs(1);
 const CONFIRMED_SOON: Duration = Duration::from_millis(100);
 
 /// Intervals between the digests after a change in a network with broadcast trees, as divisors of `digest_period`.
-const TREE_REPEATS: [u32; 3] = [27, 9, 3];
+///
+/// With 5 % loss and 5 % failed nodes, both trees miss one node in fifty, and a round of digests misses one in eight. Six rounds
+/// within the first second leave fewer than one node in ten million without the write.
+const TREE_REPEATS: [u32; 6] = [30, 30, 20, 15, 12, 3];
 
 /// State of a network that decides when it is synced.
 #[derive(Debug, Default)]
