@@ -22,6 +22,13 @@ impl Engine {
         }
     }
 
+    /// Returns the time within which this node expects to detect a failure. It grows with the round trips that it has measured.
+    #[cfg(feature = "simulation")]
+    #[must_use]
+    pub fn detection_time(&self) -> std::time::Duration {
+        self.cluster.detection_time()
+    }
+
     /// Creates an entry owned by this node. Refused if a visible entry has the key.
     pub fn create_entry(
         &mut self,

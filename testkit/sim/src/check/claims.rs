@@ -17,8 +17,10 @@ use crate::op::EntryRef;
 
 /// Table of the claims.
 const TABLE: &str = "claims";
-/// Time after which every request must have ended: the longest detection time, which is 13 round trips of 1.5 s, and 1 s.
-const LIMIT: Duration = Duration::from_secs(21);
+/// Time after which a request must have ended, unless its node has measured long round trips.
+const LIMIT: Duration = Duration::from_secs(10);
+/// Time that a request of such a node may take beyond the detection of a failure.
+const BEYOND_DETECTION: Duration = Duration::from_secs(2);
 /// Time after which all other nodes know one that has started, was resumed or has attached.
 const KNOWN_AFTER: Duration = Duration::from_secs(10);
 
@@ -28,6 +30,7 @@ struct Pending {
     entry: EntryRef,
     value: Bytes,
     since: Duration,
+    limit: Duration,
 }
 
 /// All claims.
@@ -91,19 +94,18 @@ impl World {
         let value = Bytes::from(format!("w{value}"));
         self.claims.last += 1;
         let token = self.claims.last;
+        let detection = self.sim.with(entry.node, |engine, now| {
+            engine.create_with_consent(name, value.clone(), token, now);
+            engine.detection_time()
+        });
         let claim = Pending {
             entry,
-            value: value.clone(),
+            value,
             since: self.sim.elapsed(),
+            limit: LIMIT.max(detection.ok_or("not running")? + BEYOND_DETECTION),
         };
         self.claims.pending.insert(token, claim);
-        let sent = self.sim.with(entry.node, |engine, now| {
-            engine.create_with_consent(name, value, token, now);
-        });
-        if sent.is_none() {
-            self.claims.pending.remove(&token);
-        }
-        sent.ok_or_else(|| "not running".to_owned())
+        Ok(())
     }
 
     pub(super) fn release(&mut self, entry: EntryRef) -> Result<(), String> {
@@ -132,12 +134,12 @@ impl World {
                 self.check_answer(&claim, &result)?;
             }
         }
-        let before = self.sim.elapsed().saturating_sub(LIMIT);
-        let is_late = |claim: &&Pending| claim.entry.node == node && claim.since < before;
+        let now = self.sim.elapsed();
+        let is_late =
+            |claim: &&Pending| claim.entry.node == node && claim.since + claim.limit < now;
         match self.claims.pending.values().find(is_late) {
-            Some(claim) if self.sim.is_steady(node, LIMIT) => {
-                let entry = claim.entry;
-                let what = format!("n{node} has no answer about {entry} after {LIMIT:?}");
+            Some(&Pending { entry, limit, .. }) if self.sim.is_steady(node, limit) => {
+                let what = format!("n{node} has no answer about {entry} after {limit:?}");
                 Err(self.failure(12, what))
             }
             Some(_) | None => Ok(()),
