@@ -12,7 +12,7 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use parking_lot::Mutex;
 use rustix::net::{RecvFlags, recv};
 
-use super::netlink::{HEADER, Request};
+use super::netlink::{HEADER, request};
 use crate::kernel::sys::netns::{self, NamespaceId};
 use crate::kernel::sys::socket::{Attributes, Frame, Frames, RequestError, Socket, enlarge};
 
@@ -151,7 +151,7 @@ pub(in crate::kernel) fn is_own(namespace: NamespaceId, generation: u32) -> bool
 
 /// Returns the present generation.
 pub(in crate::kernel) fn generation(socket: &mut Socket) -> Option<u32> {
-    let found = socket.get(Request::new(GET_GENERATION, 0, &[]), Message::parse);
+    let found = socket.get(request(GET_GENERATION, 0, &[]), Message::parse);
     match found {
         Ok(Some(Message::Generation(number))) => Some(number),
         // The kernel then reports a change of unknown origin.

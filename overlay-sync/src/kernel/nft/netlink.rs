@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use netlink_packet_core::{NLM_F_CREATE, NetlinkSerializable};
+use netlink_packet_core::NLM_F_CREATE;
 use rustix::io::Errno;
 
-use crate::kernel::sys::socket::{Attributes, RequestError, Socket, parse_text, push_attribute};
+use crate::kernel::sys::socket::{
+    Attributes, Raw, RequestError, Socket, parse_text, push_attribute,
+};
 
 // Families (`NFPROTO_*` in linux/netfilter.h).
 pub(in crate::kernel) const INET: u8 = 1;
@@ -48,33 +50,13 @@ const VERDICT_CHAIN: u16 = 2;
 /// Size of the header after that of the message (`struct nfgenmsg`).
 pub(super) const HEADER: usize = 4;
 
-/// Message to nftables: its type and its payload.
-#[derive(Debug)]
-pub(super) struct Request(u16, Vec<u8>);
-
-impl Request {
-    /// Returns a request whose attributes are names.
-    pub(super) fn new(kind: u16, family: u8, names: &[(u16, &str)]) -> Self {
-        let mut payload = vec![family, 0, 0, 0];
-        for (kind, name) in names {
-            push_attribute(&mut payload, *kind, &[name.as_bytes(), &[0]].concat());
-        }
-        Self(kind, payload)
+/// Returns a message to nftables whose attributes are names.
+pub(super) fn request(kind: u16, family: u8, names: &[(u16, &str)]) -> Raw {
+    let mut payload = vec![family, 0, 0, 0];
+    for (kind, name) in names {
+        push_attribute(&mut payload, *kind, &[name.as_bytes(), &[0]].concat());
     }
-}
-
-impl NetlinkSerializable for Request {
-    fn message_type(&self) -> u16 {
-        self.0
-    }
-
-    fn buffer_len(&self) -> usize {
-        self.1.len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        buffer.copy_from_slice(&self.1);
-    }
+    Raw(kind, payload)
 }
 
 /// Returns true if a table exists.
@@ -131,9 +113,9 @@ pub(super) fn content(table: (u8, &str), ignored: &str) -> Result<Vec<u8>, Reque
 
 /// Same as `nft add chain FAMILY TABLE CHAIN`.
 pub(super) fn add_chain((family, table): (u8, &str), chain: &str) -> Result<(), RequestError> {
-    let request = Request::new(NEW_CHAIN, family, &[(TABLE, table), (CHAIN_NAME, chain)]);
+    let request = request(NEW_CHAIN, family, &[(TABLE, table), (CHAIN_NAME, chain)]);
     let [subsystem, _] = NEW_CHAIN.to_be_bytes();
-    let [begin, end] = BATCH.map(|kind| Request(kind, vec![0, 0, 0, subsystem]));
+    let [begin, end] = BATCH.map(|kind| Raw(kind, vec![0, 0, 0, subsystem]));
     Socket::open_netfilter()?.transact(begin, [(request, NLM_F_CREATE)], end)
 }
 
@@ -152,7 +134,7 @@ pub(in crate::kernel) fn elements<T>(
         };
         parse(part(part(element, KEY)?, VALUE)?, value)
     };
-    let request = Request::new(GET_ELEMENTS, INET, &[(TABLE, table), (MAP, map)]);
+    let request = request(GET_ELEMENTS, INET, &[(TABLE, table), (MAP, map)]);
     let found = Socket::open_netfilter()?.dump(request, |_, answer| {
         let listed = Attributes(part(answer.get(HEADER..)?, ELEMENTS)?);
         Some(listed.filter_map(|(_, it)| element(it)).collect::<Vec<T>>())
@@ -187,7 +169,7 @@ fn dump<T>(
         let is_in_table = |object: &&[u8]| text(object, TABLE).is_some_and(|found| found == table);
         parse(answer.get(HEADER..).filter(is_in_table)?)
     };
-    let request = Request::new(kind, family, &[(TABLE, table)]);
+    let request = request(kind, family, &[(TABLE, table)]);
     let socket = Socket::open_netfilter().map_err(RequestError::from);
     match socket.and_then(|mut socket| socket.dump(request, parse)) {
         // The kernel has no nftables, or the table is missing.
