@@ -36,6 +36,9 @@ const JOIN_MAX: Duration = Duration::from_secs(10);
 /// Longest wait for one of the peers, which need not be up yet.
 const PEERS_MAX: Duration = Duration::from_secs(5);
 
+/// Longest wait for an agent that answers, but is not ready. A busy host needs long.
+const READY_MAX: Duration = Duration::from_secs(40);
+
 /// Interval between two requests while the agent starts.
 const PERIOD: Duration = Duration::from_millis(20);
 
@@ -460,19 +463,26 @@ pub(super) async fn connect_engines(home: &Home) -> Vec<String> {
 async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
     let mut waited = Duration::ZERO;
     loop {
-        match agent::call(&home.client(), &AttachedEndpoints::get()).await {
-            Ok(_) => return Ok(()),
-            Err(ClientError::Refused(_)) if home::is_observer() => return Ok(()),
-            Err(ClientError::Refused(problem)) => bail!("{problem}"),
-            Err(_) if waited < START_MAX => started.check(home)?,
-            Err(error) => {
-                started.check(home)?;
-                let log = match started {
-                    Started::Unit { .. } => "`journalctl -u networkdb`".to_owned(),
-                    Started::Process(_) => home.log().display().to_string(),
-                };
-                return Err(error).context(format!("the agent does not answer; see {log}"));
+        let Err(error) = home.client().call(&AttachedEndpoints::get()).await else {
+            return Ok(());
+        };
+        let (limit, state) = match &error {
+            ClientError::Refused(problem) if problem.is_starting() => {
+                (READY_MAX, "runs, but cannot attach containers yet")
             }
+            ClientError::Refused(_) if home::is_observer() => return Ok(()),
+            ClientError::Refused(problem) => bail!("{problem}"),
+            _ => {
+                started.check(home)?;
+                (START_MAX, "does not answer")
+            }
+        };
+        if waited >= limit {
+            let log = match started {
+                Started::Unit { .. } => "`journalctl -u networkdb`".to_owned(),
+                Started::Process(_) => home.log().display().to_string(),
+            };
+            return Err(error).context(format!("the agent {state}; see {log}"));
         }
         sleep(PERIOD).await;
         waited += PERIOD;
