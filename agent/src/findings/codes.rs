@@ -37,7 +37,8 @@ libnetwork::codes! {
     report_unanswered(host: Id, reason: Text) in "silent":
         "{host} does not answer, so its containers and findings are not known: {reason}", "on {host} run: networkdb status";
     report_of_old_host(host: Id, reason: Text) in "silent":
-        "{host} is old, so its containers and findings are not known: {reason}", "upgrade networkdb on {host}";
+        "{host} is old or has just joined, so its containers and findings are not known: {reason}",
+        "if this lasts, upgrade networkdb on {host}";
     report_of_down_host(host: Id, reason: Text) in "down":
         "{host} is down, so its containers and findings are not known: {reason}", "on {host} run: networkdb up";
     node_id_shared(id: Id, addresses: Text) in "node-id" after 8: "{id} is the id of several nodes, at {addresses}",

@@ -173,7 +173,7 @@ fn host(
         Err(reason) => {
             host.state = asked.state;
             host.reason = Some(match asked.state {
-                HostState::Old => "its version cannot answer".to_owned(),
+                HostState::Old => "it has not stated its version".to_owned(),
                 HostState::Up | HostState::Silent | HostState::Down | _ => line(reason),
             });
         }
@@ -352,7 +352,9 @@ mod tests {
         assert_eq!(
             texts,
             [
-                &format!(r#""host10" is old, {unknown}: its version cannot answer"#),
+                &format!(
+                    r#""host10" is old or has just joined, {unknown}: it has not stated its version"#
+                ),
                 &format!(r#""host2" does not answer, {unknown}: timeout\u{{a}}"#),
                 "host3 is down",
             ]
