@@ -49,6 +49,9 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         }
         let what = |what| format!("{count} of 100 k differ: {what}");
         report.times(what("time until equal"), &times);
+        let delay = with.protocol.digest_delay;
+        let syncs: Vec<Duration> = times.iter().map(|it| it.saturating_sub(delay)).collect();
+        report.times(what("time after the digest is due"), &syncs);
         report.add(what("bytes in both directions"), Unit::Bytes, &bytes);
     }
     runtime.shutdown_background();

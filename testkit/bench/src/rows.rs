@@ -124,7 +124,8 @@ pub(crate) const ROWS: &[Row] = &[
 ];
 
 /// Rows with targets that are multiples of figures of the row `floor`.
-pub(crate) const FLOOR_ROWS: [&str; 9] = [
+pub(crate) const FLOOR_ROWS: [&str; 10] = [
+    "repair",
     "ops",
     "propagate",
     "ready",
