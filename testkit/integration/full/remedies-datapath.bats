@@ -248,7 +248,7 @@ pair_with_range() {
     on 2 networkdb down
     eventually sees 1 down 1
     restart 3
-    await_remedy 'its containers run, but no agent' on 3
+    await_remedy 'no agent runs there' on 3
     on 2 sh -ec "$REMEDY" 3>&-
     works 1 2 3
 }
