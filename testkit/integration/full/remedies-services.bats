@@ -40,12 +40,12 @@ start_web() {
     eventually on 2 networkdb network inspect shop
     split
     on 1 networkdb network rm shop
-    on 2 networkdb service create --network shop --publish 8080:80 orphan
+    # With a published port, host 2 would use the network, and so define it again.
+    on 2 networkdb service create --network shop orphan
     testkit hosts fault clear "$HOSTS"
     follow 'which was removed' on 1
     works 1 2
-    start_web
-    publishes 8080
+    prints_no orphan on 2 networkdb service ls
 }
 
 @test "a record of a service is outside the subnets" {
@@ -112,7 +112,8 @@ in_app() {
     publishes 8080
     in_app "while [ ! -e $BATS_TEST_TMPDIR/stop ]; do nft flush ruleset; done" >/dev/null 2>&1 3>&- &
     meddler=$!
-    await_remedy 'the services in the kernel are' on 2
+    # The rules can also vanish while the agent adds to them. Both findings have this remedy.
+    await_remedy 'run: ssd --repair' on 2
     touch "$BATS_TEST_TMPDIR/stop"
     wait "$meddler"
     on 2 sh -ec "$REMEDY"
