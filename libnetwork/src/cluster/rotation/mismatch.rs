@@ -26,6 +26,8 @@ pub enum Mismatch {
 #[derive(Clone, Copy, Debug)]
 struct Evidence {
     own_key: u32,
+    /// The key of this host has replaced another one in a rotation.
+    has_rotated: bool,
     /// The key that the other host uses, and whether this host has had it before.
     key: Option<(u32, bool)>,
     /// The other host had the key of this one at their last contact. `None` if it is no host of the cluster.
@@ -38,6 +40,8 @@ impl Evidence {
             (Some((_, true)), _) | (None, Some(false)) => Mismatch::Theirs,
             (_, None) => return None,
             (_, Some(true)) => Mismatch::Ours,
+            // The other host never had the key of this one, and no rotation has made it. So somebody has replaced the file.
+            (Some((_, false)), Some(false)) if !self.has_rotated => return None,
             // Both have rotated. They must not take each other's keys, so the higher id stays.
             (Some((key, false)), Some(false)) if key > self.own_key => Mismatch::Ours,
             (Some((_, false)), Some(false)) => Mismatch::Theirs,
@@ -68,11 +72,33 @@ impl Keys {
             let key = node.key.map(|it| u32::from_be_bytes(it.0));
             let evidence = Evidence {
                 own_key: ring.ranks()[0].id,
+                has_rotated: !ring.former.is_empty(),
                 key: key.map(|key| (key, ring.former.contains(&key))),
                 had_own_key: host.and_then(|(id, _)| self.definitions.had_own_key(id)),
             };
             Some((node.addr, evidence.judge()?))
         });
         judged.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unrelated_keys_are_a_missed_rotation_only_if_this_host_has_rotated() {
+        let judge = |own_key, has_rotated| {
+            let evidence = Evidence {
+                own_key,
+                has_rotated,
+                key: Some((5, false)),
+                had_own_key: Some(false),
+            };
+            evidence.judge()
+        };
+        assert_eq!(judge(4, true), Some(Mismatch::Ours));
+        assert_eq!(judge(6, true), Some(Mismatch::Theirs));
+        assert_eq!([judge(4, false), judge(6, false)], [None, None]);
     }
 }
