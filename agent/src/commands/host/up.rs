@@ -466,16 +466,15 @@ async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
         let Err(error) = home.client().call(&AttachedEndpoints::get()).await else {
             return Ok(());
         };
-        let (limit, state) = match &error {
-            ClientError::Refused(problem) if problem.is_starting() => {
-                (READY_MAX, "runs, but cannot attach containers yet")
+        let (limit, state) = if let ClientError::Refused(problem) = &error {
+            if !problem.is_starting() {
+                ensure!(home::is_observer(), "{problem}");
+                return Ok(());
             }
-            ClientError::Refused(_) if home::is_observer() => return Ok(()),
-            ClientError::Refused(problem) => bail!("{problem}"),
-            _ => {
-                started.check(home)?;
-                (START_MAX, "does not answer")
-            }
+            (READY_MAX, "runs, but cannot attach containers yet")
+        } else {
+            started.check(home)?;
+            (START_MAX, "does not answer")
         };
         if waited >= limit {
             let log = match started {
