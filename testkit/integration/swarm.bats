@@ -47,6 +47,10 @@ start_client() {
     run -0 at 1 networkdb network create --swarm --subnet 10.60.0.0/24 --aux-address router=10.60.0.9 app
     [[ $output == *'--network app-local` does not'* ]]
     fails_with 'network app has the name app-local in Docker' at 2 networkdb network create app-local
+    # Swarm spreads the tasks only over the nodes whose plugin it knows.
+    for host in 1 2; do
+        at_last at 1 sh -c "docker node inspect host$host | grep networkdb-swarm"
+    done
     service create --name web --network app --replicas 2 --hostname 'web{{.Task.Slot}}' --update-monitor 1s \
         --container-label networkdb.publish=8080:80 box sh -c "$SERVER"
     for host in 1 2 3; do
