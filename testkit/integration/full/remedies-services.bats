@@ -110,7 +110,7 @@ in_app() {
     pair
     start_web
     publishes 8080
-    in_app "while [ ! -e $BATS_TEST_TMPDIR/stop ]; do nft flush ruleset; done" >/dev/null 2>&1 3>&- &
+    in_app "timeout 150 sh -c 'while [ ! -e $BATS_TEST_TMPDIR/stop ]; do nft flush ruleset; done'" >/dev/null 2>&1 3>&- &
     meddler=$!
     # The rules can also vanish while the agent adds to them. Both findings have this remedy.
     await_remedy 'run: ssd --repair' on 2
