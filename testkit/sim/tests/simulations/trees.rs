@@ -83,6 +83,25 @@ fn same_holds_for_many_writes_and_for_ten_thousand_nodes() {
     holds_the_targets(&Setup::new(1), 10_000, 3);
 }
 
+/// More would take a key above 2.5 times its bytes in a network with direct pushes.
+#[test]
+fn key_costs_two_digests_at_two_keys_a_second_and_five_when_it_is_alone() {
+    for (pause, most) in [(500, 2), (3_000, 5)] {
+        let mut sim = large(8);
+        let mut digests = |has_writes: bool| {
+            let before = sum(&sim, |it| it.digests_equal + it.digests_different);
+            for key in 0..10 {
+                write(&mut sim, key, has_writes.then_some(key), "v");
+                sim.run_for(millis(pause));
+            }
+            sum(&sim, |it| it.digests_equal + it.digests_different) - before
+        };
+        let (idle, busy) = (digests(false), digests(true));
+        let per_key = (busy - idle + 500) / 1_000;
+        assert!((1..=most).contains(&per_key), "{pause} ms: {per_key}");
+    }
+}
+
 #[test]
 fn no_single_dead_relay_keeps_a_write_from_any_node() {
     let mut sim = large(1);
