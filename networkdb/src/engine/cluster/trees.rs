@@ -263,6 +263,21 @@ mod tests {
         }
 
         #[test]
+        fn node_that_only_the_writer_lacks_is_reached(tags in btree_set(tag(), 3..100), new: prop::sample::Index, fanout in 2..12_usize) {
+            let writer = *tags.first().unwrap();
+            let new = *tags.iter().nth(1 + new.index(tags.len() - 1)).unwrap();
+            let all = trees(tags.iter().copied());
+            let known = trees(tags.iter().copied().filter(|tag| *tag != new));
+            // Only a node on the same side of the writer can pass the message on.
+            for tree in TREES {
+                let side = |tag: u64| position(tree, NodeTag(tag)).cmp(&position(tree, NodeTag(writer)));
+                let has_relay = tags.iter().any(|tag| *tag != new && side(*tag) == side(new));
+                let copies = spread(writer, tree, fanout, |node| if node == writer { &known } else { &all }).copies;
+                prop_assert_eq!(copies.contains_key(&new), has_relay);
+            }
+        }
+
+        #[test]
         fn each_node_is_the_partner_of_one_other(tags in btree_set(tag(), 2..100), seed: u64) {
             let all = trees(tags.iter().copied());
             let partner = |tag: &u64| all.partner(NodeTag(*tag), seed).unwrap().tag.0;
