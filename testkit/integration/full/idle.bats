@@ -130,7 +130,7 @@ has_note() {
 
     # No relay reaches the host either.
     on 5 nft 'table inet test { chain in { type filter hook input priority 0; udp dport 4788 drop; }; }'
-    fails_with 'no packet passes' on 6 networkdb check c6 c5
+    fails_with 'closes 4788/udp' on 6 networkdb check c6 c5
     eventually has_state unreachable 5 52
     eventually fails_with 4788 on 6 networkdb status
     on 5 nft delete table inet test
