@@ -40,7 +40,7 @@ impl Evidence {
             (Some((_, true)), _) | (None, Some(false)) => Mismatch::Theirs,
             (_, None) => return None,
             (_, Some(true)) => Mismatch::Ours,
-            // The other host never had the key of this one, and no rotation has made it. So somebody has replaced the file.
+            // The other host never had the key of this one, and no rotation has made it. So the operator has replaced its file.
             (Some((_, false)), Some(false)) if !self.has_rotated => return None,
             // Both have rotated. They must not take each other's keys, so the higher id stays.
             (Some((key, false)), Some(false)) if key > self.own_key => Mismatch::Ours,
