@@ -117,7 +117,7 @@ has_note() {
     eventually has_note 2
     # The joins overload two cores, so only later lines count.
     eventually on 1 networkdb status
-    lines=$(on 1 cat /var/lib/networkdb/agent.log | wc -l)
+    logged=$(on 1 cat /var/lib/networkdb/agent.log | wc -l)
 
     # New rows count as used for a while.
     inside c2 ping -q 10.50.3.1 >/dev/null 2>&1 3>&- &
@@ -129,7 +129,7 @@ has_note() {
     echo "# 9 probes of a tunnel with traffic, $(($(tunnel 2 4 sent) - idle)) of one without" >&3
     run ! has_sent $((idle + 5)) 2 4
     eventually on 2 networkdb status --all
-    prints_no 'not well.*(tunnel|wireguard)' on 1 tail -n +$((lines + 1)) /var/lib/networkdb/agent.log
+    prints_no 'not well.*(tunnel|wireguard)' on 1 tail -n +$((logged + 1)) /var/lib/networkdb/agent.log
 
     # No relay reaches the host either.
     on 5 nft 'table inet test { chain in { type filter hook input priority 0; udp dport 4788 drop; }; }'
