@@ -116,11 +116,14 @@ load ../cluster
     in_network 2 'ip link add nat0 type bridge; ip address add 10.0.2.15/24 dev nat0; ip link set nat0 up'
     on 1 networkdb up --advertise-addr nat0
     fails_with 'which is an address of this host' join 2
+    # A member with both versions would take the host.
+    in_network 1 'ip address del fd77::2/64 dev eth0'
     on 1 networkdb up --advertise-addr eth0
     profile_ipv6-only 3
     fails_with 'no route to the member at 10.77.0.2' join 3
     prints_no . on 3 ls -A /var/lib/networkdb
     # Hosts with both versions join over IPv6.
+    in_network 1 'ip address add fd77::2/64 dev eth0 nodad'
     on 1 networkdb up --advertise-addr fd77::/64
     join 2
     join 3

@@ -31,8 +31,9 @@ admin_host() {
     routed_hosts 1
     admin_host 1 /bin/sh
     install_program 1 plain
-    in_system 1 sh -c 'networkdb up && networkdb down && echo short >/var/lib/networkdb/gossip.key'
-    fails_with 'the agent has ended: key file' in_system 1 networkdb up
+    in_system 1 sh -c 'networkdb up && networkdb down && truncate -s 9 /var/lib/networkdb/node.json'
+    fails_with 'the agent has ended: ' in_system 1 networkdb up
+    fails_with 'node.json: EOF' in_system 1 networkdb up
 }
 
 # shellcheck disable=SC2086 # The runner has two words.
