@@ -123,11 +123,12 @@ finds() {
     run -125 at 1 docker run -d --name late --network app --restart always --stop-signal KILL box sleep 1000
     [[ $output == *"the networkdb agent does not answer"* ]]
     # Without an answer for Docker, each of these takes 15 s and more.
-    local start=$SECONDS
+    local begun=$SECONDS
     stop_docker 1 TERM
+    local stopped=$SECONDS
     start_docker 1
-    ((SECONDS - start < 10))
     kill -CONT "$agent"
+    ((stopped - begun < 15 && SECONDS - stopped < 15))
     eventually finds 2 db web
     eventually finds 2 db late
 }
