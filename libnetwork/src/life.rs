@@ -1,10 +1,10 @@
 //! The life of a host: member, down, removed or replaced. Does no I/O.
 //!
-//! Every host stores a [`Profile`] of every other one, which outlives its failure and all restarts. So a host is down until an
-//! [`End`] is stored for it. A host that is up is a member whatever is stored, unless it was revoked: a removal by mistake, or
+//! Every host stores a `Profile` of every other one, which outlives its failure and all restarts. So a host is down until an
+//! `End` is stored for it. A host that is up is a member whatever is stored, unless it was revoked: a removal by mistake, or
 //! on the other side of a partition, ends when the host answers. No rule compares clocks.
 //!
-//! [`Lives::new`] decides, and [`Planner`] returns the writes that make the tables agree with it.
+//! `Lives::new` decides, and `Planner` returns the writes that make the tables agree with it.
 
 mod plan;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The fast path: BPF programs that translate VIPs when a container connects, and that receive established TCP connections.
 //!
-//! It only shortens ways that work without it. Whatever the [`State`] lacks takes the ordinary path, so [`desired`] leaves out
-//! each case in which the two could differ. [`plan`] compares that with the kernel, and a
+//! It only shortens ways that work without it. Whatever the [`State`] lacks takes the ordinary path, so `desired` leaves out
+//! each case in which the two could differ. `plan` compares that with the kernel, and a
 //! [`FastPath`](crate::kernel::fast_path::FastPath) applies the difference. Nothing in this folder does I/O.
 
 mod desired;
