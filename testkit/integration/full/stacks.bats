@@ -39,9 +39,13 @@ teardown() {
     write_stack 'internal: true'
     stack 1 down
     everywhere shop_default
-    # Version 1 compares the settings. Versions before 2.31 use the old network, and later ones replace it.
+    # Versions 2 before 2.31 use the old network. Version 1 compares the settings. Later ones replace the network, and the agent refuses the container.
     run stack 1 up -d web
-    [[ $status != 0 && $output == *'needs to be recreated'* ]] || eventually at 1 sh -c 'networkdb status | grep "^note: network shop_default .* on all hosts"'
+    if ((status == 0)); then
+        eventually at 1 sh -c 'networkdb status | grep "^note: network shop_default .* on all hosts"'
+    else
+        grep -E 'needs to be recreated|another value of .internal.* on all hosts' <<<"$output"
+    fi
     stack 1 down
     stack 2 down
     eventually lacks_network shop_default at 1
