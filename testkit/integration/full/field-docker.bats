@@ -16,8 +16,9 @@ setup_file() {
     for host in 1 2 3; do start_engine $host; done
     at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
     for host in 2 3; do at $host sh -c "$(at 1 networkdb token)"; done
-    at 1 networkdb network create app --subnet 10.50.0.0/24
-    at 1 networkdb network create aaa --subnet 10.51.0.0/24
+    # Some clients are in these subnets. Without the label, no other container may send to that of an encrypted network.
+    at 1 networkdb network create app --subnet 10.50.0.0/24 ${TESTKIT_ENCRYPTED:+--label networkdb.hides-routes=yes}
+    at 1 networkdb network create aaa --subnet 10.51.0.0/24 ${TESTKIT_ENCRYPTED:+--label networkdb.hides-routes=yes}
     for host in 1 2 3; do eventually at $host docker network inspect app aaa; done
 }
 
