@@ -47,9 +47,13 @@ echo "$found of $((COUNT * COUNT)) pings were answered"
 [ "$found" = $((COUNT * COUNT)) ]
 eventually /networkdb status
 
-ip netns exec c1 ip neigh flush all
+# The kernel would make room by dropping old entries.
+for number in $(seq $COUNT); do
+    ip netns exec "c$number" ip neigh flush all
+done
 sysctl -w net.ipv4.neigh.default.gc_thresh3=16 net.ipv4.neigh.default.gc_thresh2=16
 overflows() {
+    ip netns exec c1 ip neigh flush all
     for to in $(seq 20 40); do
         ip netns exec c1 ping -c 1 -W 1 "10.50.0.$to" || true
     done
