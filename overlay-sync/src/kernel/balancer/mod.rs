@@ -340,7 +340,7 @@ impl KernelBalancer {
         let failed_ops = self
             .change_rules((namespace, uplink), ops, &sent)?
             .into_iter();
-        resets::provoke(namespace.file(), &cut);
+        resets::provoke(namespace.file(), ops, &cut);
         failures.extend(failed_ops.map(|(position, error)| (positions[position], error)));
         self.fingerprints.remove(&namespace.id);
         let withdrawn = ops.iter().enumerate();

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::thread;
+use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;
@@ -17,6 +19,9 @@ use crate::kernel::sys::netns;
 use crate::kernel::sys::socket::RequestError;
 use crate::record;
 use crate::service::plan::ServiceOp;
+
+/// Pauses while the kernel still tracks ended connections, in milliseconds.
+const PAUSES: [u64; 6] = [4, 8, 16, 32, 64, 128];
 
 /// The frontend and the client of a connection.
 type Ends = (SocketAddr, SocketAddr);
@@ -43,12 +48,20 @@ pub(super) fn list(namespace: &File, ops: &[ServiceOp]) -> Result<Vec<Ends>, Req
         .collect())
 }
 
-/// Makes the clients of ended connections send a packet.
-pub(super) fn provoke(namespace: &File, connections: &[Ends]) {
+/// Makes the clients of the connections that some operations have ended send a packet.
+pub(super) fn provoke(namespace: &File, ops: &[ServiceOp], connections: &[Ends]) {
+    if connections.is_empty() {
+        return;
+    }
+    // IPVS forgets them some ticks later. Until then it drops the client's packet, and the client does not repeat that.
+    for pause in PAUSES {
+        if list(namespace, ops).unwrap_or_default().is_empty() {
+            break;
+        }
+        thread::sleep(Duration::from_millis(pause));
+    }
     let send = || connections.iter().map(send).fold(Ok(()), io::Result::and);
-    if !connections.is_empty()
-        && let Err(error) = netns::inside(namespace, send)
-    {
+    if let Err(error) = netns::inside(namespace, send) {
         warn!(%error, "a client learns that its connection has ended only when it sends");
     }
 }
