@@ -340,6 +340,7 @@ async fn change_network(
 #[utoipa::path(patch, path = "/v1/definitions/networks/{network}", tag = "definitions", operation_id = "patchNetworkDefinition",
     params(NetworkPath), request_body = NetworkChange, responses(
     (status = 200, description = "The changed network.", body = NetworkDetails),
+    (status = 400, description = "The body is not valid JSON.", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "Older hosts would ignore `multicast` or `discovery`.", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "There is no such network.", body = Problem, content_type = "application/problem+json"),
     (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),

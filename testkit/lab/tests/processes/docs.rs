@@ -96,9 +96,15 @@ fn every_http_path_is_documented() -> Result<()> {
     let paths = document["paths"].as_object().context("paths")?;
     ensure!(paths.len() > 10, "{document}");
     for (path, methods) in paths {
-        for method in methods.as_object().context("methods")?.keys() {
+        for (method, operation) in methods.as_object().context("methods")? {
             let row = format!("`{} {path}`", method.to_uppercase());
             assert!(reference.contains(&row), "{API}: no {row}");
+            if operation["requestBody"]["content"]["application/json"].is_object() {
+                for status in ["400", "413", "415", "422"] {
+                    let answer = &operation["responses"][status];
+                    assert!(answer.is_object(), "{row} does not list {status}");
+                }
+            }
         }
     }
     for code in reference.split('`') {
