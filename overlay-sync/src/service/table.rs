@@ -97,6 +97,8 @@ pub struct Services {
     rejected: BTreeMap<Key, ServiceRejection>,
     by_service: BTreeMap<String, BTreeSet<Key>>,
     by_ip: BTreeMap<IpAddr, BTreeSet<Key>>,
+    /// The keys of `by_service`, by the node that wrote the record.
+    by_owner: BTreeMap<NodeId, BTreeSet<Key>>,
     /// End of the drain time by service id and backend; `None` once the drain has ended.
     draining: BTreeMap<(String, IpAddr), Option<Instant>>,
     views: BTreeMap<String, ServiceView>,
@@ -123,6 +125,7 @@ impl Services {
             rejected: BTreeMap::new(),
             by_service: BTreeMap::new(),
             by_ip: BTreeMap::new(),
+            by_owner: BTreeMap::new(),
             draining: BTreeMap::new(),
             views: BTreeMap::new(),
             by_vip: BTreeMap::new(),
@@ -172,6 +175,8 @@ impl Services {
                 self.by_ip.entry(ip).or_default().insert(key.clone());
                 if !service.is_empty() {
                     let keys = self.by_service.entry(service.clone()).or_default();
+                    keys.insert(key.clone());
+                    let keys = self.by_owner.entry(claim.owner.clone()).or_default();
                     keys.insert(key.clone());
                     touched.insert(service);
                 }
@@ -297,6 +302,7 @@ impl Services {
         remove_key(&mut self.by_ip, &record.endpoint_ip, key);
         if !record.service_id.is_empty() {
             remove_key(&mut self.by_service, &record.service_id, key);
+            remove_key(&mut self.by_owner, &claim.owner, key);
             touched.insert(record.service_id);
         }
         touched

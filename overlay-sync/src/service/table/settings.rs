@@ -59,17 +59,16 @@ impl Services {
     /// Sets the nodes whose backends get new connections only if a service has no others. Returns true if the desired state
     /// changed.
     pub(crate) fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, now: Instant) -> bool {
-        self.unreachable = nodes;
-        self.update_services(&self.views.keys().cloned().collect(), now)
+        let before = std::mem::replace(&mut self.unreachable, nodes);
+        let changed = before.symmetric_difference(&self.unreachable);
+        let keys = changed.filter_map(|node| self.by_owner.get(node)).flatten();
+        let touched = keys.filter_map(|key| Some(self.record(key)?.service_id.clone()));
+        self.update_services(&touched.collect(), now)
     }
 
     /// Returns the nodes with backends.
     pub(crate) fn owners(&self) -> BTreeSet<NodeId> {
-        let keys = self.by_service.values().flatten();
-        let owners: BTreeSet<&NodeId> = keys
-            .filter_map(|key| Some(&self.claims.get(key)?.owner))
-            .collect();
-        owners.into_iter().cloned().collect()
+        self.by_owner.keys().cloned().collect()
     }
 
     /// Returns the frontends that have changed since the last call.

@@ -43,8 +43,15 @@ fn record(service: u8, address: u8) -> EndpointRecord {
     }
 }
 
+fn node(number: u8) -> NodeId {
+    NodeId::new(format!("host{number}").parse().unwrap(), NodeTag(1))
+}
+
 fn claim(record: EndpointRecord, time: u64) -> ServiceClaim {
-    let owner = NodeId::new("host1".parse().unwrap(), NodeTag(1));
+    claim_of(node(1), record, time)
+}
+
+fn claim_of(owner: NodeId, record: EndpointRecord, time: u64) -> ServiceClaim {
     ServiceClaim {
         record: Ok(record),
         version: Version {
@@ -302,17 +309,20 @@ fn without_a_source_address_there_are_no_targets() {
 /// Step of a random history.
 #[derive(Clone, Debug)]
 enum Step {
-    Set(u8, u8, u8, bool),
+    /// Key, service, address, owner, and whether the record is disabled.
+    Set(u8, u8, u8, u8, bool),
     Remove(u8),
+    Unreachable(BTreeSet<u8>),
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let set = (0..6_u8, 0..3_u8, 4..9_u8, any::<bool>());
+    let set = (0..6_u8, 0..4_u8, 4..9_u8, 0..4_u8, any::<bool>());
     prop_oneof![
-        3 => set.prop_map(|(key, service, address, is_disabled)| {
-            Step::Set(key, service, address, is_disabled)
+        3 => set.prop_map(|(key, service, address, owner, is_disabled)| {
+            Step::Set(key, service, address, owner, is_disabled)
         }),
         1 => (0..6_u8).prop_map(Step::Remove),
+        1 => prop::collection::btree_set(0..4_u8, 0..3).prop_map(Step::Unreachable),
     ]
 }
 
@@ -322,15 +332,18 @@ proptest! {
         steps in prop::collection::vec(step(), 0..40),
     ) {
         let (mut lived, now) = services(true);
-        let mut last = BTreeMap::new();
+        let (mut last, mut unreachable) = (BTreeMap::new(), BTreeSet::new());
         for (time, step) in (1..).zip(steps) {
             match step {
-                Step::Set(number, service, address, is_disabled) => {
+                Step::Set(number, service, address, owner, is_disabled) => {
                     let mut record = record(service, address);
                     record.is_service_disabled = is_disabled;
-                    // Services 0 and 1 claim the same VIP; service 2 has another.
+                    // Services 0 and 1 claim the same VIP; service 2 has another. Records with 3 belong to no service.
                     record.virtual_ip = Some(ip(200 + service / 2));
-                    let claim = claim(record, time);
+                    if service == 3 {
+                        record.service_id.clear();
+                    }
+                    let claim = claim_of(node(owner), record, time);
                     last.insert(key(number), claim.clone());
                     lived.set(key(number), claim, now);
                 }
@@ -338,9 +351,16 @@ proptest! {
                     last.remove(&key(number));
                     lived.remove(&key(number), now);
                 }
+                Step::Unreachable(nodes) => {
+                    unreachable = nodes.into_iter().map(node).collect();
+                    lived.set_unreachable(unreachable.clone(), now);
+                }
             }
         }
+        let backends = last.values().filter(|it| !it.record.as_ref().unwrap().service_id.is_empty());
+        prop_assert_eq!(lived.owners(), backends.map(|it| it.owner.clone()).collect());
         let (mut fresh, _) = services(true);
+        fresh.set_unreachable(unreachable, now);
         for (key, claim) in last {
             fresh.set(key, claim, now);
         }
