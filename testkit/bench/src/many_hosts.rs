@@ -81,17 +81,16 @@ fn run(flags: &[&str], seconds: u64, mode: Mode, report: Report) -> Result<()> {
             report.add(what, Unit::Number, &[largest[1][at] / largest[0][at]]);
         }
     }
-    // A host that has found a fault is not idle.
-    let ask = |cluster: &Cluster| cluster.run(1, &["status", "--all"]).map(drop);
-    clusters.iter().try_for_each(ask)
+    clusters.iter().try_for_each(Cluster::check)
 }
 
 impl Cluster {
     fn up(count: usize, subnet: u8, flags: &[&str]) -> Result<Self> {
         let name = format!("benchh{subnet}x{}", std::process::id() % 10_000);
-        let mut cluster = Self {
+        let containers = (0..count).map(|_| Container::new("app", 0, &[]));
+        let cluster = Self {
             hosts: Hosts::up(&name, count, subnet)?,
-            containers: Vec::new(),
+            containers: containers.collect::<Result<_>>()?,
             program: binary()?,
         };
         cluster.run(1, &[&["up"], flags].concat())?;
@@ -102,13 +101,12 @@ impl Cluster {
         let join: Vec<&str> = join.collect();
         // Each member reads its tables again after a change. Hosts that join together share that work.
         for batch in Vec::from_iter(1..=count).chunks(AT_ONCE) {
-            let added: Result<Vec<Container>> = scope(|scope| {
+            scope(|scope| {
                 let (cluster, join) = (&cluster, &join);
                 let add = |&host| scope.spawn(move || cluster.add(host, join));
-                let threads = Vec::from_iter(batch.iter().map(add)).into_iter();
-                threads.map(|it| it.join().expect("no panic")).collect()
-            });
-            cluster.containers.extend(added?);
+                let mut threads = Vec::from_iter(batch.iter().map(add)).into_iter();
+                threads.try_for_each(|it| it.join().expect("no panic"))
+            })?;
         }
         until("all hosts to be well", LIMIT, || {
             Ok(cluster.run(1, &["status", "--all"]).is_ok())
@@ -117,21 +115,30 @@ impl Cluster {
     }
 
     /// Lets a host join, unless it is the first, and attaches its container.
-    fn add(&self, host: usize, join: &[&str]) -> Result<Container> {
+    fn add(&self, host: usize, join: &[&str]) -> Result<()> {
         // On a busy machine, the members may not answer in time.
         let repeat = |args: &[&str]| until(args[0], LIMIT, || Ok(self.run(host, args).is_ok()));
         if host > 1 {
             repeat(join)?;
         }
-        let container = Container::new("app", 0, &[])?;
+        let container = &self.containers[host - 1];
         let (name, path) = (format!("c{host}"), container.path().display().to_string());
         let mut attach = vec!["attach", "--network", "app"];
         attach.extend(["--name", &name, "--netns", &path]);
         if host <= REPLICAS {
             attach.extend(["--service", "web"]);
         }
-        repeat(&attach)?;
-        Ok(container)
+        repeat(&attach).map(drop)
+    }
+
+    /// Fails unless all hosts are well and have their containers. One with a fault is not idle, and one without a container
+    /// sends no probes.
+    fn check(&self) -> Result<()> {
+        self.run(1, &["status", "--all"])?;
+        let listed = self.run(1, &["ps"])?;
+        let has_all = listed.lines().count() == self.containers.len() + 1;
+        ensure!(has_all, "containers are missing:\n{listed}");
+        Ok(())
     }
 
     /// Runs `networkdb` on a host, and returns what it prints.

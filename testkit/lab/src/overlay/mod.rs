@@ -393,6 +393,8 @@ impl Overlay {
 
 impl Container {
     /// Starts a container without a network interface. `number` is the last byte of its addresses.
+    ///
+    /// It ends with the thread that has started it.
     pub fn new(network: &str, number: u8, subnets: &[&str]) -> Result<Self> {
         let mut unshare = Command::new("unshare");
         unshare.arg("--net");
