@@ -216,7 +216,7 @@ pub(crate) fn heading() -> String {
 
 fn line([row, what, median, p99, samples]: [&str; 5], target: &str, others: &str) -> String {
     let text =
-        format!("{row:<11}{what:<52}{median:>11}{p99:>11}{samples:>7}  {target:<24}  {others}");
+        format!("{row:<16}{what:<52}{median:>11}{p99:>11}{samples:>7}  {target:<24}  {others}");
     text.trim_end().to_owned()
 }
 

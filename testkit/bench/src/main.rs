@@ -89,7 +89,7 @@ const PEER_ROWS: &[Row] = &[];
 /// Measures the database and compares it with its targets and with other systems.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Few repetitions and smaller sizes: about two minutes.
+    /// Few repetitions and smaller sizes: about 20 minutes for all rows.
     #[arg(long)]
     quick: bool,
     /// Runs every row once at its smallest size and prints no figures; a check that all rows work, also without --release.

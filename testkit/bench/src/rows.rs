@@ -158,4 +158,4 @@ pub(crate) const ROOT_ROWS: [&str; 16] = [
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 3] = ["fast-path", "hosts", "hosts-encrypted"];
+pub(crate) const LONG_ROWS: [&str; 4] = ["fast-path", "ps", "hosts", "hosts-encrypted"];
