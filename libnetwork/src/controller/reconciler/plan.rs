@@ -74,6 +74,8 @@ pub(super) struct Memory {
     pub(super) uninspected: BTreeSet<NetworkId>,
     /// Keys of the endpoints whose container has ended, or whose repair has failed.
     pub(super) suspects: BTreeSet<String>,
+    /// Ids of the endpoints whose address another host has. Their troubles would be taken for those of its container.
+    pub(super) displaced: BTreeSet<Key>,
     /// The services in the records of each member.
     pub(super) announced: BTreeMap<Key, Vec<Option<ServiceDefinition>>>,
     pub(super) backends: BTreeMap<Key, Prepared>,
@@ -183,6 +185,8 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
     for key in &memory.suspects {
         steps.insert(format!("endpoint/{key}"), Action::Repair(key.clone()));
     }
+    let exists = |id: &Key| facts.endpoints.iter().any(|it| it.id == *id);
+    memory.displaced.retain(exists);
     let interfaces: BTreeSet<&Interface> = facts.mtus.iter().map(|it| &it.interface).collect();
     memory.mtus.retain(|it, _| interfaces.contains(it));
     for wanted in facts.mtus.iter().filter(|it| !it.is_met(&memory.mtus)) {
@@ -249,6 +253,7 @@ fn plan_members(
             );
         }
         let network = facts.networks.find(endpoint.network.as_str());
+        let network = network.filter(|_| !memory.displaced.contains(id));
         let Some(backend) = network.and_then(|it| Backend::new(endpoint, &services, it)) else {
             continue;
         };
@@ -281,7 +286,8 @@ fn plan_troubles(
     steps: &mut Steps,
 ) {
     let mut ended: BTreeSet<&str> = services.reported.keys().map(String::as_str).collect();
-    for id in members.iter().map(|it| &it.id) {
+    let ids = members.iter().map(|it| &it.id);
+    for id in ids.filter(|id| !memory.displaced.contains(*id)) {
         ended.remove(id.as_str());
         let verdict = memory.backends.get(id).and_then(|it| it.verdict.as_ref());
         let reported = services.reported.get(id.as_str()).and_then(Option::as_ref);

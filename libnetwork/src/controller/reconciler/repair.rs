@@ -175,13 +175,13 @@ impl Host {
             Step::Announce => {
                 self.open_queries(network, &endpoint).await;
                 self.update_scope(&endpoint).await;
-                if !driver.announce(&endpoint).await? {
+                if !self.announce_again(driver, &endpoint).await? {
                     driver.disconnect(id, &endpoint.id).await?;
                     return Err(lost());
                 }
             }
             Step::Connect => {
-                if !driver.announce(&endpoint).await? {
+                if !self.announce_again(driver, &endpoint).await? {
                     return Err(lost());
                 }
                 endpoint.interface = self.namespaces.connect(driver, network, &endpoint).await?;
@@ -202,6 +202,21 @@ impl Host {
             }
         }
         Ok(())
+    }
+
+    /// Writes the missing records of an endpoint. Returns false if another host has its address.
+    async fn announce_again(
+        &self,
+        driver: &dyn Driver,
+        endpoint: &Endpoint,
+    ) -> Result<bool, AttachError> {
+        let has_address = driver.announce(endpoint).await?;
+        let displaced = &mut self.reconciler.memory.lock().displaced;
+        match has_address {
+            true => displaced.remove(&endpoint.id),
+            false => displaced.insert(endpoint.id.clone()),
+        };
+        Ok(has_address)
     }
 
     /// Removes ports of endpoints that no longer exist. Returns all ports that there were.

@@ -51,6 +51,34 @@ fn seeds_that_have_found_faults_of_services_pass() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn container_that_loses_its_address_takes_no_other_one_out_of_the_service() {
+    for deaf in 0..2 {
+        let cluster = Cluster::new(4);
+        let one = Host::start(&cluster, "one".to_owned()).await;
+        let hosts = [one, Host::start(&cluster, "two".to_owned()).await];
+        create(&hosts[0], "app").await;
+        let start = async |host: &Host, name: &str, offset| {
+            let id = container(host, name, "app");
+            let labels = [("networkdb.service", "shop"), ("networkdb.check", "80")];
+            let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            host.engine.edit(&id, |it| it.labels = labels.into());
+            host.engine.start(&id, offset).await.unwrap();
+            sleep(SETTLED).await;
+        };
+        start(&hosts[0], "other", None).await;
+        cluster.cut("one", "two");
+        sleep(SETTLED).await;
+        start(&hosts[0], "first", Some(200)).await;
+        start(&hosts[1], "second", Some(200)).await;
+        let namespace = hosts[deaf].containers().pop().unwrap().namespace;
+        hosts[deaf].engine.kernel.deaf.lock().extend(namespace);
+        cluster.heal("one", "two");
+        sleep(QUIET).await;
+        assert_eq!(check::check(&hosts, true).map(|it| it[0]), Ok(2));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn container_starts_before_its_engine_answers() {
     let cluster = Cluster::new(2);
     let mut host = Host::start(&cluster, "one".to_owned()).await;
