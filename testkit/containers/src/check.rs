@@ -6,6 +6,7 @@ use std::time::Duration;
 use libnetwork::NetworkDefinition;
 use libnetwork::cluster::CLUSTER;
 use networkdb::Key;
+use serde_json::{Map, Value};
 
 use crate::agent::{Agent, now};
 use crate::definitions::{Definition, Expected, Kind, RecordName, records};
@@ -24,6 +25,13 @@ fn defined(agent: &Agent) -> Defined {
     records
         .filter_map(|(name, (_, value))| Some((name, value?)))
         .collect()
+}
+
+/// Returns a record without its list of changes, which grows when they arrive or merge.
+fn settings(record: &[u8]) -> Map<String, Value> {
+    let mut members: Map<_, _> = serde_json::from_slice(record).expect("written by an agent");
+    members.remove("changes");
+    members
 }
 
 fn networks(defined: &Defined) -> Vec<NetworkDefinition> {
@@ -101,15 +109,18 @@ impl World {
             let is_right = match &definition.expected {
                 // The VIP of a service can change.
                 Expected::Defined(_) if name.0 == Kind::Service => found.is_some(),
-                Expected::Defined(value) => found == Some(value),
+                Expected::Defined(value) => found.is_some_and(|it| settings(it) == settings(value)),
                 Expected::Removed => found.is_none() || definition.was_used,
                 Expected::Open => true,
             };
             if !is_right {
-                let what = if found.is_some() {
-                    "exists"
-                } else {
-                    "is missing"
+                let text = String::from_utf8_lossy;
+                let what = match (found, &definition.expected) {
+                    (Some(found), Expected::Defined(value)) => {
+                        format!("is {}, and not {}", text(found), text(value))
+                    }
+                    (Some(_), Expected::Removed | Expected::Open) => "exists".to_owned(),
+                    (None, _) => "is missing".to_owned(),
                 };
                 return Err(format!("A1, A2: {name:?} {what}"));
             }
