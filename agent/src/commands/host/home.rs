@@ -165,7 +165,10 @@ impl Home {
                 vec![fresh_key()?.to_base64()]
             }
         };
-        let ring = Ring::of_token(&keys, token.map_or(&[], |it| &it.former))?;
+        let mut ring = Ring::of_token(&keys, token.map_or(&[], |it| &it.former))?;
+        if path.exists() {
+            ring = self.read_keys()?.replaced_by(ring);
+        }
         write_private(&path, &ring.to_string())
     }
 

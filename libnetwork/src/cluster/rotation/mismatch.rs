@@ -84,7 +84,77 @@ impl Keys {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::super::{Ring, TokenFit};
     use super::*;
+
+    /// Returns the states after each remedy that a host proposes for another one.
+    fn remedies(hosts: &[Ring]) -> Vec<Vec<Ring>> {
+        let (id, mut all) = (|host: usize| hosts[host].ranks()[0].id, Vec::new());
+        let pairs = (0..hosts.len()).flat_map(|own| (0..hosts.len()).map(move |it| (own, it)));
+        for (own, other) in pairs.filter(|(own, other)| id(*own) != id(*other)) {
+            let evidence = Evidence {
+                own_key: id(own),
+                has_rotated: !hosts[own].former.is_empty(),
+                key: Some((id(other), hosts[own].former.contains(&id(other)))),
+                had_own_key: Some(false),
+            };
+            let (mut needs, mut has) = match evidence.judge() {
+                Some(Mismatch::Ours) => (own, other),
+                Some(Mismatch::Theirs) => (other, own),
+                None => continue,
+            };
+            if hosts[needs].fit(&hosts[has]) == TokenFit::Ended {
+                (needs, has) = (has, needs);
+            }
+            assert_eq!(hosts[needs].fit(&hosts[has]), TokenFit::Newer);
+            let mut next = hosts.to_vec();
+            next[needs] = hosts[needs].replaced_by(hosts[has].clone());
+            all.push(next);
+        }
+        all
+    }
+
+    /// Follows the remedies in each order. `seen` has true for the states on the way to this one.
+    fn follow(hosts: &[Ring], seen: &mut HashMap<Vec<Vec<u32>>, bool>) {
+        let state = hosts.iter().map(|it| {
+            let mut ids = it.former.clone();
+            ids.sort_unstable();
+            ids.push(it.ranks()[0].id);
+            ids
+        });
+        let state: Vec<_> = state.collect();
+        if let Some(is_on_the_way) = seen.get(&state) {
+            return assert!(!is_on_the_way, "the remedies go round in a circle");
+        }
+        seen.insert(state.clone(), true);
+        let next = remedies(hosts);
+        assert!(!next.is_empty() || hosts.iter().all(|it| it.ranks() == hosts[0].ranks()));
+        next.iter().for_each(|it| follow(it, seen));
+        seen.insert(state, false);
+    }
+
+    proptest! {
+        #[test]
+        fn remedies_lead_to_one_key_in_any_order(mut secret: u32, parents in vec(0..6_usize, 5), held in vec(0..6_usize, 4)) {
+            let mut ring = |former: &[u32]| {
+                secret = secret.wrapping_add(1);
+                Ring::of_token(&[format!("{secret:021}A==")], former).unwrap()
+            };
+            let mut rings = vec![ring(&[])];
+            for parent in parents {
+                let parent = &rings[parent.min(rings.len() - 1)];
+                let former = [&[parent.ranks()[0].id], &parent.former[..]].concat();
+                rings.push(ring(&former));
+            }
+            let hosts: Vec<Ring> = held.into_iter().map(|it| rings[it].clone()).collect();
+            follow(&hosts, &mut HashMap::new());
+        }
+    }
 
     #[test]
     fn unrelated_keys_are_a_missed_rotation_only_if_this_host_has_rotated() {

@@ -112,17 +112,34 @@ impl Ring {
     #[must_use]
     pub fn fit(&self, token: &Self) -> TokenFit {
         let is_shared = |(_, key): &(Rank, GossipKey)| token.keys.iter().any(|it| it.1 == *key);
+        let has_ended = self.has_any(&token.former);
+        // If each knows that the keys of the other have ended, the higher id stays.
+        let yields = has_ended && token.keys[0].0.id > self.keys[0].0.id;
         if self.keys.iter().any(is_shared) {
             TokenFit::Current
-        } else if token.has_any(&self.former) {
+        } else if token.has_any(&self.former) && !yields {
             TokenFit::Ended
-        } else if self.has_any(&token.former)
-            || self.former.iter().any(|it| token.former.contains(it))
-        {
+        } else if has_ended || self.former.iter().any(|it| token.former.contains(it)) {
             TokenFit::Newer
         } else {
             TokenFit::Foreign
         }
+    }
+
+    /// Returns the ring with which a [newer](TokenFit::Newer) token replaces this one.
+    ///
+    /// The host remembers the keys that it knows to have ended. Among three keys, it could otherwise take each in turn without end.
+    #[must_use]
+    pub fn replaced_by(&self, mut token: Self) -> Self {
+        let mut at = token.former.len();
+        for id in self.former.iter().rev() {
+            match token.former.iter().position(|it| it == id) {
+                Some(known) => at = known,
+                None => token.former.insert(at, *id),
+            }
+        }
+        token.former.truncate(FORMER_MAX);
+        token
     }
 
     /// Returns true if one of the keys has one of these ids.
@@ -284,6 +301,16 @@ mod tests {
         ] {
             assert_eq!(own.fit(token), fit);
         }
+    }
+
+    #[test]
+    fn host_that_takes_a_token_keeps_the_latest_former_keys_of_both() {
+        let ring = |former: Vec<u32>| Ring::of_token(&[key(0).to_base64()], &former).unwrap();
+        let shared = || (0..14).rev();
+        let own = ring([31, 30].into_iter().chain(shared()).collect());
+        let token = ring([21, 20].into_iter().chain(shared()).collect());
+        let expected: Vec<u32> = [21, 20, 31, 30].into_iter().chain((2..14).rev()).collect();
+        assert_eq!(own.replaced_by(token).former, expected);
     }
 
     proptest! {
