@@ -94,7 +94,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         }
         Some(Command::Up(args)) => return block_on(host::up(&args)),
         Some(Command::Down) => return host::down(),
-        Some(Command::Token) => return block_on(host::token()),
+        Some(Command::Token { force }) => return block_on(host::token(force)),
         Some(Command::Add(args)) => return block_on(host::add(&args)),
         Some(Command::Leave(args)) => return block_on(leave::run(&args)),
         Some(Command::Key(args)) => return block_on(commands::key::run(&args.action)),

@@ -55,6 +55,13 @@ pub(crate) struct Exemptions {
 }
 
 impl View {
+    /// Returns true if the host is new, and reaches other hosts but none that has had the tables.
+    pub(crate) fn is_among_new(&self) -> bool {
+        matches!(self.own, Bootstrap::Found | Bootstrap::Searching)
+            && !self.live.is_empty()
+            && !self.live.contains(&Bootstrap::Done)
+    }
+
     /// Returns true if the host has the tables of its cluster.
     pub(crate) fn has_tables(&self) -> bool {
         let is_founding = |host: &Bootstrap| *host == Bootstrap::Found;

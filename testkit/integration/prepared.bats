@@ -40,6 +40,17 @@ changes() {
     done
 }
 
+@test "hosts that have not joined print no token, and say so while they reach only each other" {
+    on 1 "${UP[@]}" 3>&-
+    fails_with 'has not joined its cluster' on 1 networkdb token
+    on 1 networkdb token --force | grep 'up --join'
+    on 2 "${UP[@]}" 3>&-
+    patiently on 2 sh -c 'networkdb status -o json | grep only-new-members'
+    on 3 "${UP[@]}" 3>&-
+    patiently on 1 sh -c 'networkdb status --all | grep "good: all 3 hosts"'
+    on 1 networkdb token | grep 'up --join'
+}
+
 @test "the command can be repeated in any order, on a rebuilt host, and after a rotation" {
     fails_with --key-file on 2 networkdb up --peer host1
     prints_no 'up --join' on 3 "${UP[@]}" --encrypted --peer no-such-host 3>&-

@@ -45,6 +45,9 @@ pub struct Contacts {
     pub inner_address: bool,
     /// The addresses and ports, of both IP versions, at which a new host can join. Those of live members come first.
     pub addresses: Vec<String>,
+    /// True if this host is new, and has reached none of the members that it was given. It is then no way into their cluster.
+    #[serde(default)]
+    pub never_joined: bool,
 }
 
 impl Contacts {

@@ -73,7 +73,11 @@ pub(crate) enum Command {
     /// Print the command that adds another host to the cluster
     ///
     /// Its token has the gossip key: who has it can read and change all data of the cluster.
-    Token,
+    Token {
+        /// Print it although this host has not joined its cluster, or its key is outdated
+        #[arg(long)]
+        force: bool,
+    },
     /// Install this program on other hosts over SSH, and add them to the cluster
     ///
     /// Runs `networkdb up` on this host first if necessary. Needs root on the other hosts, or sudo without a password.

@@ -27,6 +27,9 @@ libnetwork::codes! {
         "here run `networkdb token`, and on that host the command that it prints";
     not_joined(members: Text, request: Command) in "alone" after 10:
         "this node is alone: no member answers at {members}", "for the reason, run: {request}";
+    only_new_members() in "alone" after 30:
+        "this host may lack the networks and settings of its cluster, because it reaches only hosts that have not joined it either",
+        "start the other peers, or give one of these hosts the token of a member; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
     join_refused(reason: Text) in "alone": "this node cannot join: {reason}",
         "on one of those nodes that is not needed, run: networkdb leave";
     no_member_reached(count: Number) in "alone" after 10:

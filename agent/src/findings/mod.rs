@@ -154,6 +154,8 @@ impl Watcher {
         if let Some(host) = &self.host {
             causes.extend(Cause::of_faults(faults));
             causes.extend(self.losses.causes(&host.definitions));
+            let new = || Cause::new("new", codes::only_new_members());
+            causes.extend(host.definitions.has_only_new_members().then(new));
             let rotation = || Cause::new("rotation", codes::rotation_unfinished());
             causes.extend(host.keys.is_unfinished().then(rotation));
             if let Some(source) = self.reader.source() {

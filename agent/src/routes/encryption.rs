@@ -75,7 +75,7 @@ async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Prob
 #[utoipa::path(get, path = "/v1/contacts", tag = "definitions", operation_id = "getContacts", responses(
     (status = 200, description = "The addresses.", body = Contacts)
 ))]
-async fn get_contacts(State(rpc): State<Rpc>) -> Json<Contacts> {
+async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem> {
     let mut view = rpc.parts.definitions.sites().borrow().clone();
     view.peers.sort_by_key(|it| !it.is_up);
     let sites = view
@@ -88,7 +88,8 @@ async fn get_contacts(State(rpc): State<Rpc>) -> Json<Contacts> {
         .flat_map(Site::doors)
         .map(|it| it.to_string())
         .collect();
-    Json(contacts)
+    contacts.never_joined = !rpc.parts.definitions.has_cluster().await?;
+    Ok(Json(contacts))
 }
 
 /// Selects whether every new network of the cluster is encrypted.

@@ -44,6 +44,8 @@ pub(super) struct Knowledge {
     pub(super) wants_encryption: bool,
     /// The host has had the tables of the cluster in this run.
     has_tables: bool,
+    /// It is new, and reaches only hosts without the tables.
+    is_among_new: bool,
     /// Live hosts without a record, and the uptime at which each was first seen.
     unpublished: BTreeMap<NodeId, Duration>,
 }
@@ -58,12 +60,14 @@ impl Knowledge {
                 .and_then(|it| it.bootstrap)
                 .unwrap_or(Bootstrap::Searching),
             has_tables: false,
+            is_among_new: false,
             unpublished: BTreeMap::new(),
         }
     }
 
     fn learn(&mut self) {
         (self.has_tables, self.bootstrap) = (true, Bootstrap::Done);
+        self.is_among_new = false;
     }
 }
 
@@ -80,6 +84,22 @@ impl Definitions {
     pub fn misses_lost_tables(&self) -> bool {
         let known = self.knowledge.lock();
         known.bootstrap == Bootstrap::Lost && !known.wants_encryption
+    }
+
+    /// Returns true if this host is new and has members, none of them has the tables of a cluster, and no operator has chosen to go on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_only_new_members(&self) -> bool {
+        let is_among_new = self.knowledge.lock().is_among_new;
+        // Without a gossip key it does not wait for the setting.
+        is_among_new && self.node.keyring().borrow().is_some() && !self.encrypts_new_networks()
+    }
+
+    /// Returns false if a host that joins this one would be in no cluster, and the two could found one by mistake.
+    #[doc(hidden)]
+    pub async fn has_cluster(&self) -> Result<bool, Closed> {
+        // The last host of a cluster looks new after an upgrade.
+        Ok(!self.has_never_joined().await? || self.known_networks().iter().next().is_some())
     }
 
     /// Returns true if this host is new, and has reached none of its seeds.
@@ -221,6 +241,7 @@ impl Definitions {
             has_absent_hosts: hosts.iter().any(|host| !host.is_up),
             is_synced: sync.is_some_and(|sync| sync.is_done),
         };
+        known.is_among_new = view.is_among_new();
         if view.has_tables() {
             known.learn();
         }

@@ -1,7 +1,8 @@
 //! The simulation finds what goes wrong without a rule.
 
+use clap::ValueEnum as _;
 use networkdb::internal::engine::Rule;
-use simulate_containers::{Fault, run};
+use simulate_containers::{Fault, run, run_years};
 
 /// Operations of a seed.
 const STEPS: usize = 40;
@@ -32,6 +33,24 @@ fn same_seed_gives_the_same_run() {
     let runs = [3, 3].map(|seed| run(seed, STEPS, &faults, &[]).ok());
     assert!(runs[0].is_some());
     assert_eq!(runs[0], runs[1]);
+}
+
+/// In the first one two hosts create the same network. In the second one a change overtakes the creation.
+#[test]
+fn network_whose_changes_merge_keeps_its_settings() {
+    for seed in [344, 1_778] {
+        let done = run(seed, STEPS, Fault::value_variants(), &[]);
+        assert_eq!(done.err().map(|it| it.why), None);
+    }
+}
+
+/// In the first one an operator wants the token of a host that has never joined. In the second one a host without its tables
+/// rotates the key.
+#[test]
+fn hosts_without_the_tables_do_not_split_their_cluster() {
+    for seed in [913, 929] {
+        assert_eq!(run_years(seed, STEPS).err().map(|it| it.why), None);
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::thread;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Home, check_root, current_token, encryption, up};
+use super::{Home, check_membership, check_root, current_token, encryption, up};
 use crate::address::Wanted;
 use crate::commands::args::{AddArgs, UpArgs};
 use crate::process::{print_error, print_line};
@@ -59,6 +59,7 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
             .iter()
             .for_each(|it| print_line(it));
     }
+    check_membership(&home).await?;
     if args.encrypted {
         let mut lines = Vec::new();
         encryption::set_up(&home, Some(true), &mut lines).await?;

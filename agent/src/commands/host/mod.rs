@@ -47,14 +47,16 @@ pub(crate) fn down() -> Result<ExitCode> {
 }
 
 /// Prints the command that adds another host.
-pub(crate) async fn token() -> Result<ExitCode> {
+pub(crate) async fn token(is_forced: bool) -> Result<ExitCode> {
     check_root("token")?;
     let home = Home::default();
     ensure!(
         home.config().exists(),
         "this host is in no cluster that `networkdb up` has started"
     );
-    check_key(&home).await?;
+    if !is_forced {
+        check_membership(&home).await?;
+    }
     print_token(&home).await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -132,6 +134,16 @@ async fn current_token(home: &Home) -> Result<JoinToken> {
     })
 }
 
+/// Refuses to go on unless a token of this host leads into its cluster.
+async fn check_membership(home: &Home) -> Result<()> {
+    check_key(home).await?;
+    ensure!(
+        !contacts(home).await?.never_joined,
+        "this host has not joined its cluster yet, so it has no token; run the command on a member"
+    );
+    Ok(())
+}
+
 /// Refuses to go on with a gossip key that the cluster has replaced. A token with it would not work.
 async fn check_key(home: &Home) -> Result<()> {
     let status: Call<CodedStatus> = Call::get(&["status"]);
@@ -140,7 +152,8 @@ async fn check_key(home: &Home) -> Result<()> {
     let code = ALL[Name::own_key_outdated as usize].name();
     ensure!(
         findings.iter().all(|it| it.code.as_ref() != Some(&code)),
-        "the gossip key of this host is outdated, so it is cut off and has no token; `networkdb status` names a host that has one"
+        "the gossip key of this host is outdated, so it is cut off and has no token; `networkdb status` names a host that has one. \
+         If each host names another one, run on any of them: networkdb token --force"
     );
     Ok(())
 }

@@ -112,7 +112,10 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     super::check_key(&home).await?;
     if args.is_json() {
         print_json(&report)?;
-    } else if !home::is_observer() && args.key_file.is_none() {
+    } else if !home::is_observer()
+        && args.key_file.is_none()
+        && !super::contacts(&home).await?.never_joined
+    {
         print_line("\nTo add another host, run this there. It calls sudo itself:");
         print_token(&home).await?;
     }

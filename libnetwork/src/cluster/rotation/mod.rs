@@ -67,7 +67,7 @@ pub enum RotationError {
     /// The key is replaced, but these hosts have joined in the meantime and keep the old one.
     #[error("hosts have missed the rotation: {0:?}")]
     Missed(Members),
-    /// Nothing has changed, because this host has never reached its cluster. It would end no token there.
+    /// Nothing has changed, because this host has not reached its cluster since it was new or lost its state. It would end no token there.
     #[error("this host has not joined its cluster yet")]
     NotJoined,
     /// A removal cannot be written.
@@ -92,7 +92,7 @@ impl Keys {
         removed: &Members,
         is_forced: bool,
     ) -> Result<Rotated, RotationError> {
-        if self.definitions.has_never_joined().await? {
+        if self.definitions.has_never_joined().await? || self.definitions.misses_lost_tables() {
             return Err(RotationError::NotJoined);
         }
         let (mut restarts, first) = (0, self.db.cluster_peers());

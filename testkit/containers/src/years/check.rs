@@ -26,7 +26,7 @@ enum Finding {
     Outdated(IpAddr, IpAddr),
     /// An unknown host has another key.
     Refused(IpAddr),
-    /// It has seeds or has lost its tables, and knows no other host.
+    /// It has seeds or has lost its tables, and knows no other host or only new ones.
     Alone,
     Down(NodeId),
     Unfinished,
@@ -56,7 +56,8 @@ async fn findings(agent: &Agent) -> Result<Vec<Finding>, String> {
         .chain(refused.map(|it| Finding::Refused(it.addr)))
         .collect();
     found.extend(lives.down().map(|(id, _)| Finding::Down(id.clone())));
-    found.extend((lives.hosts().iter().count() == 1).then_some(Finding::Alone));
+    let is_alone = lives.hosts().iter().count() == 1 || agent.definitions.has_only_new_members();
+    found.extend(is_alone.then_some(Finding::Alone));
     found.extend(agent.keys.is_unfinished().then_some(Finding::Unfinished));
     Ok(found)
 }
@@ -153,13 +154,17 @@ impl World {
         }
     }
 
-    /// Runs `up --join` on a host with the token of another one. Returns false if it refuses the token.
+    /// Runs `up --join` on a host with the token of another one. Returns false if either refuses.
     async fn join_again(&mut self, place: &str, member: &str) -> Result<bool, String> {
+        if !self.has_token(member).await {
+            return Ok(false);
+        }
         let (ring, seeds) = self.token(member);
         let machine = self.machines.get_mut(place).expect("a known place");
-        let fit = machine.file.ring.lock().fit(&ring);
+        let own = machine.file.ring.lock().clone();
+        let fit = own.fit(&ring);
         match fit {
-            TokenFit::Newer => *machine.file.ring.lock() = ring,
+            TokenFit::Newer => *machine.file.ring.lock() = own.replaced_by(ring),
             TokenFit::Current => {}
             TokenFit::Ended | TokenFit::Foreign => return Ok(false),
         }

@@ -49,9 +49,12 @@ impl World {
 
     /// Adds a machine with the token of a running one, at a new address or at that of a dead one.
     async fn join(&mut self, vacant: Option<String>) -> Result<(), String> {
-        let Some(member) = self.pick(|it| it.is_on) else {
-            self.vacant.extend(vacant);
-            return Ok(());
+        let member = match self.pick(|it| it.is_on) {
+            Some(member) if self.has_token(&member).await => member,
+            Some(_) | None => {
+                self.vacant.extend(vacant);
+                return Ok(());
+            }
         };
         let place = match vacant {
             Some(place) => place,

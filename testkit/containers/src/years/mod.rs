@@ -157,6 +157,12 @@ impl World {
             .choose(&mut self.rng)
     }
 
+    /// Returns false if `networkdb token` refuses, because the host has never joined.
+    async fn has_token(&self, place: &str) -> bool {
+        let definitions = &self.machines[place].agent.definitions;
+        definitions.has_cluster().await.is_ok_and(|it| it)
+    }
+
     /// Returns the keys and the seeds in a token of a host.
     fn token(&self, place: &str) -> (Ring, Vec<String>) {
         let machine = &self.machines[place];
