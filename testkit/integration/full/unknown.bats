@@ -63,6 +63,7 @@ keeps_c2() {
     eventually reports 'this host is a new node' on 1
     on 1 sh -c "networkdb down; : >$S/state.redb; networkdb up" 3>&-
     eventually reports 'has lost its stored networks' on 1
+    fails_with 'has not reached its cluster' on 1 networkdb key rotate
     on 1 networkdb up --encrypted=false
     eventually on 1 networkdb status
 }

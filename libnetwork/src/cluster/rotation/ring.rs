@@ -301,6 +301,11 @@ mod tests {
         ] {
             assert_eq!(own.fit(token), fit);
         }
+        // Each has taken an ended key from a host that did not know better.
+        let one = later.replaced_by(right.clone());
+        let other = rotated(right, 4).replaced_by(left);
+        let fits = [one.fit(&other), other.fit(&one)];
+        assert!(fits.contains(&TokenFit::Newer) && fits.contains(&TokenFit::Ended));
     }
 
     #[test]
