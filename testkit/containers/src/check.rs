@@ -3,19 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use libnetwork::NetworkDefinition;
 use libnetwork::cluster::CLUSTER;
+use libnetwork::{Fault, NetworkDefinition, Subject};
 use networkdb::Key;
-use serde_json::{Map, Value};
 
 use crate::agent::{Agent, now};
-use crate::definitions::{Definition, Expected, Kind, RecordName, records};
+use crate::definitions::{Definition, Expected, Kind, RecordName, records, settings};
 use crate::world::{Failure, Host, Life, REAP, World};
 
 /// Time in which hosts resolve what two sides of a partition have given out twice.
 const RESOLVED_AFTER: Duration = Duration::from_secs(45);
 /// Time after which all hosts must agree.
 const AGREED_AFTER: Duration = Duration::from_secs(60);
+
+/// Codes of the findings about commands that exclude each other.
+const DISPUTES: [&str; 4] = [
+    "network-changes-conflict",
+    "network-removed-and-changed",
+    "network-removed-and-kept",
+    "service-removed-and-changed",
+];
 
 /// Visible definitions.
 type Defined = BTreeMap<RecordName, Vec<u8>>;
@@ -25,13 +32,6 @@ fn defined(agent: &Agent) -> Defined {
     records
         .filter_map(|(name, (_, value))| Some((name, value?)))
         .collect()
-}
-
-/// Returns a record without its list of changes, which grows when they arrive or merge.
-fn settings(record: &[u8]) -> Map<String, Value> {
-    let mut members: Map<_, _> = serde_json::from_slice(record).expect("written by an agent");
-    members.remove("changes");
-    members
 }
 
 fn networks(defined: &Defined) -> Vec<NetworkDefinition> {
@@ -113,7 +113,7 @@ impl World {
                 Expected::Removed => found.is_none() || definition.was_used,
                 Expected::Open => true,
             };
-            if !is_right {
+            if !is_right && !self.is_dispute_reported(name.0, &definition.subject) {
                 let text = String::from_utf8_lossy;
                 let what = match (found, &definition.expected) {
                     (Some(found), Expected::Defined(value)) => {
@@ -141,6 +141,21 @@ impl World {
             }
         }
         self.check_conflicts(&observed)
+    }
+
+    /// Returns true if all hosts report that a command for a definition has lost against a concurrent one.
+    fn is_dispute_reported(&self, kind: Kind, subject: &str) -> bool {
+        let subject = match kind {
+            Kind::Network => Subject::Network(subject.to_owned()),
+            Kind::Service => Subject::Service(subject.to_owned()),
+        };
+        let is_dispute = |it: &Fault| {
+            it.subject == subject && DISPUTES.contains(&it.cause().code.name().as_str())
+        };
+        let mut faults = self
+            .agents()
+            .map(|(_, it)| it.definitions.faults.list(|_| true));
+        faults.all(|it| it.iter().any(is_dispute))
     }
 
     /// Checks that networks exclude each other only after a partition.

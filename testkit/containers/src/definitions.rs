@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use networkdb::internal::id::Version;
+use serde_json::{Map, Value};
 
 use crate::agent::Agent;
 use crate::world::{Host, State, World};
@@ -91,6 +92,13 @@ pub(crate) fn records(agent: &Agent) -> Records {
         records.map(move |(key, version, value)| ((kind, key), (version, value)))
     });
     records.collect()
+}
+
+/// Returns a record without its list of changes, which grows when they arrive or merge.
+pub(crate) fn settings(record: &[u8]) -> Map<String, Value> {
+    let mut members: Map<_, _> = serde_json::from_slice(record).expect("written by an agent");
+    members.remove("changes");
+    members
 }
 
 /// Merges the definitions of several disks. The newest version wins.
@@ -193,12 +201,17 @@ impl World {
         let definition = self.definitions.get(&name);
         let is_forgotten = definition.is_some_and(|definition| definition.is_forgotten);
         let was_open = definition.is_some_and(|definition| definition.expected == Expected::Open);
+        // A creation merges with the changes that its host did not know.
+        let merges = definition.is_some_and(|it| match (&it.expected, &value) {
+            (Expected::Defined(old), Some(new)) => settings(old) != settings(new),
+            (expected, _) => *expected == Expected::Open,
+        });
         let is_open = match (change.is_creation, is_new) {
             // An older definition: the host had not received its removal. Or a later one may still arrive.
             (true, false) if !is_current || !is_held || was_open => return,
             (true, false) if self.can_be_withdrawn(host, &name, &change.subject) => return,
             (true, false) => false,
-            (true, true) => (self.is_apart || is_forgotten) && !is_current,
+            (true, true) => (self.is_apart || is_forgotten) && (!is_current || merges),
             (false, _) => !change.is_current,
         };
         let attached = |host: &Host| {

@@ -18,7 +18,8 @@
 //!
 //! An address can be given out twice, and a definition can get a rival, if no running agent knows it for a moment: all that
 //! knew it have failed or are paused. The same holds after a disk was replaced by an old copy. Such cases are treated like a
-//! partition. What both sides of a partition change may have either result.
+//! partition. What both sides of a partition change may have either result. A command may lose against a concurrent one if all
+//! hosts report that.
 
 mod addresses;
 mod agent;

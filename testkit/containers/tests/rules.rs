@@ -35,10 +35,10 @@ fn same_seed_gives_the_same_run() {
     assert_eq!(runs[0], runs[1]);
 }
 
-/// In the first one two hosts create the same network. In the second one a change overtakes the creation.
+/// A creation meets another creation, an early change, a removal, and a change on the other side of a partition.
 #[test]
-fn network_whose_changes_merge_keeps_its_settings() {
-    for seed in [344, 1_778] {
+fn concurrent_commands_merge_or_are_reported() {
+    for seed in [344, 1_778, 6_827, 7_053] {
         let done = run(seed, STEPS, Fault::value_variants(), &[]);
         assert_eq!(done.err().map(|it| it.why), None);
     }
