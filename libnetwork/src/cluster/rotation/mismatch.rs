@@ -84,8 +84,6 @@ impl Keys {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
-
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -120,7 +118,7 @@ mod tests {
     }
 
     /// Follows the remedies in each order. `seen` has true for the states on the way to this one.
-    fn follow(hosts: &[Ring], seen: &mut HashMap<Vec<Vec<u32>>, bool>) {
+    fn follow(hosts: &[Ring], seen: &mut BTreeMap<Vec<Vec<u32>>, bool>) {
         let state = hosts.iter().map(|it| {
             let mut ids = it.former.clone();
             ids.sort_unstable();
@@ -152,7 +150,7 @@ mod tests {
                 rings.push(ring(&former));
             }
             let hosts: Vec<Ring> = held.into_iter().map(|it| rings[it].clone()).collect();
-            follow(&hosts, &mut HashMap::new());
+            follow(&hosts, &mut BTreeMap::new());
         }
     }
 
