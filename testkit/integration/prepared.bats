@@ -41,13 +41,17 @@ changes() {
 }
 
 @test "hosts that have not joined print no token, and say so while they reach only each other" {
+    UP=(networkdb up --key-file "$KEY" --peer 'host1,host2,no-such-host')
     on 1 "${UP[@]}" 3>&-
     fails_with 'has not joined its cluster' on 1 networkdb token
     on 1 networkdb token --force | grep 'up --join'
     on 2 "${UP[@]}" 3>&-
     patiently on 2 sh -c 'networkdb status -o json | grep only-new-members'
-    on 3 "${UP[@]}" 3>&-
+    on 3 networkdb up --key-file "$KEY" 3>&-
+    on 3 networkdb network create app
+    on 3 networkdb token | on 2 networkdb up --join - 3>&-
     patiently on 1 sh -c 'networkdb status --all | grep "good: all 3 hosts"'
+    on 1 networkdb network inspect app
     on 1 networkdb token | grep 'up --join'
 }
 

@@ -144,14 +144,18 @@ async fn check_membership(home: &Home) -> Result<()> {
     Ok(())
 }
 
-/// Refuses to go on with a gossip key that the cluster has replaced. A token with it would not work.
-async fn check_key(home: &Home) -> Result<()> {
+async fn has_finding(home: &Home, name: Name) -> Result<bool> {
     let status: Call<CodedStatus> = Call::get(&["status"]);
     let status = home.client().call(&status).await;
     let findings = status.context("the agent does not answer")?.findings;
-    let code = ALL[Name::own_key_outdated as usize].name();
+    let code = ALL[name as usize].name();
+    Ok(findings.iter().any(|it| it.code.as_ref() == Some(&code)))
+}
+
+/// Refuses to go on with a gossip key that the cluster has replaced. A token with it would not work.
+async fn check_key(home: &Home) -> Result<()> {
     ensure!(
-        findings.iter().all(|it| it.code.as_ref() != Some(&code)),
+        !has_finding(home, Name::own_key_outdated).await?,
         "the gossip key of this host is outdated, so it is cut off and has no token; `networkdb status` names a host that has one. \
          If each host names another one, run on any of them: networkdb token --force"
     );

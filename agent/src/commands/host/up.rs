@@ -22,7 +22,7 @@ use super::joining::{Wait, check_peers, has_member, not_joined};
 use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
-use super::{check_root, encryption, print_token, token_input};
+use super::{Name, check_root, encryption, has_finding, print_token, token_input};
 use crate::address::{Address, Choice, HostView, Stored, no_address};
 use crate::commands::args::UpArgs;
 use crate::commands::report::print_json;
@@ -227,7 +227,11 @@ pub(super) async fn start(
     let of_key = key.as_ref().map(PreparedKey::token);
     let with_keys = token.or(of_key.as_ref());
     let is_left_out = with_keys.is_some_and(|token| home.is_left_out(token));
-    let is_member = is_running && !is_left_out && has_member(home, &[]).await;
+    let is_member = token.is_some()
+        && is_running
+        && !is_left_out
+        && has_member(home, &[]).await
+        && !has_finding(home, Name::only_new_members).await?;
     let joining = token.filter(|_| !is_member);
     let config = match &before {
         Some(config) => config.clone(),
