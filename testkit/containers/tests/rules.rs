@@ -44,11 +44,11 @@ fn concurrent_commands_merge_or_are_reported() {
     }
 }
 
-/// In the first one an operator wants the token of a host that has never joined. In the second one a host without its tables
+/// In the first two an operator wants the token of a host that has never joined. In the last one a host without its tables
 /// rotates the key.
 #[test]
 fn hosts_without_the_tables_do_not_split_their_cluster() {
-    for seed in [913, 929] {
+    for seed in [913, 1_529, 929] {
         assert_eq!(run_years(seed, STEPS).err().map(|it| it.why), None);
     }
 }

@@ -112,8 +112,10 @@ impl World {
                 .map(|(place, _)| place.clone())
                 .ok_or(format!("Y1: no machine has {ip}"))
         };
+        let issuers = self.token_issuers().await;
         let largest = self.running().filter(|(it, _)| *it != place);
-        let largest = largest.max_by_key(|(_, it)| it.db.cluster_peers().len());
+        let largest = largest
+            .max_by_key(|(it, agent)| (issuers.contains(*it), agent.db.cluster_peers().len()));
         let largest = largest.map(|(it, _)| it.clone()).expect("two machines run");
         match finding {
             Finding::Outdated(needs, has) => {
@@ -156,7 +158,9 @@ impl World {
 
     /// Runs `up --join` on a host with the token of another one. Returns false if either refuses.
     async fn join_again(&mut self, place: &str, member: &str) -> Result<bool, String> {
-        if !self.has_token(member).await {
+        let issuers = self.token_issuers().await;
+        // If all members have died, the operator forces a token.
+        if !issuers.is_empty() && !issuers.contains(member) {
             return Ok(false);
         }
         let (ring, seeds) = self.token(member);

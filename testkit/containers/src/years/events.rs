@@ -50,7 +50,7 @@ impl World {
     /// Adds a machine with the token of a running one, at a new address or at that of a dead one.
     async fn join(&mut self, vacant: Option<String>) -> Result<(), String> {
         let member = match self.pick(|it| it.is_on) {
-            Some(member) if self.has_token(&member).await => member,
+            Some(member) if self.token_issuers().await.contains(&member) => member,
             Some(_) | None => {
                 self.vacant.extend(vacant);
                 return Ok(());

@@ -17,7 +17,7 @@ mod commands;
 mod events;
 mod machine;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -157,10 +157,15 @@ impl World {
             .choose(&mut self.rng)
     }
 
-    /// Returns false if `networkdb token` refuses, because the host has never joined.
-    async fn has_token(&self, place: &str) -> bool {
-        let definitions = &self.machines[place].agent.definitions;
-        definitions.has_cluster().await.is_ok_and(|it| it)
+    /// Returns the places at which `networkdb token` prints one. It refuses on a host that has never joined.
+    async fn token_issuers(&self) -> BTreeSet<String> {
+        let mut issuers = BTreeSet::new();
+        for (place, agent) in self.running() {
+            if agent.definitions.has_cluster().await.is_ok_and(|it| it) {
+                issuers.insert(place.clone());
+            }
+        }
+        issuers
     }
 
     /// Returns the keys and the seeds in a token of a host.
