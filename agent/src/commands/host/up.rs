@@ -112,14 +112,19 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     super::check_key(&home).await?;
     if args.is_json() {
         print_json(&report)?;
-    } else if !home::is_observer()
-        && args.key_file.is_none()
-        && !super::contacts(&home).await?.never_joined
-    {
-        print_line("\nTo add another host, run this there. It calls sudo itself:");
-        print_token(&home).await?;
+    } else if !home::is_observer() && args.key_file.is_none() {
+        offer_token(&home).await?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Prints how to add another host, unless this one has not joined its cluster.
+async fn offer_token(home: &Home) -> Result<()> {
+    if super::contacts(home).await?.never_joined {
+        return Ok(());
+    }
+    print_line("\nTo add another host, run this there. It calls sudo itself:");
+    print_token(home).await
 }
 
 /// The result of the command.
