@@ -43,7 +43,9 @@ teardown_file() {
 # Succeeds if a number of replicas answer through Traefik, and all reach the database: replicas COUNT
 replicas() {
     local answers
-    answers=$(on_switch 'for _ in 1 2 3 4 5 6; do curl -sS -m 5 -H "Host: shop.example.com" 10.77.0.2; done' | sort -u | tee /dev/stderr)
+    # Another client takes turns of the round robin, so a few requests could miss a replica.
+    # shellcheck disable=SC2016 # The other shell expands it.
+    answers=$(on_switch 'for _ in $(seq 30); do curl -sS -m 5 -H "Host: shop.example.com" 10.77.0.2; done' | sort -u | tee /dev/stderr)
     [[ $(grep -c 'reaches db' <<<"$answers") == "$1" && $(wc -l <<<"$answers") == "$1" ]]
 }
 
