@@ -251,6 +251,14 @@ impl Lives {
         members.all(|(_, facts)| facts.expires_after().is_some())
     }
 
+    /// Returns the address at which this host has joined, if it has members and all have moved. They may be copies that have met each
+    /// other before their originals, and then no other host calls them.
+    pub(crate) fn origin_to_call(&self) -> Option<SocketAddr> {
+        let mut members = self.hosts.values().filter(|it| it.0 == Life::Member);
+        let origin = self.hosts.get(&self.me)?.1.profile()?.origin;
+        origin.filter(|_| members.clone().count() > 1 && members.all(|(_, it)| it.has_moved()))
+    }
+
     /// Returns the profile that a host should have, or `None` if nothing new is known.
     fn wanted_profile(&self, id: &NodeId, facts: &Facts) -> Option<Profile> {
         let (stored, member) = (facts.profile(), facts.member.as_ref());

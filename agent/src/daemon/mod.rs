@@ -5,6 +5,7 @@
 
 mod settings;
 
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -83,11 +84,13 @@ pub(crate) enum End {
     Moved,
 }
 
-/// Replaces this process by a new agent with the same arguments. Returns only if that fails.
-pub(crate) fn start_again() -> anyhow::Error {
+/// Replaces this process by a new agent with the same arguments. A copy passes the address of its `original`. Returns only if that fails.
+pub(crate) fn start_again(original: Option<SocketAddr>) -> anyhow::Error {
     let mut args = std::env::args_os();
     let mut again = Command::new("/proc/self/exe");
     again.arg0(args.next().unwrap_or_default()).args(args);
+    again.env_remove(duplicate::ORIGINAL);
+    again.envs(original.map(|it| (duplicate::ORIGINAL, it.to_string())));
     anyhow!(again.exec()).context("cannot start the agent again")
 }
 
@@ -194,6 +197,9 @@ async fn open_definitions(
     let definitions = duplicate::or_stopped(db, Definitions::open(db).await)?;
     if has_lost_state {
         definitions.note_lost_state();
+    }
+    if let Some(original) = duplicate::original() {
+        definitions.note_original(original);
     }
     Ok(definitions
         .with_expiry(expiry)

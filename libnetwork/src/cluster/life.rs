@@ -182,6 +182,12 @@ impl Definitions {
         self
     }
 
+    /// Declares that this host was a copy of the one at an address. It calls that one, because its own members may be copies, too.
+    #[doc(hidden)]
+    pub fn note_original(&self, addr: SocketAddr) {
+        *self.original.lock() = Some(addr);
+    }
+
     /// Removes the nodes with an id that are not up, and frees their addresses. `is_forced` includes hosts whose containers answer.
     #[doc(hidden)]
     pub async fn remove_host(&self, name: &NodeName, is_forced: bool) -> Result<(), RemoveError> {
@@ -250,7 +256,8 @@ impl Definitions {
         Ok(())
     }
 
-    /// Returns the hosts that the database has forgotten, and those whose key is outdated: only a stream shows that they refuse this one.
+    /// Returns the hosts that the database has forgotten, the original of a copy, and those whose key is outdated: only a stream
+    /// shows that they refuse this one.
     fn hosts_to_call(&self, lives: &Lives) -> Vec<SocketAddr> {
         let is_due = |id: &NodeId| lives.is_forgotten(id) || self.had_own_key(id) == Some(false);
         let down = lives.down().filter(|(id, _)| is_due(id));
@@ -264,7 +271,9 @@ impl Definitions {
                 }),
             );
         }
-        let live = self.node.cluster_peers();
+        let (live, mut original) = (self.node.cluster_peers(), self.original.lock());
+        original.take_if(|addr| live.iter().any(|it| it.addr == *addr));
+        all.extend(original.or_else(|| lives.origin_to_call()));
         all.retain(|addr| live.iter().all(|it| it.addr != *addr));
         all
     }

@@ -28,6 +28,7 @@ mod upkeep;
 mod vips;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -109,6 +110,8 @@ pub struct Definitions {
     /// Time down after which the others remove this host.
     expiry: Option<Duration>,
     is_leaving: Arc<AtomicBool>,
+    /// The host of which this one was a copy, until it is a member.
+    original: Arc<Mutex<Option<SocketAddr>>>,
     /// The troubles that this host has found with the containers of hosts whose agents do not answer.
     pub(crate) observed: watch::Sender<Vec<Trouble>>,
 }
@@ -276,6 +279,7 @@ impl Definitions {
             knowledge: Arc::new(Mutex::new(Knowledge::resume(node))),
             expiry: Some(node.protocol().node_reap_interval),
             is_leaving: Arc::default(),
+            original: Arc::default(),
             observed: watch::Sender::default(),
         })
     }

@@ -54,6 +54,11 @@ fn hosts_without_the_tables_do_not_split_their_cluster() {
 }
 
 #[test]
+fn copies_of_all_hosts_find_their_originals_after_a_partition() {
+    assert_eq!(run_years(1_963, STEPS).err().map(|it| it.why), None);
+}
+
+#[test]
 fn ephemeral_hosts_leave_nothing_behind() {
     let done = simulate_containers::run_autoscaling(200);
     assert_eq!(

@@ -55,6 +55,15 @@ free_addresses() {
     node_id 3 | grep second-copy-
 }
 
+@test "a copy that knows no member joins its original when it has met it" {
+    on 1 networkdb up
+    copy_state 1 2
+    on 2 networkdb up 3>&-
+    # The agent may start again before it answers.
+    on 2 curl -s -m 5 --unix-socket /run/networkdb/networkdb.sock "http://localhost/join?members=${ADDRESS[1]}" || true
+    eventually on 1 sh -c 'networkdb status --all | grep "good: all 2 hosts"'
+}
+
 @test "a backup on a new machine is the same host" {
     on 1 networkdb up
     join 2

@@ -11,7 +11,7 @@ use libnetwork::cluster::rotation::{Caller, KeyFile, Keys, Rank, Ring, Step};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Peer;
 use networkdb::test::Disk;
-use networkdb::{GossipKey, NodeId};
+use networkdb::{GossipKey, NodeId, StopReason};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;
@@ -110,6 +110,13 @@ impl Agent {
         tokio::spawn(agent.definitions.clone().serve_keys(None));
         tokio::spawn(agent.clone().serve());
         Some(agent)
+    }
+
+    /// Passes on where the original of a node runs that has stopped as a copy.
+    pub(super) async fn follow_original(&self, copy: &NetworkDb) {
+        if let Some(StopReason::DuplicateNodeId { addr }) = copy.stopped().await {
+            self.definitions.note_original(addr);
+        }
     }
 
     async fn serve(self) -> Option<()> {

@@ -256,12 +256,17 @@ impl World {
         file: &Arc<File>,
         is_ephemeral: bool,
     ) -> Result<Agent, String> {
+        let mut copy = None;
         loop {
             if let Some(agent) = Agent::start(db.clone(), file, is_ephemeral).await {
+                if let Some(copy) = &copy {
+                    agent.follow_original(copy).await;
+                }
                 self.note(format_args!("# {place} runs {}", db.id()));
                 return Ok(agent);
             }
             let disk = self.renewed(place, &db).await?;
+            copy = Some(db);
             db = self.cluster.restore(place, disk).await.into_node();
         }
     }
@@ -325,6 +330,7 @@ impl World {
                     self.make_room(&place);
                     let disk = self.renewed(&place, &agent.db).await?;
                     self.boot(&place, Some(disk)).await?;
+                    self.machines[&place].agent.follow_original(&agent.db).await;
                 }
             }
             if now() >= end {
