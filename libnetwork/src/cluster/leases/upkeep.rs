@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use networkdb::internal::engine::Digest;
+use networkdb::internal::engine::{Digest, Lookup};
 use networkdb::internal::node::Peer;
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
@@ -213,7 +213,7 @@ impl Host {
             }
         }
         for key in self.unknown_leases() {
-            self.leases.delete(key.as_str()).await?;
+            self.delete_record(&key).await?;
         }
         let has_contact = self.db.peers(&cluster()).len() > 1;
         // Every hour.
@@ -283,6 +283,18 @@ impl Host {
             return Ok(());
         }
         let key = Lease::key(place.network, block, self.db.id())?;
+        self.delete_record(&key).await
+    }
+
+    /// Deletes the record of an own lease. One from a run that the disk has forgotten can be hidden, and must be visible first.
+    async fn delete_record(&self, key: &Key) -> Result<(), WriteError> {
+        let found = self.db.store().lookup(&cluster(), &table(), key);
+        if matches!(found, Lookup::Hidden) {
+            self.leases
+                .unsynced()
+                .put(key.as_str(), &Vec::new())
+                .await?;
+        }
         match self.leases.delete(key.as_str()).await {
             Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
             Err(error) => Err(error),

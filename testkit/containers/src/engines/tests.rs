@@ -50,6 +50,11 @@ fn seeds_that_have_found_faults_of_services_pass() {
     }
 }
 
+#[test]
+fn leases_from_before_a_loss_of_state_do_not_keep_an_address_shared() {
+    assert_eq!(run_engines(14_548, 40).err().map(|it| it.why), None);
+}
+
 #[tokio::test(start_paused = true)]
 async fn container_that_loses_its_address_takes_no_other_one_out_of_the_service() {
     for deaf in 0..2 {
