@@ -110,7 +110,7 @@ pub struct Definitions {
     /// Time down after which the others remove this host.
     expiry: Option<Duration>,
     is_leaving: Arc<AtomicBool>,
-    /// The host of which this one was a copy, until it is a member.
+    /// Address of the original, if this host was a copy. It is forgotten when a member has it.
     original: Arc<Mutex<Option<SocketAddr>>>,
     /// The troubles that this host has found with the containers of hosts whose agents do not answer.
     pub(crate) observed: watch::Sender<Vec<Trouble>>,
