@@ -41,11 +41,11 @@ changes() {
 }
 
 @test "hosts that have not joined print no token, and say so while they reach only each other" {
-    UP=(networkdb up --key-file "$KEY" --peer 'host1,host2,no-such-host')
-    on 1 "${UP[@]}" 3>&-
+    local start=(networkdb up --key-file "$KEY" --peer 'host1,host2,no-such-host')
+    on 1 "${start[@]}" 3>&-
     fails_with 'has not joined its cluster' on 1 networkdb token
     on 1 networkdb token --force | grep 'up --join'
-    on 2 "${UP[@]}" 3>&-
+    on 2 "${start[@]}" 3>&-
     patiently on 2 sh -c 'networkdb status -o json | grep only-new-members'
     on 3 networkdb up --key-file "$KEY" 3>&-
     on 3 networkdb network create app
