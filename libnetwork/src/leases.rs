@@ -137,19 +137,34 @@ pub(crate) fn vip_holder<'a>(
     Some(&lease.host)
 }
 
-/// Returns another host that has leased an offset, and is not among those that have `accepted` it as a VIP.
-pub(crate) fn silent_holder<'a>(
+/// Returns the answer with which a member accepts an offset as a VIP: the names and tags of the hosts that have leased it, in
+/// JSON. The creator of the service may not have these leases yet.
+pub(crate) fn vip_answer(offset: u32, leases: &[Lease]) -> Vec<u8> {
+    let hosts = holders(offset, leases).map(|host| (host.as_str(), host.tag().0));
+    serde_json::to_vec(&Vec::from_iter(hosts)).expect("texts and numbers are JSON")
+}
+
+/// Returns another host that has leased an offset according to `leases` or to an answer, and has not accepted it as a VIP.
+pub(crate) fn silent_holder(
     offset: u32,
-    leases: &'a [Lease],
+    leases: &[Lease],
     me: &NodeId,
-    accepted: &BTreeSet<NodeId>,
-) -> Option<&'a NodeId> {
+    answers: &BTreeMap<NodeId, Vec<u8>>,
+) -> Option<NodeId> {
+    // Members of releases up to 9e4c7d8 give an empty answer.
+    let decode = |answer: &Vec<u8>| serde_json::from_slice::<Vec<(String, u64)>>(answer).ok();
+    let named = answers.values().filter_map(decode).flatten();
+    let named = named.filter_map(|(name, tag)| Some(NodeId::new(name.parse().ok()?, NodeTag(tag))));
+    let mut hosts = holders(offset, leases).cloned().chain(named);
+    hosts.find(|host| host != me && !answers.contains_key(host))
+}
+
+/// Returns the hosts whose leases contain an offset.
+fn holders(offset: u32, leases: &[Lease]) -> impl Iterator<Item = &NodeId> {
     let around = leases
         .iter()
-        .filter(|it| it.block.offsets().contains(&offset));
-    around
-        .map(|lease| &lease.host)
-        .find(|host| *host != me && !accepted.contains(*host))
+        .filter(move |it| it.block.offsets().contains(&offset));
+    around.map(|lease| &lease.host)
 }
 
 /// Decides whether a host has the lease that it requested, after all live members have accepted it with these `answers`.
@@ -334,9 +349,15 @@ pub(crate) mod tests {
         assert_eq!(vip_holder(17, &known, &BTreeSet::new()), Some(&host(2)));
         assert_eq!(vip_holder(9, &known, &BTreeSet::new()), None);
         assert_eq!(vip_holder(9, &known, &[host(1)].into()), Some(&host(1)));
-        let silent = |me, accepted| silent_holder(9, &known, &host(me), &[host(accepted)].into());
-        assert_eq!(silent(3, 2), Some(&host(1)));
-        assert_eq!((silent(3, 1), silent(1, 2)), (None, None));
+        // The creator has the lease, or only the member has it.
+        for (own, answer) in [(&known[..], Vec::new()), (&[], vip_answer(9, &known))] {
+            let silent = |me, member| {
+                silent_holder(9, own, &host(me), &[(host(member), answer.clone())].into())
+            };
+            assert_eq!(silent(3, 2), Some(host(1)));
+            assert_eq!((silent(3, 1), silent(1, 2)), (None, None));
+        }
+        assert_eq!(vip_answer(16, &known), b"[]");
     }
 
     proptest! {

@@ -34,7 +34,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
-use networkdb::internal::engine::{ConsentError, Decision, RecordRef, Store};
+use networkdb::internal::engine::{Answers, ConsentError, Decision, RecordRef, Store};
 use networkdb::{
     Closed, Db, Entry, Mirror, NetworkError, NetworkId, NodeId, Raw, Table, TableName,
     TableOptions, WriteError,
@@ -244,7 +244,8 @@ impl Definitions {
             decide(new.map(|new| {
                 let used = || upkeep::deleted_networks(&store, &others).conflict(&new);
                 let conflict = others.conflict(&new).or_else(used).map(|it| it.to_string());
-                conflict.or_else(|| encryption_default::objection(&store, &new))
+                let conflict = conflict.or_else(|| encryption_default::objection(&store, &new));
+                conflict.map_or(Ok(Vec::new()), Err)
             }))
         };
         networks.set_consent_rule(rule).await?;
@@ -257,8 +258,10 @@ impl Definitions {
                 let others = others.iter();
                 let others = others.filter(|other| other.key.as_str().starts_with(&prefix));
                 let conflict = new.conflict(&others.filter_map(service_in).collect::<Vec<_>>());
-                let conflict = conflict.or(port).map(|conflict| conflict.to_string());
-                conflict.or_else(|| Some(leases::vip_conflict(&store, &me, &new)?.to_string()))
+                match conflict.or(port) {
+                    Some(conflict) => Err(conflict.to_string()),
+                    None => leases::accept_vip(&store, &me, &new).map_err(|it| it.to_string()),
+                }
             }))
         };
         services.set_consent_rule(rule).await?;
@@ -294,12 +297,12 @@ impl Definitions {
     }
 
     /// Creates a definition with the consent of all live hosts. `propose` returns it from what this host knows, and
-    /// gets the number of the attempt. `object` gets the hosts that have accepted it, and can still refuse it.
+    /// gets the number of the attempt. `object` gets the answers of the hosts that have accepted it, and can still refuse it.
     async fn create<T>(
         &self,
         table: &Table<Raw>,
         propose: impl Fn(u32) -> Result<Proposal<T>, CreateError>,
-        object: impl Fn(&T, &BTreeSet<NodeId>) -> Option<CreateError>,
+        object: impl Fn(&T, &Answers) -> Option<CreateError>,
     ) -> Result<Created<T>, CreateError> {
         let mut attempt = 1;
         loop {
@@ -316,7 +319,7 @@ impl Definitions {
             };
             match table.create_with_consent(&key, &value).await {
                 Ok(answers) => {
-                    if let Some(error) = object(&definition, &answers.into_keys().collect()) {
+                    if let Some(error) = object(&definition, &answers) {
                         table.delete(&key).await.map_err(ConsentError::Write)?;
                         return Err(error);
                     }
@@ -417,10 +420,11 @@ fn service_in(entry: &Entry<Vec<u8>>) -> Option<ServiceDefinition> {
     ServiceDefinition::decode(&entry.key, &entry.value).ok()
 }
 
-fn decide<C: ToString, E: ToString>(conflict: Result<Option<C>, E>) -> Decision {
-    match conflict {
-        Ok(None) => Decision::Accept(Vec::new()),
-        Ok(Some(conflict)) => Decision::Reject(conflict.to_string()),
+/// Accepts a definition with an answer, unless it has a conflict or is invalid.
+fn decide(answer: Result<Result<Vec<u8>, String>, impl ToString>) -> Decision {
+    match answer {
+        Ok(Ok(answer)) => Decision::Accept(answer),
+        Ok(Err(conflict)) => Decision::Reject(conflict),
         Err(error) => Decision::Reject(error.to_string()),
     }
 }

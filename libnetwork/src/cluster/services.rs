@@ -187,8 +187,8 @@ impl Definitions {
             let value = service.encode();
             Ok(Proposal::New(service, key, value))
         };
-        let object = |service: &_, accepted: &_| {
-            unasked_owner(&self.node, service, accepted).map(CreateError::VipInUse)
+        let object = |service: &_, answers: &_| {
+            unasked_owner(&self.node, service, answers).map(CreateError::VipInUse)
         };
         let created = self.create(&self.services, propose, object).await;
         let stored = match &created {

@@ -44,6 +44,13 @@ fn concurrent_commands_merge_or_are_reported() {
     }
 }
 
+/// The creator of the service takes the host of the container for down, and lacks its lease.
+#[test]
+fn service_gets_no_address_that_only_other_members_know_to_be_leased() {
+    let done = run(19_320, STEPS, Fault::value_variants(), &[]);
+    assert_eq!(done.err().map(|it| it.why), None);
+}
+
 /// In the first two an operator wants the token of a host that has never joined. In the last one a host without its tables
 /// rotates the key.
 #[test]

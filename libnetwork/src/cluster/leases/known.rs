@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use networkdb::internal::engine::{ConsentRule, Decision, Lookup, Store};
+use networkdb::internal::engine::{Answers, ConsentRule, Decision, Lookup, Store};
 use networkdb::internal::{NetworkDb, Version};
 use networkdb::{Closed, Key, NetworkId, NodeId, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
@@ -20,7 +20,7 @@ use crate::cluster::{COPY_TABLE, NETWORKS, SERVICES, cluster, each_record, hosts
 use crate::definitions::NetworkDefinition;
 use crate::hosts::Capability;
 use crate::layout::Layout;
-use crate::leases::{Lease, answer_with_vips, silent_holder, vip_holder};
+use crate::leases::{Lease, answer_with_vips, silent_holder, vip_answer, vip_holder};
 use crate::pool::{FixedAddressError, Grant, Pool};
 use crate::services::ServiceDefinition;
 
@@ -196,35 +196,37 @@ pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
     owners
 }
 
-/// Returns why this host rejects the VIP of a new service, `None` if no endpoint can have the address.
-pub(crate) fn vip_conflict(
+/// Returns the answer with which this host accepts the VIP of a new service, or why an endpoint can have the address.
+pub(crate) fn accept_vip(
     store: &Store,
     me: &NodeId,
     service: &ServiceDefinition,
-) -> Option<FixedAddressError> {
-    let (network, ip) = (&service.network, service.vip?);
-    let offset = match Layout::of(&definition(store, network)?).offset_of(ip) {
-        Ok(offset) => offset,
-        Err(unusable) => return Some(unusable),
+) -> Result<Vec<u8>, FixedAddressError> {
+    let network = &service.network;
+    let (Some(ip), Some(defined)) = (service.vip, definition(store, network)) else {
+        return Ok(Vec::new());
     };
+    let offset = Layout::of(&defined).offset_of(ip)?;
     let is_own = disk::has_endpoint(store, me, network, offset).then_some(me);
     let leases = leases_in(store, network);
     let owner = is_own.or_else(|| vip_holder(offset, &leases, &failed_owners(store)));
-    let owner = owner?.clone();
-    Some(FixedAddressError::InUse { ip, owner })
+    match owner.cloned() {
+        Some(owner) => Err(FixedAddressError::InUse { ip, owner }),
+        None => Ok(vip_answer(offset, &leases)),
+    }
 }
 
-/// Returns a host that has the VIP of a new service in its block, and has not `accepted` it. Consent does not wait for a member
-/// that has stopped.
+/// Returns a host that has the VIP of a new service in its block, and has not accepted it. Consent does not wait for a member
+/// that this host takes for down.
 pub(crate) fn unasked_owner(
     db: &NetworkDb,
     service: &ServiceDefinition,
-    accepted: &BTreeSet<NodeId>,
+    answers: &Answers,
 ) -> Option<FixedAddressError> {
     let (network, ip) = (&service.network, service.vip?);
     let offset = definition(db.store(), network)?.subnets.offset_of(ip)?;
     let leases = leases_in(db.store(), network);
-    let owner = silent_holder(offset, &leases, db.id(), accepted)?.clone();
+    let owner = silent_holder(offset, &leases, db.id(), answers)?;
     Some(FixedAddressError::InUse { ip, owner })
 }
 

@@ -41,12 +41,13 @@ pub use self::disk::{Assigned, Disconnected};
 use self::known::consent_rule;
 pub use self::known::{Held, held_by_down_hosts, unprotected};
 pub(super) use self::known::{
-    Known, container_addresses, failed_owners, leases_in, reach, unasked_owner, vip_conflict,
+    Known, accept_vip, container_addresses, failed_owners, leases_in, reach, unasked_owner,
 };
 pub use self::requests::AssignError;
 use self::upkeep::Upkeep;
 use super::{cluster, each_record, hosts};
 use crate::addresses::Subnets;
+use crate::fault::Registry;
 
 /// Table of the leases. Every host writes its own ones.
 const TABLE: &str = "leases";
