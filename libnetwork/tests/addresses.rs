@@ -8,13 +8,13 @@ use anyhow::{Context as _, Result, ensure};
 use libnetwork::NetworkDefinition;
 use libnetwork::cluster::leases::{Addresses, end_leases};
 use libnetwork::cluster::{
-    Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
+    CLUSTER, Definitions, NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest,
 };
 use libnetwork::definitions::NetworkOptions;
 use libnetwork::hosts::Capability;
-use networkdb::Key;
 use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::{Cluster, eventually};
+use networkdb::{Key, NetworkId, Raw, TableName, TableOptions};
 use overlay_sync::service::source::SourceLease;
 use tokio::time::{sleep, timeout};
 
@@ -36,7 +36,7 @@ impl Host {
     async fn old(db: impl Into<networkdb::Db>) -> Result<Self> {
         let db = db.into().into_node();
         let definitions = Definitions::open(&db).await?.with_version("test");
-        let addresses = Addresses::start(&db).await?;
+        let addresses = Addresses::start_in(&db, definitions.faults.clone()).await?;
         Ok(Self {
             db,
             definitions,
@@ -406,5 +406,40 @@ async fn restored_backup_defines_a_removed_network_again_only_if_the_host_stays(
         sleep(Duration::from_secs(15)).await;
         assert_eq!(a.app().await.is_ok(), stays);
     }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_cannot_write_its_lease_reports_that_until_it_can() -> Result<()> {
+    let (cluster, mut config) = (Cluster::new(40), NodeConfig::default());
+    config.protocol.entries_max = 50;
+    let a = Host::new(cluster.start_with("a", config).await?).await?;
+    a.create("10.0.0.0/24", &NetworkOptions::default()).await?;
+    a.run("x", None).await?;
+    sleep(DETECTION).await;
+    let faults = || a.definitions.faults.list(|_| true);
+    assert_eq!(faults(), []);
+
+    let all = NetworkId::new(CLUSTER)?;
+    let leases = TableName::with_options("leases", TableOptions::default().stored())?;
+    let [leases, others] =
+        [leases, TableName::new("others")?].map(|table| a.db.typed_table::<Raw>(&all, &table));
+    for lease in leases.iter() {
+        leases.delete(lease.key.as_str()).await?;
+    }
+    while others
+        .put(&others.len().to_string(), &Vec::new())
+        .await
+        .is_ok()
+    {}
+    let text = "this host cannot update its leases of addresses: the network holds 50 entries, which is the limit";
+    eventually(|| faults().iter().any(|fault| fault.text == text)).await;
+
+    for other in others.iter() {
+        others.delete(other.key.as_str()).await?;
+    }
+    // Tombstones count against the limit.
+    sleep(a.db.protocol().reap_interval).await;
+    eventually(|| faults().is_empty() && !leases.is_empty()).await;
     Ok(())
 }

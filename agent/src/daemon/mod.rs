@@ -356,7 +356,7 @@ async fn serve_containers(
 ) -> Result<()> {
     let (db, definitions) = (&parts.db, &parts.definitions);
     let addresses = loop {
-        match Addresses::start(db).await {
+        match Addresses::start_in(db, definitions.faults.clone()).await {
             Ok(addresses) => break addresses,
             Err(leases::StartError::Closed(_)) => return Ok(()),
             Err(error) => {

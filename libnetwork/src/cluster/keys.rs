@@ -16,10 +16,11 @@ use overlay_sync::pace::calm_factor;
 use overlay_sync::relay::Topology;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
-use tracing::{debug, error};
+use tracing::error;
 
 use super::life::lives;
 use super::sites::View;
+use super::upkeep::report;
 use super::{Definitions, SECURITY, each_record, table, table_name};
 use crate::definitions::NetworkDefinition;
 use crate::fault::{Fault, Subject, codes};
@@ -163,8 +164,7 @@ impl Definitions {
         loop {
             let ring = keyring.borrow_and_update().clone();
             let checked = keeper.check(ring).await;
-            let checked = checked
-                .inspect_err(|error| debug!(%error, "could not keep the keys; trying again"));
+            report(&keeper.definitions.faults, "publish its key", &checked);
             let pause = match checked {
                 // Introductions end by time.
                 Ok(()) if keeper.has_introductions => PERIOD,

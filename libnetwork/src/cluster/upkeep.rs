@@ -9,6 +9,7 @@
 //! * It merges concurrent changes of services and networks (`changes`).
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::time::Duration;
 
 use networkdb::internal::engine::{Lookup, Store};
@@ -22,6 +23,7 @@ use super::changes::CheckedChanges;
 use super::vips::CheckedVips;
 use super::{COPY_TABLE, ChangeError, Definitions, life, table_name};
 use crate::definitions::{NetworkDefinition, Networks};
+use crate::fault::{Registry, Subject, codes};
 use crate::hosts::HostRecord;
 use crate::services::ServiceDefinition;
 
@@ -34,6 +36,15 @@ const STALE_CHECKS: u64 = 10;
 
 /// Time after its start in which a host leaves the networks that only its stored state says it uses.
 const RESUME_TIME: Duration = Duration::from_secs(20);
+
+/// Records the result of a task that a host repeats by itself. `task` completes the sentence "this host cannot".
+pub(super) fn report<T>(faults: &Registry, task: &str, done: &Result<T, impl Display>) {
+    let fault = done.as_ref().err().map(|error| {
+        debug!(%error, "could not {task}; trying again");
+        codes::upkeep_failed(task, error).of(Subject::Program("agent".to_owned()))
+    });
+    faults.set("upkeep", task, fault);
+}
 
 impl Definitions {
     /// Publishes the record of this host, and keeps the definitions that are in use. Ends when the node stops.
@@ -84,22 +95,18 @@ impl Definitions {
             }
             if kept.as_ref() != Some(&state) || check.is_multiple_of(copy_checks) {
                 let done = self.keep_used_networks(&resumed).await;
-                let done = done.inspect_err(
-                    |error| debug!(%error, "could not keep a definition; trying again"),
-                );
+                report(&self.faults, "keep the networks that it uses", &done);
                 kept = done.ok().map(|()| state);
             }
             let networks = self.merge::<NetworkDefinition>(&mut merged.0).await;
-            if let Err(error) = self
-                .merge::<ServiceDefinition>(&mut merged.1)
-                .await
-                .and(networks)
-            {
-                debug!(%error, "could not merge the changes of a definition; trying again");
-            }
-            if let Err(error) = self.separate_vips(&mut checked, uptime).await {
-                debug!(%error, "could not move a VIP; trying again");
-            }
+            let services = self.merge::<ServiceDefinition>(&mut merged.1).await;
+            report(
+                &self.faults,
+                "merge concurrent commands",
+                &services.and(networks),
+            );
+            let moved = self.separate_vips(&mut checked, uptime).await;
+            report(&self.faults, "move a service to a VIP of its own", &moved);
         }
     }
 
@@ -109,27 +116,25 @@ impl Definitions {
         if stale.is_empty() && !search.is_multiple_of(factor.into()) {
             return;
         }
-        match self.delete_stale_hosts(stale).await {
-            Ok(found) => *stale = found,
-            Err(error) => debug!(%error, "could not delete the record of a host; trying again"),
+        let found = self.delete_stale_hosts(stale).await;
+        report(&self.faults, "delete an outdated record of a host", &found);
+        if let Ok(found) = found {
+            *stale = found;
         }
     }
 
     /// Keeps the setting for encryption, the record of this host, and the states of the others.
     async fn keep_hosts(&self, status: NodeStatus, lives: &mut life::Upkeep) {
-        if let Err(error) = self.keep_encryption_default().await {
-            debug!(%error, "could not turn encryption on; trying again");
-        }
+        let encrypted = self.keep_encryption_default().await;
+        report(&self.faults, "turn encryption on", &encrypted);
         if !status.silent.is_empty() {
             self.call_silent_hosts().await;
         }
         let uptime = status.uptime;
-        if let Err(error) = self.publish_host(status).await {
-            debug!(%error, "could not publish the record of this host; trying again");
-        }
-        if let Err(error) = self.keep_lives(lives, uptime).await {
-            debug!(%error, "could not store the state of a host; trying again");
-        }
+        let published = self.publish_host(status).await;
+        report(&self.faults, "publish its own record", &published);
+        let stored = self.keep_lives(lives, uptime).await;
+        report(&self.faults, "store which hosts are members", &stored);
     }
 
     /// Attaches this host to a network before it has an endpoint there. From now on the network stays defined, also if another
@@ -167,11 +172,11 @@ impl Definitions {
     /// network may still bring the end of the setting.
     async fn correct_plain_networks(&self, before: &BTreeSet<NetworkId>) -> BTreeSet<NetworkId> {
         let plain = self.wrongly_plain_networks();
+        let mut done = Ok(());
         for network in plain.intersection(before) {
-            if let Err(error) = self.correct_plain_network(network).await {
-                debug!(%error, "could not encrypt a network; trying again");
-            }
+            done = done.and(self.correct_plain_network(network).await);
         }
+        report(&self.faults, "encrypt a plain network", &done);
         plain
     }
 

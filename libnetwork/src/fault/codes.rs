@@ -16,6 +16,7 @@ crate::codes! {
     // The start of the controller and of engines.
     controller_failed(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", "restart the agent";
     addresses_unavailable(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", RETRIED;
+    upkeep_failed(task: Text, error: Text) in "definition" after 30: "this host cannot {task}: {error}", RETRIED;
     driver_missing(network: Text, error: Text) in "definition" after 1:
         "network {network} has no driver: {error}", "start its plugin";
     docker_socket_unavailable(socket: Text, error: Text) in "endpoint" after 1:

@@ -80,7 +80,9 @@ impl Agent {
         let db = db.into_node();
         let definitions = Definitions::open(&db).await.ok()?;
         tokio::spawn(definitions.clone().maintain());
-        let addresses = Addresses::start(&db).await.ok()?;
+        let addresses = Addresses::start_in(&db, definitions.faults.clone())
+            .await
+            .ok()?;
         Some(Self {
             db,
             definitions,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use libnetwork::cluster::CLUSTER;
+use libnetwork::cluster::{CLUSTER, Definitions};
 use libnetwork::{Fault, NetworkDefinition, Subject};
 use networkdb::Key;
 
@@ -60,6 +60,13 @@ fn conflicts(networks: &[NetworkDefinition]) -> BTreeSet<(String, String)> {
     pairs
 }
 
+/// Checks that no task of a host's upkeep fails.
+pub(crate) fn check_upkeep(definitions: &Definitions) -> Result<(), String> {
+    let faults = definitions.faults.list(|_| true);
+    let failed = faults.into_iter().find(|it| it.code() == "upkeep-failed");
+    failed.map_or(Ok(()), |fault| Err(fault.text))
+}
+
 impl World {
     /// Waits until all hosts agree, and checks the result. All hosts must be up.
     pub(crate) async fn check(&mut self) -> Result<(), Failure> {
@@ -90,6 +97,8 @@ impl World {
         if let Some((_, agent)) = self.agents().next() {
             self.check_shared_vips(agent)?;
         }
+        self.agents()
+            .try_for_each(|(_, agent)| check_upkeep(&agent.definitions))?;
         self.check_leases()
     }
 
@@ -110,6 +119,7 @@ impl World {
                 // The VIP of a service can change.
                 Expected::Defined(_) if name.0 == Kind::Service => found.is_some(),
                 Expected::Defined(value) => found.is_some_and(|it| settings(it) == settings(value)),
+                Expected::Merged => found.is_some(),
                 Expected::Removed => found.is_none() || definition.was_used,
                 Expected::Open => true,
             };
@@ -119,7 +129,9 @@ impl World {
                     (Some(found), Expected::Defined(value)) => {
                         format!("is {}, and not {}", text(found), text(value))
                     }
-                    (Some(_), Expected::Removed | Expected::Open) => "exists".to_owned(),
+                    (Some(_), Expected::Merged | Expected::Removed | Expected::Open) => {
+                        "exists".to_owned()
+                    }
                     (None, _) => "is missing".to_owned(),
                 };
                 return Err(format!("A1, A2: {name:?} {what}"));

@@ -51,6 +51,8 @@ impl Definition {
 pub(crate) enum Expected {
     /// It exists with this value.
     Defined(Vec<u8>),
+    /// It exists, with the settings of several creations.
+    Merged,
     Removed,
     Open,
 }
@@ -200,18 +202,20 @@ impl World {
         let is_held = newest.is_some_and(|(_, newest)| newest == value);
         let definition = self.definitions.get(&name);
         let is_forgotten = definition.is_some_and(|definition| definition.is_forgotten);
-        let was_open = definition.is_some_and(|definition| definition.expected == Expected::Open);
+        let expected = definition.map(|definition| &definition.expected);
+        let was_open = matches!(expected, Some(Expected::Open | Expected::Merged));
         // A creation merges with the changes that its host did not know.
-        let merges = definition.is_some_and(|it| match (&it.expected, &value) {
-            (Expected::Defined(old), Some(new)) => settings(old) != settings(new),
-            (expected, _) => *expected == Expected::Open,
-        });
+        let merges = match (expected, &value) {
+            (Some(Expected::Defined(old)), Some(new)) => settings(old) != settings(new),
+            _ => was_open,
+        };
+        let may_miss = change.is_creation && is_new && (self.is_apart || is_forgotten);
         let is_open = match (change.is_creation, is_new) {
             // An older definition: the host had not received its removal. Or a later one may still arrive.
             (true, false) if !is_current || !is_held || was_open => return,
             (true, false) if self.can_be_withdrawn(host, &name, &change.subject) => return,
             (true, false) => false,
-            (true, true) => (self.is_apart || is_forgotten) && (!is_current || merges),
+            (true, true) => may_miss && !is_current,
             (false, _) => !change.is_current,
         };
         let attached = |host: &Host| {
@@ -226,6 +230,7 @@ impl World {
             was_used: value.is_none() && is_used,
             expected: match value {
                 _ if is_open => Expected::Open,
+                Some(_) if may_miss && merges => Expected::Merged,
                 Some(value) => Expected::Defined(value),
                 None => Expected::Removed,
             },

@@ -86,6 +86,12 @@ impl Addresses {
     ///
     /// Start it on every host, because a request waits for all of them.
     pub async fn start(db: &NetworkDb) -> Result<Self, StartError> {
+        Self::start_in(db, Registry::default()).await
+    }
+
+    /// Does the same with a registry of faults that other parts share.
+    #[doc(hidden)]
+    pub async fn start_in(db: &NetworkDb, faults: Registry) -> Result<Self, StartError> {
         let host = Host {
             leases: db.typed_table(&cluster(), &table()),
             disk: Disk::new(db),
@@ -98,7 +104,8 @@ impl Addresses {
         host.resume().await?;
         let (changed, changes) = mpsc::channel(CHANGED_MAX);
         let host = Arc::new(host);
-        tasks::spawn("leases", Upkeep::new(Arc::clone(&host), changes).run());
+        let upkeep = Upkeep::new(Arc::clone(&host), changes, faults);
+        tasks::spawn("leases", upkeep.run());
         Ok(Self { host, changed })
     }
 

@@ -17,6 +17,8 @@ use tracing::{debug, info, warn};
 use super::known::definition;
 use super::{Disconnected, Host, Place, cluster, each_record, end_leases, table};
 use crate::addresses::Block;
+use crate::cluster::upkeep::report;
+use crate::fault::Registry;
 use crate::leases::Lease;
 use crate::overlaps::{Changes, REQUEST_TIME_MAX};
 use crate::pool::Grant;
@@ -44,16 +46,22 @@ pub(super) struct Upkeep {
     checked: Option<Inputs>,
     /// Number of rounds that can still be skipped.
     skips: usize,
+    faults: Registry,
 }
 
 impl Upkeep {
-    pub(super) fn new(host: Arc<Host>, changed: mpsc::Receiver<NetworkId>) -> Self {
+    pub(super) fn new(
+        host: Arc<Host>,
+        changed: mpsc::Receiver<NetworkId>,
+        faults: Registry,
+    ) -> Self {
         Self {
             host,
             changed,
             proposed: BTreeMap::new(),
             checked: None,
             skips: 0,
+            faults,
         }
     }
 
@@ -71,6 +79,7 @@ impl Upkeep {
                 },
                 _ = round.tick() => {
                     let done = self.round().await;
+                    report(&self.faults, "update its leases of addresses", &done);
                     round.reset();
                     done
                 }
@@ -78,7 +87,10 @@ impl Upkeep {
             match done {
                 // The node has left the cluster, or stops.
                 Ok(()) | Err(WriteError::NotAttached { .. } | WriteError::Closed) => {}
-                Err(error) => warn!(%error, "could not update the leases of this host"),
+                Err(error) => {
+                    warn!(%error, "could not update the leases of this host");
+                    self.checked = None;
+                }
             }
         }
     }
@@ -105,18 +117,20 @@ impl Upkeep {
         self.skips += hosts / HOSTS_PER_SKIP;
         self.host.resume().await?;
         // Those of this host before it lost its disk.
-        let ended = end_leases(&self.host.db, self.host.db.id().name()).await?;
-        if ended > 0 {
+        let ended = end_leases(&self.host.db, self.host.db.id().name()).await;
+        if let Ok(ended @ 1..) = ended {
             info!(ended, "leases of an earlier key of this host ended");
         }
+        // An error does not keep the conflicts of other networks from being resolved.
+        let mut done = ended.map(drop);
         for (network, subnets) in self.host.disk.networks() {
             let network = &network;
-            self.resolve_overlaps(Place { network, subnets }).await?;
-            self.look_after(network).await?;
+            done = done.and(self.resolve_overlaps(Place { network, subnets }).await);
+            done = done.and(self.look_after(network).await);
             self.skips += self.host.disk.endpoints(network).len() / ENDPOINTS_PER_SKIP;
         }
         self.checked = state;
-        Ok(())
+        done
     }
 
     async fn look_after(&mut self, network: &NetworkId) -> Result<(), WriteError> {

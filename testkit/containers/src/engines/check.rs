@@ -19,6 +19,7 @@ use super::balancing::{Connection, check_mtu, check_services};
 use super::engine::REFUSED_NAME;
 use super::host::{Host, Run};
 use super::kernel::{Link, NAMES};
+use crate::check::check_upkeep;
 
 /// Checks all hosts. Returns the number of running containers that work, and that of the backends of all hosts.
 pub(super) fn check(hosts: &[Host], is_harsh: bool) -> Result<[usize; 2], String> {
@@ -54,6 +55,7 @@ fn check_host<'a>(
 ) -> Result<Vec<Connection<'a>>, String> {
     let (faults, known) = (run.faults(), run.driver.agent.definitions.known_networks());
     let (containers, state) = (host.containers(), host.engine.state.lock());
+    check_upkeep(&run.driver.agent.definitions)?;
     check_networks(&state.now.networks, &known, &faults)?;
     let mut connections = Vec::new();
     for container in &containers {

@@ -12,6 +12,7 @@ use super::World;
 use super::commands::Change;
 use super::machine::{Agent, EPHEMERAL};
 use crate::agent::entries;
+use crate::check::check_upkeep;
 
 /// Time in which hosts find each other and report what they see.
 const SETTLE: Duration = Duration::from_secs(20);
@@ -95,6 +96,8 @@ impl World {
                     self.wait(SETTLE * 4).await?;
                 }
                 self.check_members().await?;
+                self.running()
+                    .try_for_each(|(_, agent)| check_upkeep(&agent.definitions))?;
                 return self.check_changes().await;
             };
             self.note(format_args!("{place} reports {finding:?}"));

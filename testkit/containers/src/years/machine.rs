@@ -121,7 +121,9 @@ impl Agent {
 
     async fn serve(self) -> Option<()> {
         let mut requests = self.db.accept_requests().await.ok()?;
-        let addresses = Addresses::start(&self.db).await.ok();
+        let addresses = Addresses::start_in(&self.db, self.definitions.faults.clone())
+            .await
+            .ok();
         *self.addresses.lock() = addresses;
         while let Some(request) = requests.recv().await {
             let step = serde_json::from_slice(&request.body).expect("written by an agent");
