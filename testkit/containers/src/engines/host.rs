@@ -102,6 +102,13 @@ impl Host {
     }
 }
 
+impl Drop for Host {
+    /// The engine and its reconciler refer to each other, so each seed would keep half a megabyte.
+    fn drop(&mut self) {
+        self.engine.state.lock().driver = None;
+    }
+}
+
 impl Run {
     async fn start(db: Db, engine: &MemoryEngine, mtu: u32) -> Self {
         let driver = Arc::new(Overlay {
