@@ -288,7 +288,7 @@ fn spawn(
         cluster,
         tag,
         source,
-        socket: Arc::clone(&socket),
+        socket: Arc::downgrade(&socket),
         accepted: 0.into(),
         keyring,
         events: events.clone(),

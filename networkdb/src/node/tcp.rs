@@ -7,8 +7,8 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,7 +50,8 @@ pub(crate) struct Context {
     /// Tag of this node.
     pub tag: NodeTag,
     pub source: Arc<Source>,
-    pub socket: Arc<SealedSocket>,
+    /// Weak, because a connection can outlast the node, which frees its port when it stops.
+    pub socket: Weak<SealedSocket>,
     /// Number of the connections that all listeners have accepted.
     pub accepted: AtomicU64,
     pub keyring: watch::Sender<Option<Keyring>>,

@@ -55,7 +55,7 @@ impl NetworkDb {
         *context.source.tunnel.write() = Some(OpenTunnel { tunnel, udp });
         let _in_use = InUse(&context.source);
         tokio::select! {
-            () = context.socket.receive_at(&receiver, &context.events) => {}
+            () = udp::receive(&context.socket, &receiver, &context.events) => {}
             () = tcp::accept(listener, Arc::clone(&context)) => {}
         }
         Ok(())

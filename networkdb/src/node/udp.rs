@@ -4,7 +4,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
@@ -37,6 +37,28 @@ pub(super) fn bind_socket(socket: Socket, addr: SocketAddr) -> io::Result<Socket
     socket.set_nonblocking(true)?;
     socket.bind(&addr.into())?;
     Ok(socket)
+}
+
+/// Does what [`SealedSocket::receive`] does, at any socket of the node. It does not keep the node's own socket open.
+pub(super) async fn receive(
+    own: &Weak<SealedSocket>,
+    at: &DatagramSocket,
+    events: &mpsc::Sender<Event>,
+) {
+    let mut buffer = vec![0; RECEIVE_BYTES];
+    loop {
+        let Ok((bytes, from)) = at.recv_from(&mut buffer).await else {
+            // Errors here are ICMP replies to an earlier send. The next call waits for a datagram.
+            tokio::task::yield_now().await;
+            continue;
+        };
+        if !own
+            .upgrade()
+            .is_some_and(|own| own.open(&buffer[..bytes], from, events))
+        {
+            return;
+        }
+    }
 }
 
 /// Socket that seals and opens its datagrams.
@@ -108,22 +130,7 @@ impl SealedSocket {
     /// Receives datagrams until the driver ends. Payloads that do not fit its queue are dropped and counted;
     /// anti-entropy repairs the loss.
     pub(crate) async fn receive(self: Arc<Self>, events: mpsc::Sender<Event>) {
-        self.receive_at(&self.socket, &events).await;
-    }
-
-    /// Does the same at any socket of the node.
-    pub(super) async fn receive_at(&self, socket: &DatagramSocket, events: &mpsc::Sender<Event>) {
-        let mut buffer = vec![0; RECEIVE_BYTES];
-        loop {
-            let Ok((bytes, from)) = socket.recv_from(&mut buffer).await else {
-                // Errors here are ICMP replies to an earlier send. The next call waits for a datagram.
-                tokio::task::yield_now().await;
-                continue;
-            };
-            if !self.open(&buffer[..bytes], from, events) {
-                return;
-            }
-        }
+        receive(&Arc::downgrade(&self), &self.socket, &events).await;
     }
 
     /// Passes the payloads of a datagram to the driver. Returns false if the driver has ended.

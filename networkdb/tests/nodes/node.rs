@@ -9,8 +9,8 @@ use bytes::Bytes;
 use networkdb::internal::Config;
 use networkdb::internal::engine::{Removal, TableChange};
 use networkdb::internal::node::{
-    CheckError, CheckOutcome, NetworkDb, NodeConfig, StartError, WatchEvent, WatchFilter, Write,
-    WriteAction,
+    CheckError, CheckOutcome, NetworkDb, NodeConfig, Peer, StartError, WatchEvent, WatchFilter,
+    Write, WriteAction,
 };
 use networkdb::test::Cluster;
 use networkdb::{GossipKey, Key, Keyring, NetworkId, NodeName, Raw, Table, TableName, WriteError};
@@ -44,6 +44,23 @@ fn keyring(seed: u64) -> Keyring {
 
 pub(crate) async fn start(config: NodeConfig) -> NetworkDb {
     NetworkDb::start(config).await.expect("the node starts")
+}
+
+/// Starts a node at the port of one that has stopped. Another test may have that port for a moment: in a connection, or in a
+/// process that it is starting.
+pub(crate) async fn when_port_is_free<T>(start: impl AsyncFn() -> Result<T, StartError>) -> T {
+    let started = async {
+        loop {
+            match start().await {
+                Err(StartError::Setting { name: "bind", .. }) => {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+                started => return started.expect("the node starts"),
+            }
+        }
+    };
+    let started = tokio::time::timeout(DEADLINE, started).await;
+    started.expect("the port is free")
 }
 
 pub(crate) fn addr(node: &NetworkDb) -> String {
@@ -221,6 +238,9 @@ async fn closing_tells_the_others_and_frees_the_port() {
     let (first, second) = pair_with_sockets().await;
     create(&second, "k", "v").await;
     wait_for("the entry", || read(&first, "k").is_some()).await;
+    // A connection that outlasts the node must not keep the port.
+    let (id, addr) = (first.id().clone(), first.gossip_addr());
+    let _channel = second.open_channel(&Peer { id, addr }).await.unwrap();
     let bound = second.gossip_addr();
     second.close().await;
     wait_for("the entry to go", || read(&first, "k").is_none()).await;
@@ -229,20 +249,7 @@ async fn closing_tells_the_others_and_frees_the_port() {
         bind: bound,
         ..config()
     };
-    // A connection of another test may have the port for a moment.
-    let started = async {
-        loop {
-            match NetworkDb::start(again.clone()).await {
-                Err(StartError::Setting { name: "bind", .. }) => {
-                    tokio::time::sleep(Duration::from_millis(10)).await
-                }
-                started => return started.expect("the configuration is right"),
-            }
-        }
-    };
-    let started = tokio::time::timeout(DEADLINE, started)
-        .await
-        .expect("the port is free");
+    let started = when_port_is_free(async || NetworkDb::start(again.clone()).await).await;
     assert_eq!(started.gossip_addr(), bound);
 }
 

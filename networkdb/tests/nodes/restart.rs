@@ -12,7 +12,7 @@ use networkdb::internal::Config;
 use networkdb::internal::node::MemberState;
 use networkdb::{Db, Table, TableOptions};
 
-use super::node::wait_for;
+use super::node::{wait_for, when_port_is_free};
 
 /// Starts a node and attaches it to a network. It listens at `addr`, or on a free port.
 async fn start(
@@ -27,8 +27,8 @@ async fn start(
     if let Some(addr) = addr {
         builder = builder.bind(addr);
     }
-    let db = builder.join_in_background().start().await;
-    let db = db.expect("the node starts");
+    let builder = builder.join_in_background();
+    let db = when_port_is_free(async || builder.clone().start().await).await;
     let network = db.network("net").await.expect("a valid name");
     (db, network.table("t").expect("a valid name"))
 }
