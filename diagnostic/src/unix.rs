@@ -28,7 +28,7 @@ pub(crate) struct UnixSocket {
     listener: UnixListener,
     path: PathBuf,
     /// Locked while the socket is served.
-    _lock: File,
+    lock: File,
 }
 
 /// The socket cannot be served.
@@ -72,7 +72,7 @@ impl UnixSocket {
         Ok(Self {
             listener: listen(path).map_err(io)?,
             path: path.to_owned(),
-            _lock: lock,
+            lock,
         })
     }
 
@@ -88,6 +88,8 @@ impl Drop for UnixSocket {
     fn drop(&mut self) {
         // The next agent replaces a socket that could not be removed.
         drop(fs::remove_file(&self.path));
+        // Closing the file is not enough: a process that another thread is starting shares it until its `exec`.
+        drop(self.lock.unlock());
     }
 }
 
@@ -185,6 +187,7 @@ mod tests {
         assert!(matches!(error, UnixSocketError::InUse { .. }), "{error}");
         let _client = UnixStream::connect(&path).await.unwrap();
         assert_eq!(socket.accept().await.unwrap().1, geteuid().as_raw());
+        let _inherited = socket.lock.try_clone().unwrap();
         // A killed process leaves its socket behind.
         drop(socket);
         drop(StdStream::connect(&path).unwrap_err());

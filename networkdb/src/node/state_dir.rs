@@ -182,8 +182,14 @@ fn known_version<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
 #[derive(Debug)]
 pub(crate) struct StateDir {
     dir: PathBuf,
-    /// Holds the lock until dropped.
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for StateDir {
+    /// Closing the file is not enough: a process that another thread is starting shares it until its `exec`.
+    fn drop(&mut self) {
+        drop(self.lock.unlock());
+    }
 }
 
 fn at(path: &Path) -> impl FnOnce(io::Error) -> StateDirError + '_ {
@@ -246,7 +252,7 @@ impl StateDir {
         }
         let state_dir = Self {
             dir: dir.into(),
-            _lock: lock,
+            lock,
         };
         let path = state_dir.path(STATE_FILE);
         let damaged = |source| StateDirError::Damaged {
@@ -393,6 +399,15 @@ mod tests {
         let _held = StateDir::open(dir.path()).unwrap();
         let refused = StateDir::open(dir.path()).unwrap_err();
         assert!(matches!(refused, StateDirError::Locked { .. }), "{refused}");
+    }
+
+    #[test]
+    fn lock_ends_while_a_new_process_shares_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (held, _) = StateDir::open(dir.path()).unwrap();
+        let _inherited = held.lock.try_clone().unwrap();
+        drop(held);
+        StateDir::open(dir.path()).unwrap();
     }
 
     #[test]
