@@ -12,9 +12,10 @@ use libnetwork::cluster::{
 };
 use libnetwork::definitions::NetworkOptions;
 use libnetwork::hosts::Capability;
+use libnetwork::pool::UNUSED_TIME;
 use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::{Cluster, eventually};
-use networkdb::{Key, NetworkId, Raw, TableName, TableOptions};
+use networkdb::{Key, NetworkId, Raw, Table, TableName, TableOptions};
 use overlay_sync::service::source::SourceLease;
 use tokio::time::{sleep, timeout};
 
@@ -409,37 +410,132 @@ async fn restored_backup_defines_a_removed_network_again_only_if_the_host_stays(
     Ok(())
 }
 
-#[tokio::test(start_paused = true)]
-async fn host_that_cannot_write_its_lease_reports_that_until_it_can() -> Result<()> {
+/// Starts a host alone, with room for 200 entries in a network.
+async fn small_node() -> Result<(Cluster, NetworkDb)> {
     let (cluster, mut config) = (Cluster::new(40), NodeConfig::default());
-    config.protocol.entries_max = 50;
-    let a = Host::new(cluster.start_with("a", config).await?).await?;
+    config.protocol.entries_max = 200;
+    let db = cluster.start_with("a", config).await?;
+    Ok((cluster, db))
+}
+
+impl Host {
+    fn table(&self, name: &str, options: TableOptions) -> Result<Table<Raw>> {
+        let name = TableName::with_options(name, options)?;
+        Ok(self.db.typed_table(&NetworkId::new(CLUSTER)?, &name))
+    }
+
+    fn leases(&self) -> Result<Table<Raw>> {
+        self.table("leases", TableOptions::default().stored())
+    }
+
+    /// Fills the network of the cluster up to its limit.
+    async fn fill(&self) -> Result<()> {
+        let others = self.table("others", TableOptions::default())?;
+        while others
+            .put(&others.len().to_string(), &Vec::new())
+            .await
+            .is_ok()
+        {}
+        Ok(())
+    }
+
+    /// Undoes [`Host::fill`].
+    async fn make_room(&self) -> Result<()> {
+        let others = self.table("others", TableOptions::default())?;
+        for other in others.iter() {
+            others.delete(other.key.as_str()).await?;
+        }
+        // Tombstones count against the limit.
+        sleep(self.db.protocol().reap_interval * 2).await;
+        Ok(())
+    }
+
+    /// Returns true if the host reports that it has no room for a task.
+    fn cannot(&self, task: &str) -> bool {
+        let text =
+            format!("this host cannot {task}: the network holds 200 entries, which is the limit");
+        let faults = self.definitions.faults.list(|_| true);
+        faults.iter().any(|fault| fault.text == text)
+    }
+
+    fn is_healthy(&self) -> bool {
+        self.definitions.faults.list(|_| true).is_empty()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_cannot_write_a_lease_reports_that_and_releases_the_others() -> Result<()> {
+    let (_cluster, db) = small_node().await?;
+    let a = Host::new(db).await?;
     a.create("10.0.0.0/24", &NetworkOptions::default()).await?;
     a.run("x", None).await?;
     sleep(DETECTION).await;
-    let faults = || a.definitions.faults.list(|_| true);
-    assert_eq!(faults(), []);
+    let leases = a.leases()?;
+    let used: Vec<_> = leases.iter().collect();
 
-    let all = NetworkId::new(CLUSTER)?;
-    let leases = TableName::with_options("leases", TableOptions::default().stored())?;
-    let [leases, others] =
-        [leases, TableName::new("others")?].map(|table| a.db.typed_table::<Raw>(&all, &table));
-    for lease in leases.iter() {
+    // A block of another network, which has just lost its only container.
+    let (other, key) = (NetworkId::new("other")?, Key::new("y")?);
+    let subnets = vec!["10.1.0.0/16".to_owned()].try_into()?;
+    a.addresses.assign(&other, subnets, &key, None).await?;
+    a.addresses.release(&other, &key).await?;
+    sleep(DETECTION).await;
+    assert!(a.is_healthy());
+
+    for lease in used {
         leases.delete(lease.key.as_str()).await?;
     }
-    while others
-        .put(&others.len().to_string(), &Vec::new())
-        .await
-        .is_ok()
-    {}
-    let text = "this host cannot update its leases of addresses: the network holds 50 entries, which is the limit";
-    eventually(|| faults().iter().any(|fault| fault.text == text)).await;
+    a.fill().await?;
+    eventually(|| a.cannot("update its leases of addresses")).await;
+    assert_eq!(leases.len(), 1);
+    sleep(UNUSED_TIME).await;
+    eventually(|| leases.is_empty()).await;
 
-    for other in others.iter() {
-        others.delete(other.key.as_str()).await?;
+    a.make_room().await?;
+    eventually(|| a.is_healthy() && !leases.is_empty()).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_gets_no_block_in_reserve_reports_that_until_it_does() -> Result<()> {
+    let (_cluster, db) = small_node().await?;
+    let a = Host::new(db).await?;
+    a.create("10.0.0.0/20", &NetworkOptions::default()).await?;
+    a.run("first", None).await?;
+    sleep(DETECTION).await;
+    let (leases, mut number) = (a.leases()?, 0);
+    let before = leases.len();
+    a.fill().await?;
+    while a.run(&format!("e{number}"), None).await.is_ok() {
+        number += 1;
     }
-    // Tombstones count against the limit.
-    sleep(a.db.protocol().reap_interval).await;
-    eventually(|| faults().is_empty() && !leases.is_empty()).await;
+    eventually(|| a.cannot("reserve addresses for further containers")).await;
+    a.make_room().await?;
+    eventually(|| a.is_healthy() && leases.len() > before).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn balancer_that_gets_no_address_is_reported_until_it_has_one() -> Result<()> {
+    let (_cluster, db) = small_node().await?;
+    let a = Host::new(db).await?;
+    a.create("10.0.0.0/24", &NetworkOptions::default()).await?;
+    a.fill().await?;
+    assert!(a.balancer(None).await.is_err());
+    assert!(a.cannot("get an address for its balancer"));
+    a.make_room().await?;
+    a.balancer(None).await?;
+    assert!(a.is_healthy());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_cannot_publish_its_record_reports_that_until_it_can() -> Result<()> {
+    let (_cluster, db) = small_node().await?;
+    let a = Host::old(db).await?;
+    a.fill().await?;
+    tokio::spawn(a.definitions.clone().maintain());
+    eventually(|| a.cannot("publish its own record")).await;
+    a.make_room().await?;
+    eventually(|| a.is_healthy()).await;
     Ok(())
 }

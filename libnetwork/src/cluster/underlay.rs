@@ -19,6 +19,7 @@ use tracing::warn;
 
 use super::Definitions;
 use super::hosts::known_records;
+use super::upkeep::report;
 use crate::definitions::{NetworkDefinition, Networks};
 use crate::drivers::{Network, blocking};
 use crate::fault::{Fault, Subject, codes};
@@ -27,7 +28,7 @@ use crate::underlay::{Underlay, hides};
 /// Interval between two checks for other members.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Interval between two readings if the kernel reports no changes.
+/// Interval between two readings if the kernel reports no changes, and after an error.
 const BLIND_PERIOD: Duration = Duration::from_secs(10);
 
 /// Shortest pause after a reading. Changes in the meantime lead to one reading.
@@ -123,7 +124,10 @@ impl Definitions {
             let Ok(peers) = self.peers(path.local()).await else {
                 return;
             };
-            let local = self.read_local(tunnel, peers.clone(), &networks).await;
+            let read = self.read_local(tunnel, peers.clone(), &networks).await;
+            report(&self.faults, "read its own addresses and routes", &read);
+            let is_read = read.is_ok();
+            let local = read.unwrap_or_else(|_| self.local.borrow().clone().unwrap_or_default());
             let earliest = now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
             let layouts = networks.iter().filter_map(|it| local.layout(it));
             let layouts: BTreeMap<NetworkId, NetworkConfig> = layouts.collect();
@@ -146,8 +150,8 @@ impl Definitions {
             let kernel = async {
                 sleep_until(earliest).await;
                 match &watch {
-                    Ok(watch) => watch.changed().await,
-                    Err(_) => sleep(BLIND_PERIOD).await,
+                    Ok(watch) if is_read => watch.changed().await,
+                    Ok(_) | Err(_) => sleep(BLIND_PERIOD).await,
                 }
             };
             tokio::select! {
@@ -221,13 +225,13 @@ impl Definitions {
         self.local.borrow().as_ref()?.outside_mtu
     }
 
-    /// Returns the network of this host. After an error, that is the last known one.
+    /// Returns the network of this host.
     async fn read_local(
         &self,
         tunnel: (IpAddr, u16),
         peers: BTreeSet<IpAddr>,
         networks: &Networks,
-    ) -> Local {
+    ) -> Result<Local, KernelError> {
         let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();
         let inner = self
             .sites
@@ -236,11 +240,7 @@ impl Definitions {
             .as_ref()
             .filter(|it| it.is_inner)
             .map(|it| it.addresses.first().copied());
-        let read = blocking(move || Local::read(tunnel, inner, &peers, &subnets)).await;
-        read.unwrap_or_else(|error| {
-            warn!(%error, "could not read the network of this host; trying again after its next change");
-            self.local.borrow().clone().unwrap_or_default()
-        })
+        blocking(move || Local::read(tunnel, inner, &peers, &subnets)).await
     }
 
     /// Returns the tunnel addresses of the other hosts. Their gossip addresses stand for unknown ones, unless this host has a

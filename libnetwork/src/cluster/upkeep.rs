@@ -72,13 +72,16 @@ impl Definitions {
             };
             let uptime = status.uptime;
             resumed.retain(|network| uptime < RESUME_TIME && self.node.is_attached(network));
-            match self.attach().await {
+            let attached = self.attach().await;
+            report(
+                &self.faults,
+                "get the definitions of the cluster",
+                &attached,
+            );
+            match attached {
                 Ok(()) => {}
                 Err(NetworkError::Closed) => return,
-                Err(error) => {
-                    debug!(%error, "no definitions yet");
-                    continue;
-                }
+                Err(_) => continue,
             }
             self.keep_hosts(status, &mut lives).await;
             if check.is_multiple_of(STALE_CHECKS) {

@@ -8,21 +8,24 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use networkdb::{Key, NetworkId, Raw, TableName};
+use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use overlay_sync::DataPath;
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::service::source::{SourceLease, SourceLeases, SourceNeeds, record_key};
 use tokio::time::timeout;
-use tracing::debug;
 
 use super::known::definition;
 use super::{Addresses, AssignError, Host, Place};
+use crate::cluster::upkeep::report;
 
 /// Interval between two checks while the balancer has or needs an address.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// Checks that are skipped while nothing changes. The records of a host without an agent can appear, which changes no digest.
 const SKIPS: u32 = 14;
+
+/// Task of [`Addresses::release_for_balancer`] in a fault.
+const RELEASE: &str = "release an address of its balancer";
 
 impl Addresses {
     /// Leases the addresses that the balancer of a data path needs in defined networks. Ends with the data path.
@@ -45,7 +48,10 @@ impl Addresses {
                 }
             }
             let changed = match needs.is_empty() && self.balancer_endpoints().is_empty() {
-                true => Ok(changes.changed().await),
+                true => {
+                    report(&self.host.faults, RELEASE, &Ok::<(), WriteError>(()));
+                    Ok(changes.changed().await)
+                }
                 false => timeout(PERIOD, changes.changed()).await,
             };
             match changed {
@@ -59,7 +65,7 @@ impl Addresses {
 
     /// Gives addresses to the balancer. Subnets are missing in the result while the other hosts do not answer.
     pub async fn lease_for_balancer(&self, needs: &SourceNeeds) -> SourceLeases {
-        let mut leases = BTreeMap::new();
+        let (mut leases, mut done) = (BTreeMap::new(), Ok(()));
         for ((network, subnet), current) in needs {
             let lease = match self.lease_source(network, subnet, *current).await {
                 Ok(lease) => lease,
@@ -67,12 +73,13 @@ impl Addresses {
                     AssignError::Exhausted | AssignError::Held { .. } | AssignError::Upgrade(_),
                 ) => SourceLease::Exhausted,
                 Err(error) => {
-                    debug!(%network, %subnet, %error, "no address for the balancer; trying again");
+                    done = Err(error);
                     continue;
                 }
             };
             leases.insert((network.clone(), *subnet), lease);
         }
+        report(&self.host.faults, "get an address for its balancer", &done);
         leases
     }
 
@@ -125,11 +132,11 @@ impl Addresses {
                 record_key(self.host.db.id().name(), subnet),
             ));
         }
+        let mut done = Ok(());
         for (network, endpoint) in unneeded.intersection(before) {
-            if let Err(error) = self.release(network, endpoint).await {
-                debug!(%network, %error, "could not release the address of the balancer; trying again");
-            }
+            done = done.and(self.release(network, endpoint).await);
         }
+        report(&self.host.faults, RELEASE, &done);
         unneeded
     }
 

@@ -97,6 +97,7 @@ impl Addresses {
             disk: Disk::new(db),
             db: db.clone(),
             requests: Mutex::default(),
+            faults,
         };
         let rule = consent_rule(db);
         db.set_consent_rule(&cluster(), &table(), rule).await?;
@@ -104,7 +105,7 @@ impl Addresses {
         host.resume().await?;
         let (changed, changes) = mpsc::channel(CHANGED_MAX);
         let host = Arc::new(host);
-        let upkeep = Upkeep::new(Arc::clone(&host), changes, faults);
+        let upkeep = Upkeep::new(Arc::clone(&host), changes);
         tasks::spawn("leases", upkeep.run());
         Ok(Self { host, changed })
     }
@@ -238,6 +239,7 @@ struct Host {
     disk: Disk,
     /// Held while the leases of this host change.
     requests: Mutex<()>,
+    faults: Registry,
 }
 
 impl Host {

@@ -4,6 +4,7 @@
 //! not need, and resolves conflicts. All changes of leases hold the lock `requests`.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 
 use networkdb::internal::engine::{Digest, Lookup};
@@ -12,13 +13,14 @@ use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 use tokio::sync::mpsc;
 use tokio::time::interval;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use super::known::definition;
-use super::{Disconnected, Host, Place, cluster, each_record, end_leases, table};
+use super::{
+    AssignError, Disconnected, Host, Place, StartError, cluster, each_record, end_leases, table,
+};
 use crate::addresses::Block;
 use crate::cluster::upkeep::report;
-use crate::fault::Registry;
 use crate::leases::Lease;
 use crate::overlaps::{Changes, REQUEST_TIME_MAX};
 use crate::pool::Grant;
@@ -46,22 +48,19 @@ pub(super) struct Upkeep {
     checked: Option<Inputs>,
     /// Number of rounds that can still be skipped.
     skips: usize,
-    faults: Registry,
+    /// The result of the requests for blocks in reserve since the last round began.
+    reserved: Result<(), AssignError>,
 }
 
 impl Upkeep {
-    pub(super) fn new(
-        host: Arc<Host>,
-        changed: mpsc::Receiver<NetworkId>,
-        faults: Registry,
-    ) -> Self {
+    pub(super) fn new(host: Arc<Host>, changed: mpsc::Receiver<NetworkId>) -> Self {
         Self {
             host,
             changed,
             proposed: BTreeMap::new(),
             checked: None,
             skips: 0,
-            faults,
+            reserved: Ok(()),
         }
     }
 
@@ -74,19 +73,24 @@ impl Upkeep {
                 biased;
                 _ = host.db.stopped() => return,
                 changed = self.changed.recv() => match changed {
-                    Some(network) => self.look_after(&network).await,
+                    Some(network) => self.look_after(&network).await.map_err(StartError::Write),
                     None => return,
                 },
                 _ = round.tick() => {
                     let done = self.round().await;
-                    report(&self.faults, "update its leases of addresses", &done);
+                    report(&host.faults, "update its leases of addresses", &done);
+                    report(&host.faults, "reserve addresses for further containers", &self.reserved);
                     round.reset();
                     done
                 }
             };
             match done {
                 // The node has left the cluster, or stops.
-                Ok(()) | Err(WriteError::NotAttached { .. } | WriteError::Closed) => {}
+                Ok(())
+                | Err(
+                    StartError::Closed(_)
+                    | StartError::Write(WriteError::NotAttached { .. } | WriteError::Closed),
+                ) => {}
                 Err(error) => {
                     warn!(%error, "could not update the leases of this host");
                     self.checked = None;
@@ -95,15 +99,14 @@ impl Upkeep {
         }
     }
 
-    async fn round(&mut self) -> Result<(), WriteError> {
-        let status = self.host.db.status().await;
-        if status.map_err(|_| WriteError::Closed)?.has_left {
+    async fn round(&mut self) -> Result<(), StartError> {
+        if mem::replace(&mut self.reserved, Ok(())).is_err() {
+            self.checked = None;
+        }
+        if self.host.db.status().await?.has_left {
             return Ok(());
         }
-        if let Err(error) = self.host.attach().await {
-            debug!(%error, "no leases yet");
-            return Ok(());
-        }
+        self.host.attach().await?;
         let inputs = self.host.inputs();
         let (networks, hosts) = (inputs.0.len(), inputs.1.len());
         let state = Some(inputs);
@@ -115,14 +118,17 @@ impl Upkeep {
         self.checked = None;
         self.skips = networks.saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP;
         self.skips += hosts / HOSTS_PER_SKIP;
-        self.host.resume().await?;
+        // An error in one network does not stop the work in the others, unless their leases may have ended.
+        let mut done = self.host.resume().await;
+        if done.is_err() && !self.host.is_current() {
+            return Ok(done?);
+        }
         // Those of this host before it lost its disk.
         let ended = end_leases(&self.host.db, self.host.db.id().name()).await;
         if let Ok(ended @ 1..) = ended {
             info!(ended, "leases of an earlier key of this host ended");
         }
-        // An error does not keep the conflicts of other networks from being resolved.
-        let mut done = ended.map(drop);
+        done = done.and(ended.map(drop));
         for (network, subnets) in self.host.disk.networks() {
             let network = &network;
             done = done.and(self.resolve_overlaps(Place { network, subnets }).await);
@@ -130,7 +136,7 @@ impl Upkeep {
             self.skips += self.host.disk.endpoints(network).len() / ENDPOINTS_PER_SKIP;
         }
         self.checked = state;
-        done
+        Ok(done?)
     }
 
     async fn look_after(&mut self, network: &NetworkId) -> Result<(), WriteError> {
@@ -157,7 +163,7 @@ impl Upkeep {
         if host.known(place).allocation().needs_block()
             && let Err(error) = host.request_block(place).await
         {
-            debug!(%network, %error, "no block in reserve; trying again");
+            self.reserved = Err(error);
         }
         Ok(())
     }
@@ -213,28 +219,39 @@ impl Host {
         }
         let (now, last) = (self.db.unix_time(), self.disk.last_contact());
         let is_current = self.is_current();
-        for (network, subnets) in &self.disk.networks() {
-            let subnets = *subnets;
-            let place = Place { network, subnets };
-            let known = self.known(place);
-            let mut changes = known.pool().resume(is_current);
-            changes.write.extend(known.pool().missing_leases());
-            self.apply(place, &changes).await?;
-            for block in self.disk.grants(network).into_keys() {
-                if !self.known(place).granted.contains_key(&block) {
-                    self.disk.delete_grant(network, block).await?;
-                }
-            }
+        let mut done = Ok(());
+        for (network, subnets) in self.disk.networks() {
+            let network = &network;
+            done = done.and(self.resume_in(Place { network, subnets }, is_current).await);
         }
         for key in self.unknown_leases() {
-            self.delete_record(&key).await?;
+            done = done.and(self.delete_record(&key).await);
         }
         let has_contact = self.db.peers(&cluster()).len() > 1;
         // Every hour.
         let period = self.db.protocol().node_reap_interval / 24;
         let is_due = last.is_none_or(|last| now.saturating_sub(last) >= period);
-        if !is_current || has_contact && is_due {
+        // After an absence, the host is current only when all its leases have ended.
+        let is_contact = match is_current {
+            true => has_contact && is_due,
+            false => done.is_ok(),
+        };
+        if is_contact {
             self.disk.set_last_contact(now).await?;
+        }
+        done
+    }
+
+    /// Does that in one network. The caller holds the lock `requests`.
+    async fn resume_in(&self, place: Place<'_>, is_current: bool) -> Result<(), WriteError> {
+        let known = self.known(place);
+        let mut changes = known.pool().resume(is_current);
+        changes.write.extend(known.pool().missing_leases());
+        self.apply(place, &changes).await?;
+        for block in self.disk.grants(place.network).into_keys() {
+            if !self.known(place).granted.contains_key(&block) {
+                self.disk.delete_grant(place.network, block).await?;
+            }
         }
         Ok(())
     }
