@@ -163,6 +163,19 @@ subnet() {
     eventually on 1 networkdb status
 }
 
+@test "a host that cannot read its routes says so, and reads them when it can" {
+    cluster on 2
+    agent=$(on 2 ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/' | sort -u)
+    files=$(prlimit --pid "$agent" --nofile --noheadings --output SOFT)
+    prlimit --pid "$agent" --nofile=3:
+    set_mtu 2 1400
+    said() { on 2 grep 'not well.*cannot read its own addresses and routes' /var/lib/networkdb/agent.log; }
+    eventually said || eventually said
+    prlimit --pid "$agent" --nofile=$((files)):
+    eventually sh -c "testkit hosts exec $HOSTS 1 -- curl -s localhost:2000/v1/hosts | grep '\"mtu\": *1350'"
+    eventually on 2 networkdb status
+}
+
 @test "running containers of Docker follow the MTU" {
     ENGINES=1
     set_mtu 2 1400
