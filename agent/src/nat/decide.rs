@@ -216,10 +216,17 @@ pub(super) fn troubles(
         let ports: Vec<String> = ports.map(|it| it.to_string()).collect();
         return Vec::from_iter((!ports.is_empty()).then(|| codes::udp_blocked(ports.join(" or "))));
     }
-    let lost = sites.filter(|(peer, site)| peer.is_up && (own.site.is_inner || site.is_inner));
-    let fault = |(peer, site): (&Neighbour, &Site)| match [own.site.relay, site.relay]
-        .contains(&Some(false))
-    {
+    let refuses_relays = |site: &Site| [own.site.relay, site.relay].contains(&Some(false));
+    let may_need_relay = |site: &Site| {
+        let has_version = site.addresses.iter().any(|it| own.site.has_version_of(*it));
+        own.site.is_inner && site.is_inner || !has_version
+    };
+    // A host that starts without a path to this one is down here, although it runs.
+    let may_run =
+        |peer: &Neighbour, site| peer.is_up || refuses_relays(site) && may_need_relay(site);
+    let lost =
+        sites.filter(|(peer, site)| may_run(peer, site) && (own.site.is_inner || site.is_inner));
+    let fault = |(peer, site): (&Neighbour, &Site)| match refuses_relays(site) {
         true => codes::path_needs_relay(peer.tunnel.ip()),
         false => codes::path_missing(peer.tunnel.ip(), peer.tunnel.port()),
     };
@@ -230,6 +237,7 @@ pub(super) fn troubles(
 mod tests {
     use networkdb::internal::NodeTag;
     use overlay_sync::relay::Number;
+    use overlay_sync::relay::paths::Route;
     use serde_json::json;
 
     use super::*;
@@ -354,6 +362,54 @@ mod tests {
                 judge(server, router, Some(false), unable, plain),
                 Verdict::Refused(_)
             ));
+        }
+    }
+
+    #[test]
+    fn refused_relay_is_named_also_for_a_host_that_seems_down() {
+        let mut site = host("192.168.1.10", true, true).site.unwrap();
+        for (relay, address, is_inner, is_up, expected) in [
+            (
+                Some(false),
+                "10.0.0.4",
+                true,
+                true,
+                Some("path_needs_relay"),
+            ),
+            (
+                Some(false),
+                "10.0.0.4",
+                true,
+                false,
+                Some("path_needs_relay"),
+            ),
+            (
+                Some(false),
+                "2001:db8::4",
+                false,
+                false,
+                Some("path_needs_relay"),
+            ),
+            (Some(false), "203.0.113.4", false, false, None),
+            (None, "10.0.0.4", true, true, Some("path_missing")),
+            (None, "10.0.0.4", true, false, None),
+        ] {
+            site.relay = relay;
+            let own = Own {
+                site: &site,
+                may_move: true,
+                is_alone: false,
+                cleared: &BTreeSet::new(),
+            };
+            let peer = host(address, is_inner, is_up);
+            let (route, works) = (Route::Direct, Some(false));
+            let paths = [(peer.tunnel.ip(), Path { route, works })].into();
+            let found = troubles(&own, &[peer], &paths, false);
+            assert_eq!(
+                found.first().map(|it| it.code.function),
+                expected,
+                "{relay:?} {address} {is_up}"
+            );
         }
     }
 
