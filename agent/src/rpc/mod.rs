@@ -21,6 +21,7 @@ use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
 use networkdb::internal::{NodeTag, tasks};
 use overlay_sync::record::{PortConfig, Protocol};
+use overlay_sync::relay;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -59,7 +60,7 @@ pub(crate) enum Request {
     /// Returns the [`published::State`] of a port.
     Published(Protocol, u16),
     Knock(Knock),
-    /// Returns true if the member with this tag accepts a connection.
+    /// Returns true if the member with this tag accepts a connection at an inner address.
     Answers(u64),
 }
 
@@ -173,12 +174,16 @@ impl Rpc {
     }
 }
 
+/// Only an inner address counts. At another one, a host that has just got its inner address would answer itself.
 async fn answers(db: &NetworkDb, tag: NodeTag) -> bool {
     let members = db.members().await.unwrap_or_default();
     let member = members
         .iter()
         .find(|it| it.id.tag() == tag && it.id != *db.id() && it.round_trip.is_some());
-    match member.and_then(peer) {
+    match member
+        .and_then(peer)
+        .filter(|it| relay::is_inner(it.addr.ip()))
+    {
         Some(peer) => db.open_channel(&peer).await.is_ok(),
         None => false,
     }
@@ -264,4 +269,25 @@ fn encode<T: Serialize>(result: &Result<T, String>) -> Vec<u8> {
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     serde_json::from_slice(bytes).map_err(|error| format!("its answer cannot be read: {error}"))?
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::test::Cluster;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn host_that_answers_at_its_outer_address_is_no_copy_of_itself() {
+        let cluster = Cluster::new(1);
+        let asked = cluster.start("a").await.into_node();
+        let moving = cluster.start("b").await.into_node();
+        sleep(Duration::from_secs(30)).await;
+        let members = asked.members().await.unwrap();
+        let member = members.iter().find(|it| it.id == *moving.id()).unwrap();
+        assert!(member.round_trip.is_some());
+        asked.open_channel(&peer(member).unwrap()).await.unwrap();
+        assert!(!answers(&asked, moving.id().tag()).await);
+    }
 }

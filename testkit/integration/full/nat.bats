@@ -188,6 +188,7 @@ works_without() {
         eventually gets_no_reply c2 10.50.0.13
         eventually gets_no_reply c3 10.50.0.12
         eventually reports '--relay=false' on 2
+        eventually reports '--relay=false' on 3
         eventually reaches c3 10.50.0.11
         prints_no . in_tunnel $host 'nft list ruleset'
         named_up $host --relay
@@ -277,8 +278,14 @@ time.sleep(600)" 3>&- &
     on 2 networkdb network create local
     ip netns add "$HOSTS-local"
     on 2 networkdb attach --network local --name local --netns "/run/netns/$HOSTS-local"
+    # The server drops the first packet of each connection. So the second host is the first to say whether the first one is a copy.
+    on 3 nft 'add table ip far; add set ip far seen { type inet_service; flags dynamic; }; add chain ip far in { type filter hook input priority 0; };
+        add rule ip far in tcp dport 7947 tcp sport != @seen add @seen { tcp sport } drop'
+    before=$(node_id 1)
     named_up 1 --peer 203.0.113.3:7947
     eventually reports 'networkdb network update local --encrypted' on 2
+    on 3 nft delete table ip far
+    [ "$(node_id 1)" = "$before" ]
     eventually reaches c1 10.50.0.12
     eventually on 2 networkdb network update local --encrypted
     eventually eventually are_members 1 2 3
