@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::{Epoch, LamportTime, NodeTag};
 use networkdb::{NodeId, NodeName};
+use overlay_sync::relay;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::plan::{Planner, Step};
@@ -73,6 +74,8 @@ pub(crate) struct Facts {
     /// With the time of its entry.
     pub(crate) profile: Option<(Profile, LamportTime)>,
     pub(crate) end: Option<End>,
+    /// Its end was deleted, because it has answered some host since.
+    pub(crate) is_restored: bool,
     pub(crate) is_revoked: bool,
     /// It is not up, and has leases.
     pub(crate) has_leases: bool,
@@ -117,6 +120,10 @@ impl Facts {
         known.or_else(|| self.profile()?.address)
     }
 
+    fn is_inner(&self) -> bool {
+        self.address().is_some_and(|it| relay::is_inner(it.ip()))
+    }
+
     fn has_moved(&self) -> bool {
         let origin = self.profile().and_then(|it| it.origin);
         origin.is_some_and(|origin| Some(origin) != self.address())
@@ -144,12 +151,15 @@ impl Lives {
             };
             // The database also gives up a node whose address a member has got, for example from DHCP.
             let is_displaced = || others().any(|(_, it)| is_there(it) && it.has_moved());
+            // It takes a node back only when that answers. Through a tunnel it cannot, while the host counts as removed.
+            let needs_tunnel = || facts.is_inner() || all.get(&me).is_some_and(Facts::is_inner);
+            let may_be_member = || is_displaced() || facts.is_restored && needs_tunnel();
             match facts.end {
                 Some(End::Replaced) => Life::Replaced,
                 Some(End::Removed | End::Expired { .. }) => Life::Removed,
                 None if facts.is_revoked => Life::Removed,
                 None if others().any(replaces) => Life::Replaced,
-                None if facts.state() == Some(MemberState::Left) && !is_displaced() => {
+                None if facts.state() == Some(MemberState::Left) && !may_be_member() => {
                     Life::Removed
                 }
                 None => Life::Down,

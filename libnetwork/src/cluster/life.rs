@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use networkdb::internal::engine::{Digest, MemberState, MemberStatus, RemovalError};
+use networkdb::internal::engine::{Digest, Lookup, MemberState, MemberStatus, RemovalError};
 use networkdb::internal::{Epoch, NetworkDb, NodeTag, tasks};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, TableName, WriteError};
 use overlay_sync::pace::calm_factor;
@@ -16,7 +16,7 @@ use super::hosts::known_records;
 use super::keys::{KEYS, Revocations};
 use super::leases::{end_leases_of, failed_owners};
 use super::upkeep::PERIOD;
-use super::{Definitions, cluster, table};
+use super::{Definitions, cluster, table, table_name};
 use crate::hosts::HostRecord;
 use crate::life::{End, Facts, Life, Lives, Planner, Profile, Step};
 
@@ -122,7 +122,10 @@ pub(super) async fn read(
     let mut keys: BTreeSet<NodeTag> = keys.collect();
     let (ends, revoked) = (table(db, ENDS), Revocations::read(db));
     for (id, facts) in &mut all {
-        let end = ends.get(&id.tag().to_string()).ok().flatten();
+        let key = Key::new(id.tag().to_string()).expect("a short key");
+        let found = db.store().lookup(&cluster(), &table_name(ENDS), &key);
+        facts.is_restored = matches!(found, Lookup::Deleted);
+        let end = ends.get(key.as_str()).ok().flatten();
         facts.end = end.map(|it| serde_json::from_slice(&it.value).unwrap_or(End::Removed));
         (facts.is_revoked, facts.has_key) = (revoked.contains(id), keys.remove(&id.tag()));
     }

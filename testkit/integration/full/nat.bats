@@ -319,6 +319,19 @@ time.sleep(600)" 3>&- &
     containers 1 2 3 4
 }
 
+@test "a home that was removed while it was cut off returns to the other homes, too" {
+    mixed_cluster server random-ports random-ports
+    containers 1 2 3
+    on_router 3 'ip link set wan down'
+    eventually sees 1 down 1
+    eventually sees 1 down 2
+    eventually on 1 networkdb node rm host3
+    eventually prints_no host3 on 2 networkdb node ls
+    on_router 3 'ip link set wan up; ip route replace default via 10.77.0.1'
+    eventually eventually are_members 1 2 3
+    works 1 2 3
+}
+
 @test "a copy of a host at home becomes a member of its own" {
     mixed_hosts server home neighbour
     named_up 1 --encrypted
