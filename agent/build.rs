@@ -1,5 +1,7 @@
 //! Finds the commit for `--version`: in `NETWORKDB_COMMIT`, in an archive of git, or in the checkout. Also selects an option of
 //! the linker.
+//!
+//! A debug build does not read the checkout, because each commit would then compile this crate and its users again.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,15 +17,17 @@ const DIGITS: usize = 12;
 const FOLD: &str = "-Wl,--icf=all";
 
 fn main() {
-    if env::var("PROFILE").is_ok_and(|it| it == "release") && links_with(FOLD) == Some(true) {
+    let is_release = env::var("PROFILE").is_ok_and(|it| it == "release");
+    if is_release && links_with(FOLD) == Some(true) {
         println!("cargo::rustc-link-arg-bins={FOLD}");
     }
     println!("cargo::rerun-if-env-changed=NETWORKDB_COMMIT");
     let given = env::var("NETWORKDB_COMMIT").ok();
     let archived = || (!ARCHIVED.starts_with('$')).then(|| ARCHIVED.to_owned());
     let commit = given.filter(|it| !it.is_empty()).or_else(archived);
-    let commit = match commit.or_else(checked_out) {
+    let commit = match commit.or_else(|| is_release.then(checked_out)?) {
         Some(commit) => commit.chars().take(DIGITS).collect(),
+        None if !is_release => "debug build".to_owned(),
         None => {
             println!("cargo::warning=--version names no commit; set NETWORKDB_COMMIT");
             "unknown commit".to_owned()

@@ -81,11 +81,15 @@ fn help_and_version_succeed() {
 }
 
 #[test]
-fn version_names_the_commit() {
+fn version_names_the_commit_of_a_release_build() {
     let version = run(&["--version"]).stdout;
     let start = concat!("networkdb ", env!("CARGO_PKG_VERSION"), " (");
     let commit = version.strip_prefix(start).unwrap().strip_suffix(")\n");
     let commit = commit.unwrap();
+    // `.ci/full install` checks the commit. A debug build has one only if it comes from an archive.
+    if cfg!(debug_assertions) && Path::new("../.git").exists() {
+        return assert_eq!(commit, "debug build");
+    }
     let head = Command::new("git").args(["rev-parse", "HEAD"]).output();
     let head = String::from_utf8(head.unwrap().stdout).unwrap();
     assert_eq!(commit.len(), 12, "{version}");
