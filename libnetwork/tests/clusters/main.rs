@@ -1,0 +1,7 @@
+//! Clusters in memory. They are one program, because each program is linked again after an edit.
+
+mod addresses;
+mod changes;
+mod definitions;
+mod encryption;
+mod leases;
