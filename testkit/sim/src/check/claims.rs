@@ -4,7 +4,7 @@
 //! stored, so a node knows the claims of the others after a restart.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use networkdb::internal::engine::{
@@ -17,10 +17,10 @@ use crate::op::EntryRef;
 
 /// Table of the claims.
 const TABLE: &str = "claims";
-/// Time after which a request must have ended, unless its node has measured long round trips.
-const LIMIT: Duration = Duration::from_secs(10);
-/// Time that a request of such a node may take beyond the detection of a failure.
-const BEYOND_DETECTION: Duration = Duration::from_secs(2);
+/// Time by which the timeout of a request exceeds the detection time of its node, as the protocol specifies.
+const BEYOND_DETECTION: Duration = Duration::from_secs(1);
+/// Time by which a timer can be late, because the rate of its clock has changed after it was set.
+const TIMER_ERROR: Duration = Duration::from_millis(100);
 /// Time after which all other nodes know one that has started, was resumed or has attached.
 const KNOWN_AFTER: Duration = Duration::from_secs(10);
 
@@ -29,7 +29,8 @@ const KNOWN_AFTER: Duration = Duration::from_secs(10);
 struct Pending {
     entry: EntryRef,
     value: Bytes,
-    since: Duration,
+    /// Start of the request, by the clock of its node.
+    since: Instant,
     limit: Duration,
 }
 
@@ -94,6 +95,7 @@ impl World {
         let value = Bytes::from(format!("w{value}"));
         self.claims.last += 1;
         let token = self.claims.last;
+        let since = self.sim.local_time(entry.node);
         let detection = self.sim.with(entry.node, |engine, now| {
             engine.create_with_consent(name, value.clone(), token, now);
             engine.detection_time()
@@ -101,8 +103,8 @@ impl World {
         let claim = Pending {
             entry,
             value,
-            since: self.sim.elapsed(),
-            limit: LIMIT.max(detection.ok_or("not running")? + BEYOND_DETECTION),
+            since,
+            limit: detection.ok_or("not running")? + BEYOND_DETECTION + TIMER_ERROR,
         };
         self.claims.pending.insert(token, claim);
         Ok(())
@@ -134,7 +136,7 @@ impl World {
                 self.check_answer(&claim, &result)?;
             }
         }
-        let now = self.sim.elapsed();
+        let now = self.sim.local_time(node);
         let is_late =
             |claim: &&Pending| claim.entry.node == node && claim.since + claim.limit < now;
         match self.claims.pending.values().find(is_late) {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use networkdb::Keyring;
 use networkdb::internal::NodeKey;
@@ -207,6 +207,12 @@ impl Sim {
     #[must_use]
     pub fn is_steady(&self, number: usize, time: Duration) -> bool {
         self.is_running(number) && self.now - self.nodes[number].steady_since >= time
+    }
+
+    /// Returns the time by the clock of a node.
+    #[must_use]
+    pub fn local_time(&self, number: usize) -> Instant {
+        self.nodes[number].clock.read(self.now)
     }
 
     /// Pauses a node, as SIGSTOP does. Its clock continues, and messages wait.
