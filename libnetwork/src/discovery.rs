@@ -110,6 +110,7 @@ impl Ciphers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::released;
 
     #[test]
     fn only_holders_of_the_gossip_key_read_a_record() {
@@ -132,6 +133,20 @@ mod tests {
         );
         assert_eq!(ciphers(&["new"]).open(&key, &value), None);
         assert_eq!(ciphers(&["old"]).open(&other, &value), None);
+    }
+
+    #[test]
+    fn records_of_9dcd6c27_are_opened_with_its_key() {
+        let ciphers = Ciphers::new(vec!["gGoEApYgAMwseMCP6kfJvP2iiHzRjzbLOeqWpYxtUfs=".into()]);
+        let mut names = Vec::new();
+        for (key, value) in released::entries("network/discovery") {
+            let (key, value) = (Key::new(key).unwrap(), released::unescape(value));
+            let (listing, _) = ciphers.open(&key, &value).unwrap();
+            assert_eq!(ciphers.seal(&key, &listing), value);
+            names.push(listing.name);
+        }
+        names.sort();
+        assert_eq!(names, ["eight", "nine"]);
     }
 
     #[test]

@@ -1,42 +1,77 @@
 //! Checks that the values which a release has stored are read whole. Files with private types call [`assert_kept`].
 
+use networkdb::internal::identity::Attestation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::changes::Change;
+use crate::cluster::Trouble;
+use crate::encryption_default::Exemptions;
 use crate::hosts::HostRecord;
+use crate::life::{End, Profile};
+use crate::peers::Statement;
 use crate::{NetworkDefinition, ServiceDefinition};
 
+/// Name of the recorded clusters.
+const CLUSTER: &str = "default";
+
 /// Lines with network, table, key and value, of each release.
-const ENTRIES: [&str; 2] = [
+const ENTRIES: [&str; 3] = [
     include_str!("../../testkit/released/tests/86a5d80/entries.txt"),
     include_str!("../../testkit/released/tests/9e4c7d8/entries.txt"),
+    include_str!("../../testkit/released/tests/9dcd6c27/entries.txt"),
 ];
 
-/// Reads the values of a table, and checks that none has lost a field when it is written again.
-pub(crate) fn assert_kept<T: DeserializeOwned + Serialize>(table: &str) -> Vec<T> {
-    let read = |(_, value): (&str, &str)| {
-        let stored: Value = serde_json::from_str(value).unwrap();
-        let read: T = serde_json::from_str(value).unwrap();
-        let written = serde_json::to_value(&read).unwrap();
-        assert!(contains(&written, &stored), "{stored} became {written}");
-        read
-    };
-    entries(table).into_iter().map(read).collect()
+/// Reads the values below `SCOPE/TABLE` or `SCOPE/TABLE/KEY`, and checks that none has lost a field when it is written again.
+pub(crate) fn assert_kept<T: DeserializeOwned + Serialize>(path: &str) -> Vec<T> {
+    let entries = entries(path).into_iter();
+    entries.map(|(_, it)| read_whole(it.as_bytes())).collect()
 }
 
-/// Returns the keys and values of a table.
-fn entries(table: &str) -> Vec<(&'static str, &'static str)> {
+fn read_whole<T: DeserializeOwned + Serialize>(json: &[u8]) -> T {
+    let stored: Value = serde_json::from_slice(json).unwrap();
+    let read: T = serde_json::from_slice(json).unwrap();
+    let written = serde_json::to_value(&read).unwrap();
+    assert!(contains(&written, &stored), "{stored} became {written}");
+    read
+}
+
+/// Returns the keys and values below a path.
+pub(crate) fn entries(path: &str) -> Vec<(&'static str, &'static str)> {
     let lines = ENTRIES.iter().flat_map(|entries| entries.lines());
     let rows = lines.map(|line| line.split('\t').collect());
     let rows = rows.filter(|row: &Vec<&str>| {
         // The cluster and each host have a table `networks`.
-        let scope = row[0].split('-').next().unwrap();
-        format!("{scope}/{}", row[1]) == table
+        let scope = match row[0].starts_with('_') {
+            true => row[0].split('-').next().unwrap(),
+            false => "network",
+        };
+        format!("{scope}/{}/{}", row[1], row[2]).starts_with(&format!("{path}/"))
     });
     let entries: Vec<_> = rows.map(|row| (row[2], row[3])).collect();
-    assert!(!entries.is_empty(), "no entry in {table}");
+    assert!(!entries.is_empty(), "no entry in {path}");
     entries
+}
+
+/// Returns the bytes of a value that is no text. Reverses `escape_ascii`.
+pub(crate) fn unescape(value: &str) -> Vec<u8> {
+    let mut rest = value.bytes();
+    let mut bytes = Vec::new();
+    while let Some(byte) = rest.next() {
+        bytes.push(match (byte == b'\\').then(|| rest.next().unwrap()) {
+            None => byte,
+            Some(b'n') => b'\n',
+            Some(b'r') => b'\r',
+            Some(b't') => b'\t',
+            Some(b'x') => {
+                let digits: String = rest.by_ref().take(2).map(char::from).collect();
+                u8::from_str_radix(&digits, 16).unwrap()
+            }
+            Some(quoted) => quoted,
+        });
+    }
+    bytes
 }
 
 /// Returns true if `new` is `old`, except for further members of objects.
@@ -60,11 +95,41 @@ fn definitions_are_written_again_as_they_were() {
         assert_eq!(String::from_utf8(network.encode()).unwrap(), value);
         encrypted.extend(network.is_encrypted().then(|| network.name.to_string()));
     }
-    assert_eq!(encrypted, ["secret", "converted"]);
-    assert_kept::<ServiceDefinition>("_cluster/services");
+    assert_eq!(encrypted, ["secret", "converted"].repeat(2));
+    let services = assert_kept::<ServiceDefinition>("_cluster/services");
+    let private = services.iter().find(|it| it.name.as_str() == "private");
+    let rules = private.unwrap().all_ports().rules;
+    assert_eq!(
+        Vec::from_iter(rules.iter().map(ToString::to_string)),
+        ["127.0.0.1:5432:5432/tcp", "192.168.0.0/16:5433:5432/tcp"]
+    );
+}
+
+#[test]
+fn changes_and_troubles_are_read_whole() {
+    assert_kept::<Change<NetworkDefinition>>("_cluster/network-changes");
+    assert_kept::<Change<ServiceDefinition>>("_cluster/service-changes");
+    assert_kept::<Trouble>("_cluster/service-troubles");
+    assert_kept::<Exemptions>("_cluster/security/plain");
 }
 
 #[test]
 fn records_of_hosts_are_read_whole() {
     assert_kept::<HostRecord>("_cluster/hosts");
+    assert_kept::<Profile>("_cluster/members");
+    let ends = assert_kept::<End>("_cluster/former-members");
+    assert_eq!(ends, [End::Removed]);
+}
+
+#[test]
+fn signed_statements_are_valid_and_name_the_host_behind_a_nat() {
+    let mut inner = Vec::new();
+    for (key, value) in entries("_cluster/keys") {
+        let attestation = Attestation::decode(&unescape(value), CLUSTER).unwrap();
+        assert_eq!(attestation.tag().to_string(), key);
+        let statement: Statement = read_whole(attestation.statement());
+        let site = statement.site.filter(|it| it.is_inner);
+        inner.extend(site.map(|it| it.number.inner_address(false).to_string()));
+    }
+    assert_eq!(inner, ["240.0.47.226"]);
 }

@@ -1,23 +1,39 @@
-# Records a release in tests/$RECORD. $CHECKOUT has its source, and its programs and `networkdb-test` in target/release.
-# Needs root and Docker:
+# Records a release in tests/$RECORD. $CHECKOUT has its source, in which `cargo build --workspace --bins` has run. Needs root and Docker.
+# Run it before the libraries change, because they list the stored values:
 #
 #   RECORD=COMMIT CHECKOUT=DIR PATH=$PWD/target/debug:$PATH bats testkit/released/record.bats
 #
-# Afterwards, add the release to tests/released/programs.rs, libnetwork/src/released.rs, the test of the join token, and .ci/full.
+# Afterwards, add the release to tests/released/programs.rs, libnetwork/src/released.rs, the tests of the join token and of the stored
+# address, and the step `upgrade` in .ci/steps.
 
 load ../integration/helpers
 load ../integration/engine
+load ../integration/profiles
+load ../integration/homes
+load ../integration/life
 
 setup_file() {
-    export HOSTS PROGRAMS=${CHECKOUT:?}/target/release FOLDER=$BATS_TEST_DIRNAME/tests/${RECORD:?}
+    export HOSTS PROGRAMS=${CHECKOUT:?}/target/debug FOLDER=$BATS_TEST_DIRNAME/tests/${RECORD:?}
     mkdir -p "$FOLDER/examples"
-    testkit hosts up "$HOSTS" --hosts 1 >/dev/null
+    routed_hosts 5
+    profile_home 2
     start_engine 1
 }
 
 teardown_file() {
     stop_engines 1
+    remove_containers
     testkit hosts down "$HOSTS"
+}
+
+# Runs the released program on a further host: other HOST ARGUMENT...
+other() {
+    on "$1" "$PROGRAMS/networkdb" "${@:2}" 3>&-
+}
+
+# Joins a further host: join_as HOST NAME [FLAG...]
+join_as() {
+    on "$1" unshare --uts sh -ec "hostname $2; $PROGRAMS/$(old token) ${*:3}" 3>&-
 }
 
 old() {
@@ -37,14 +53,10 @@ attach_new() {
 
 @test "state directory and token" {
     old up
-    # Tests start this state, and it calls the members that it knows. So the others have loopback addresses.
-    for peer in 86 87; do
-        at 1 install -m 600 /var/lib/networkdb/gossip.key /var/lib/peer$peer.key
-        at 1 "$PROGRAMS/networkdb" agent --key-file /var/lib/peer$peer.key --bind-addr 127.0.0.$peer --bind-port 7948 --hostname peer$peer \
-            --join 127.0.0.1:7947 --state-dir /var/lib/peer$peer --diagnostic-socket /run/peer$peer.sock >/dev/null 2>&1 3>&- &
-        eventually at 1 sh -c "$PROGRAMS/networkdb node ls | grep peer$peer"
-    done
-    eventually old network create --agent /run/peer86.sock of-peer
+    join_as 3 peer
+    join_as 4 removed --ephemeral
+    join_as 5 revoked
+    eventually other 3 network create of-peer
     old network create app --subnet 10.86.0.0/20 --subnet fd00:86::/64 --mtu 1400 --label team=blue
     old network create closed --internal --vni 5000
     old network create local --driver bridge --icc false
@@ -73,10 +85,24 @@ attach_new() {
     eventually at 1 docker network inspect secret
     at 1 /usr/bin/docker run -d --name eight --network secret --label networkdb.service=labelled --label networkdb.publish=8300:80 box sleep 1000
     eventually old service inspect labelled
-    eventually old key rotate --remove peer87
+
+    old network update secret --discovery --multicast
+    at 1 /usr/bin/docker run -d --name nine --network secret --label traefik.enable=true --expose 80 box sleep 1000
+    eventually at 1 sh -c 'docker -H unix:///run/networkdb/discovery/secret/docker.sock ps | grep nine'
+    old expose secret
+    old service create --network secret --publish 127.0.0.1:5432:5432 --publish 192.168.0.0/16:5433:5432 private
+    old service update --alias-add sql private
+    join_as 2 home
+    ip netns add "$HOSTS-ten"
+    eventually other 2 attach --network secret --name ten --netns "/run/netns/$HOSTS-ten"
+    eventually at 1 docker exec nine ping -c 1 -W 1 ten
+    die 4
+    eventually old node rm removed
+    eventually old key rotate --remove revoked
+    on 2 cat /var/lib/networkdb/address.json >"$FOLDER/inner-address.json"
     old token | sed 's/.* //' >"$FOLDER/token.txt"
     old down
-    at 1 tar -C /var/lib/networkdb --owner 0 --group 0 -cz agent.json gossip.key key node.json state.redb >"$FOLDER/state.tar.gz"
+    at 1 tar -C /var/lib/networkdb --owner 0 --group 0 -cz address.json agent.json gossip.key key node.json state.redb >"$FOLDER/state.tar.gz"
 }
 
 @test "public items and examples" {

@@ -76,3 +76,18 @@ impl Stored {
         write_private(&Self::path(state_dir), &serde_json::to_string_pretty(self)?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inner_address_of_9dcd6c27_is_read_whole() {
+        let text = include_str!("../../../testkit/released/tests/9dcd6c27/inner-address.json");
+        let dir = tempfile::tempdir().unwrap();
+        write_private(&Stored::path(dir.path()), text).unwrap();
+        let stored = Stored::read(dir.path());
+        assert_eq!(serde_json::to_string_pretty(&stored).unwrap(), text);
+        assert_eq!(stored.inner.unwrap().ip().to_string(), "240.0.47.226");
+    }
+}

@@ -405,3 +405,14 @@ fn decode(db: &NetworkDb, key: &Key, value: &[u8]) -> Option<Attestation> {
     let attestation = Attestation::decode(value, &db.protocol().cluster);
     attestation.filter(|it| it.tag().to_string() == key.as_str())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::released::assert_kept;
+
+    #[test]
+    fn revocations_of_releases_are_read_whole() {
+        assert_kept::<Revoked>("_cluster/security/revoked");
+    }
+}

@@ -12,6 +12,11 @@ released() {
     PATH=${RELEASED:?}:$PATH "$@"
 }
 
+# Prints a pattern for the version that `node ls` shows for the release. The program of 0.1.2 calls itself 0.1.0.
+old_version() {
+    released networkdb --version | sed 's/^networkdb //; s/^0.1.0 (9e4c7d8.*/0.1.2 (9e4c7d8)/; s/[.()]/\\&/g'
+}
+
 # Succeeds if the port of each host reaches both containers.
 is_served() {
     local host
@@ -47,7 +52,7 @@ setup() {
     for host in 1 2 3; do
         on $host networkdb down
         on $host networkdb up 3>&-
-        ((host == 3)) || eventually prints '0\.1\.2 \(9e4c7d8\)' on $host networkdb node ls
+        ((host == 3)) || eventually prints "$(old_version)" on $host networkdb node ls
         eventually on $host networkdb key rotate
         on $host networkdb network create net$host
         on 3 networkdb network ls | grep " net$host .* yes\$"

@@ -238,6 +238,16 @@ mod tests {
     }
 
     #[test]
+    fn token_of_9dcd6c27_is_read_with_both_ip_versions() {
+        let text = include_str!("../../../../testkit/released/tests/9dcd6c27/token.txt");
+        let token: JoinToken = text.parse().unwrap();
+        assert_eq!(token.keys, ["gGoEApYgAMwseMCP6kfJvP2iiHzRjzbLOeqWpYxtUfs="]);
+        assert_eq!(token.members[0], "10.77.0.2:7947");
+        assert_eq!(token.others, ["[fd77::2]:7947", "[fd77::4]:7947"]);
+        assert_eq!(token.to_string(), text.trim());
+    }
+
+    #[test]
     fn each_damage_is_found() {
         let text = token().to_string();
         for length in 0..text.len() {

@@ -29,6 +29,7 @@ macro_rules! items {
 items!(items_fdc4a37, "../fdc4a37/items.rs");
 items!(items_86a5d80, "../86a5d80/items.rs");
 items!(items_9e4c7d8, "../9e4c7d8/items.rs");
+items!(items_9dcd6c27, "../9dcd6c27/items.rs");
 
 #[path = "../86a5d80/examples"]
 mod examples_86a5d80 {

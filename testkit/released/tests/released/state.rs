@@ -1,7 +1,7 @@
 //! The state directory that `networkdb up` of a release has left.
 //!
-//! Its other members have loopback addresses. Unit tests of `libnetwork` decode the values in `entries.txt` with its private
-//! types, and one of `agent` reads the join token.
+//! The nodes are bound to loopback, so their calls to the stored members do not leave this machine. Unit tests of `libnetwork` decode
+//! the values in `entries.txt` with its private types, and those of `agent` read the join token and the address of a host behind a NAT.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
