@@ -20,6 +20,7 @@ is_encrypted() {
     on "$2" networkdb network ls | grep " $1 .* yes\$"
 }
 
+# bats test_tags=push
 @test "a host that is cut off creates no plain network in an encrypted cluster" {
     on 1 networkdb up
     join 2
@@ -99,6 +100,7 @@ is_encrypted() {
     prints_no networkdb on 1 nft list tables
 }
 
+# bats test_tags=push
 @test "a host that advertises an address to which the members have no route learns the one that they see" {
     on 1 networkdb up
     in_network 2 'ip address add 192.168.99.2/32 dev eth0'

@@ -83,6 +83,7 @@ teardown() {
     [[ $output == *"port 2000/tcp of this host is in use by another program"* ]]
 }
 
+# bats test_tags=push
 @test "containers keep their network when the firewall is reloaded" {
     create 1 kept --driver bridge
     container 1 kept one --publish 8081:80
@@ -111,6 +112,7 @@ teardown() {
     [[ $output == lo*UNKNOWN* && ${#lines[@]} == 1 ]]
 }
 
+# bats test_tags=push
 @test "a network plugin for Docker connects containers" {
     socket=/run/docker/plugins/$HOSTS.sock
     run ! create 1 plugged --driver "$HOSTS"

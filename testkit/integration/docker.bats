@@ -151,6 +151,7 @@ serves() {
     [ "$(at 3 curl -s --max-time 5 "http://10.77.0.$(($1 + 1)):8080")" = "web api db" ]
 }
 
+# bats test_tags=push
 @test "services of a Compose file run on three hosts, and on one" {
     # With TESTKIT_AT_ONCE all hosts create the network at the same time. Version 1 of Compose fails if it appears in between, and
     # Docker before version 25 can then have it twice.
@@ -249,6 +250,7 @@ serves() {
     eventually lacks_network third at 2
 }
 
+# bats test_tags=push
 @test "containers have an IPv6 address if the network has one" {
     at 1 networkdb network create both --subnet 10.66.0.0/24 --subnet fd66::/64
     eventually at 1 docker network inspect both

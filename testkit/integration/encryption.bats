@@ -17,6 +17,7 @@ gets_clear_frame() {
     grep -x "$1" "$BATS_TEST_TMPDIR/received"
 }
 
+# bats test_tags=push
 @test "a plain network shows its packets and takes clear frames, and after the conversion it does neither" {
     run -0 on 1 networkdb up
     [[ $output == *'is not encrypted.'* && $output != *--encrypted* ]]

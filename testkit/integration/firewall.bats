@@ -80,6 +80,7 @@ arrives() {
     prints_no bystander cat "$answers"
 }
 
+# bats test_tags=push
 @test "VXLAN with our VNIs is accepted from members only" {
     start_agent 1
     create 1 app --vni 5000

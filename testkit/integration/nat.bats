@@ -7,6 +7,7 @@ load encryption
 load homes
 load nat
 
+# bats test_tags=push
 @test "two homes join with the printed command, and talk directly or through the server" {
     mixed_hosts server home home
     named_up 1 --encrypted

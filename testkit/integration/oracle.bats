@@ -36,6 +36,7 @@ compare() {
     fails_with 'at step 2' compare written "$BATS_TEST_TMPDIR/sequence" --strict
 }
 
+# bats test_tags=push
 @test "written sequences have the results of the bridge" {
     compare written "${TESTKIT_SEQUENCES:-$BATS_TEST_DIRNAME/oracle/short.txt}"
 }

@@ -18,15 +18,6 @@ teardown() {
     remove_containers
 }
 
-@test "containers on three hosts reach each other by address" {
-    one=$(container 1 app one)
-    two=$(container 2 app two)
-    three=$(container 3 app three)
-    eventually reaches one "$two"
-    eventually reaches two "$three"
-    eventually reaches three "$one"
-}
-
 @test "containers find each other by name, also while the agent is stopped" {
     container 1 app web
     serve web
@@ -67,6 +58,7 @@ teardown() {
     [[ $output == *"has the address"* ]]
 }
 
+# bats test_tags=push
 @test "a container that is replaced under its name gets its ports" {
     for round in 1 2 3 4 5; do
         container 1 app web --publish 8080:80

@@ -69,6 +69,7 @@ answers() {
     at 1 docker run --rm --network app box sh -c "for i in 1 2 3 4 5 6 7 8 9; do wget -qO- http://$1; done" | sort -u | xargs
 }
 
+# bats test_tags=push
 @test "containers of three engines find each other by name, and serve one service" {
     grep 'Found podman' "$BATS_FILE_TMPDIR/up2"
     at 1 docker run -d --name d1 --network app --label networkdb.service=web box sh -c "$(server d1)"
@@ -195,6 +196,7 @@ answers() {
     in_system 2 networkdb network rm back
 }
 
+# bats test_tags=push
 @test "a container that Podman cannot inspect keeps its network, and holds up no other" {
     in_system 2 networkdb network create --subnet 10.63.0.0/24 spare
     podman run -d --name odd --network app box sh -c "$(server odd)"

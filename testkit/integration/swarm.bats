@@ -42,6 +42,7 @@ start_client() {
     at "$1" docker run -d --name "client$1" --network app-local --stop-signal KILL box sleep 10000
 }
 
+# bats test_tags=push
 @test "tasks are a service with our VIP and the address of the client, inside and outside the swarm" {
     fails_with 'swarm does not accept the name a.b' at 1 networkdb network create --swarm a.b
     run -0 at 1 networkdb network create --swarm --subnet 10.60.0.0/24 --aux-address router=10.60.0.9 app

@@ -81,6 +81,7 @@ works_as_shown() {
     diff -u --label page --label real <(comparable "$1.shown") <(comparable "$1.printed") && ((status == 0))
 }
 
+# bats test_tags=push
 @test "the commands of the tutorial print what it shows" {
     dir=$BATS_TEST_TMPDIR
     split_page "$dir"

@@ -3,18 +3,21 @@
 //! A file has at most 600 lines before its tests, `engine/mod.rs` at most 500. Reminders in the code name their issue.
 //! `networkdb/src/engine` does not name the I/O layer below it, only one folder names `foca`, and only files in
 //! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. The tasks of the agent have an owner. The modules
-//! in some directories import each other without a cycle, see [`cycles`]. Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
+//! in some directories import each other without a cycle, see [`cycles`]. CI runs each bats file, see [`bats`]. All tests have
+//! the same features, see [`features`]. Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
 //!
 //! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`]. `cargo xtask released`: see [`released`].
 
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode, Stdio};
 
 mod api;
+mod bats;
 mod cycles;
 mod dist;
+mod features;
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the enums of rustdoc have dozens of variants"
@@ -115,7 +118,12 @@ fn print_api() -> ExitCode {
 /// Prints what [`tidy`] finds.
 fn print_findings() -> ExitCode {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    match tidy(&root, &ACYCLIC) {
+    let findings = tidy(&root, &ACYCLIC).and_then(|mut findings| {
+        findings.extend(bats::check(&root)?);
+        findings.extend(features::check(&root)?);
+        Ok(findings)
+    });
+    match findings {
         Ok(findings) if findings.is_empty() => finish(0, "tidy: clean"),
         Ok(findings) => finish(1, &findings.join("\n")),
         Err(error) => finish(1, &format!("tidy: {error}")),
@@ -130,10 +138,22 @@ fn finish(code: u8, text: &str) -> ExitCode {
     }
 }
 
+/// Runs a command in a directory, and returns what it prints.
+fn output(dir: &Path, command: &[&str]) -> io::Result<String> {
+    let mut process = Command::new(command[0]);
+    process.args(&command[1..]).current_dir(dir);
+    let output = process.stderr(Stdio::inherit()).output()?;
+    if !output.status.success() {
+        let text = format!("{}: {}", command.join(" "), output.status);
+        return Err(io::Error::other(text));
+    }
+    String::from_utf8(output.stdout).map_err(io::Error::other)
+}
+
 /// Checks every Rust file of the workspace, sorted by path, and then the imports in the `acyclic` directories.
 fn tidy(root: &Path, acyclic: &[&str]) -> io::Result<Vec<String>> {
     let mut files = Vec::new();
-    collect(root, &mut files)?;
+    collect(root, "rs", &mut files)?;
     files.sort();
     let mut findings = Vec::new();
     for file in files {
@@ -147,17 +167,17 @@ fn tidy(root: &Path, acyclic: &[&str]) -> io::Result<Vec<String>> {
     Ok(findings)
 }
 
-/// Collects the Rust files below a directory. Skips hidden directories and build output.
-fn collect(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
+/// Collects the files with an extension below a directory. Skips hidden directories and build output.
+fn collect(dir: &Path, extension: &str, files: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let path = entry.path();
         if entry.file_type()?.is_dir() {
             let name = entry.file_name();
             if name != "target" && !name.to_string_lossy().starts_with('.') {
-                collect(&path, files)?;
+                collect(&path, extension, files)?;
             }
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+        } else if path.extension().is_some_and(|it| it == extension) {
             files.push(path);
         }
     }

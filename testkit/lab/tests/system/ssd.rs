@@ -113,6 +113,7 @@ fn repeat(mut wrapper: Command, change: &str) -> Result<Process> {
 }
 
 #[test]
+#[ignore = "takes half a minute; .ci/full runs it"]
 fn ssd_reports_and_repairs_external_changes() -> Result<()> {
     let binary = ssd_binary()?;
     let Some(bed) = up()? else {

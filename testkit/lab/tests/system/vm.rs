@@ -24,6 +24,7 @@ const ONE_PASSED: &str = "test result: ok. 1 passed;";
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
+#[ignore = "emulates a machine; .ci/full runs it"]
 fn agent_balances_with_ipvs() -> Result<()> {
     in_machine("vm::inside_agent_with_ipvs")
 }

@@ -29,6 +29,7 @@ fn conflicting_writes_converge_after_a_30_s_partition() -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes half a minute; .ci/full runs it"]
 fn twenty_percent_frame_loss_loses_no_write() -> Result<()> {
     let Some(mut cluster) = up("loss", 5)? else {
         return Ok(());
