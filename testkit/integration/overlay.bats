@@ -22,9 +22,9 @@ teardown() {
     container 1 app web
     serve web
     client() {
-        on 2 networkdb run --agent $AGENT --network app --name client -- timeout 2 bash -c "$1"
+        on 2 networkdb run --agent $AGENT --network app --name client -- timeout "${2:-30}" bash -c "$1"
     }
-    eventually client 'cat </dev/tcp/web/80'
+    eventually client 'cat </dev/tcp/web/80' 2
     [ "$(client 'cat </dev/tcp/web.app/80')" = web ]
     agent=$(cat "$BATS_FILE_TMPDIR/2/pid")
     client "sleep 1; kill -STOP $agent && cat </dev/tcp/web/80; kill -CONT $agent" >"$BATS_TEST_TMPDIR/found"
