@@ -18,7 +18,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     for file in pool.files() {
         code += &items(file.enums(), file.messages())?;
     }
-    std::fs::write(networkdb.join("src/wire/networkdb.rs"), code)?;
+    let path = networkdb.join("src/wire/networkdb.rs");
+    // A new modification time would have cargo compile the whole workspace again.
+    if !std::fs::read_to_string(&path).is_ok_and(|old| old == code) {
+        std::fs::write(path, code)?;
+    }
     Ok(())
 }
 
