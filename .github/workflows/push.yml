@@ -5,8 +5,9 @@ on:
 permissions:
   contents: read
 concurrency:
-  group: push-${{ github.ref }}
-  cancel-in-progress: ${{ github.ref != 'refs/heads/main' }}
+  # Each commit of main is checked. Elsewhere a push replaces the one before.
+  group: push-${{ github.ref == 'refs/heads/main' && github.sha || github.ref }}
+  cancel-in-progress: true
 jobs:
   check:
     name: ${{ matrix.job }}

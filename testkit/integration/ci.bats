@@ -1,12 +1,11 @@
-# The record and the order of the steps of .ci/full. It runs in a repository of its own, whose steps are scripts of the tests.
+# The record of .ci/full, and the cache of dependencies. The scripts run in a repository of their own, whose steps the tests write.
 # bats file_tags=push
 
 load helpers
 
 setup() {
     cd "$BATS_TEST_TMPDIR" || return
-    export CI_CACHE=$PWD/cache RESULTS=$PWD/results SCRIPTS=$PWD
-    unset LANES SEED SOAK_HOURS STEP_LIMIT "${!TESTKIT_@}"
+    FULL=(env -i "PATH=$PATH" CI_CACHE=cache RESULTS=results "SCRIPTS=$PWD" NVM_BIN=/bin)
     mkdir -p checkout/.ci
     cp "$BATS_TEST_DIRNAME"/../../.ci/{full,lib,cache} checkout/.ci
     install /dev/stdin checkout/.ci/steps <<'END'
@@ -25,9 +24,10 @@ commit() {
     git -C checkout -c user.name=test -c user.email=test@example.com commit --quiet --allow-empty --message change
 }
 
+# Runs the script, with the variable in WITH.
 full() {
     : >events
-    checkout/.ci/full "$@" 3>&-
+    "${FULL[@]}" ${WITH:+"$WITH"} checkout/.ci/full "$@" 3>&-
 }
 
 # Prints the steps that the last run has started.
@@ -57,30 +57,49 @@ started() {
     # Each of the three ends only after all have begun.
     # shellcheck disable=SC2016 # The step expands it.
     echo 'until [ "$(grep -c begin "$SCRIPTS/events")" -ge 4 ]; do sleep 0.1; done' | tee a b >c
-    STEP_LIMIT=60 full
+    WITH=STEP_LIMIT=60 full
     [ "$(head -n 2 events | xargs)" = 'begin first end first' ]
     [ "$(tail -n 2 events | xargs)" = 'begin last end last' ]
     rm a b c
-    LANES=1 full --again a b
+    WITH=LANES=1 full --again a b
     [ "$(xargs <events)" = 'begin a end a begin b end b' ]
 }
 
 @test "an interruption ends the steps, and the next run continues with them" {
     # shellcheck disable=SC2016 # The step expands it.
     echo 'echo $$ >"$SCRIPTS/pid"; exec sleep 600' >a
-    checkout/.ci/full >printed 3>&- &
+    "${FULL[@]}" checkout/.ci/full >printed 3>&- &
     eventually test -s pid
+    fails_with 'another run' full b
     kill $!
     wait $! || [ $? = 130 ]
     eventually ended "$(<pid)"
     grep -E '^a .* interrupted$' printed
     grep -E '^last .* not run$' printed
 
-    STEP_LIMIT=0.1 run -1 full a
+    WITH=STEP_LIMIT=0.1 run -1 full a
     [[ $output == *'timed out'* ]]
     rm a
     full
     [[ $(started) == 'a '*last && $(started) != *first* ]]
+}
+
+@test "a step leaves no process behind, and one of a killed run is not started twice" {
+    # shellcheck disable=SC2016 # The step expands it.
+    echo 'sleep 600 & echo $! >"$SCRIPTS/pid"' >a
+    full a
+    eventually ended "$(<pid)"
+
+    rm pid
+    echo wait >>a
+    "${FULL[@]}" checkout/.ci/full --again a >printed 3>&- &
+    eventually test -s pid
+    kill -KILL $!
+    fails_with 'not finished' full --status a
+    fails_with 'another run' full a
+    kill "$(<pid)"
+    rm a
+    eventually full a
 }
 
 @test "a result counts only for the files and settings that it has tested" {
@@ -89,13 +108,15 @@ started() {
     run -1 full --status a
     full a
     [ "$(started)" = a ]
+    mv checkout/file checkout/other
+    run -1 full --status a
     commit
     run -1 full --status a
 
-    echo 'echo again >file' >a
+    echo 'sleep 0.1; echo again >other; echo edit >other' >a
     run -1 full a
     [[ $output == *'passed while files changed'* ]]
-    TESTKIT_STEPS=1 run -1 full b
+    WITH=TESTKIT_STEPS=1 run -1 full b
     [[ $output == *'passed with TESTKIT_STEPS=1'* ]]
 }
 
@@ -104,6 +125,31 @@ started() {
         run -2 full a "$wrong"
         [[ $output == "no step or option '$wrong'"* && $(started) == '' ]]
     done
-    LANES=0 run -2 full
+    WITH=LANES=0 run -2 full
     run -2 full --status --again
+}
+
+@test "a second checkout compiles its own crates, and takes the dependencies from an intact cache" {
+    cp "$BATS_TEST_DIRNAME"/../../{.ci/cached,rust-toolchain.toml} checkout/.ci
+    mv checkout/.ci/rust-toolchain.toml checkout
+    printf '[package]\nname = "app"\nedition = "2024"\n[dependencies]\nitoa = "1"\n[workspace]\n' >checkout/Cargo.toml
+    mkdir checkout/src
+    # Builds a program that prints a text, from files that seem old: build TEXT
+    build() {
+        rm -rf "$1"
+        cp -r checkout "$1"
+        echo "fn main() { println!(\"$1\"); }" >"$1/src/main.rs"
+        touch --date 2001-01-01 "$1/src/main.rs"
+        CI_CACHE=cache "$1/.ci/cached" target/debug cargo run --offline
+    }
+    run -0 build one
+    [[ $output == *'Compiling itoa'* && ${lines[-1]} == one ]]
+    run -0 build two
+    [[ $output != *'Compiling itoa'* && ${lines[-1]} == two ]]
+
+    echo damage | dd of="$(echo cache/*.tar)" seek=9 conv=notrunc status=none
+    run -0 build three
+    [[ $output == *damaged*'Compiling itoa'* ]]
+    run -0 build four
+    [[ $output != *'Compiling itoa'* ]]
 }

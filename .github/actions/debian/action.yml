@@ -14,7 +14,6 @@ runs:
       with:
         path: ${{ runner.temp }}/cache/dependencies-*
         key: ${{ inputs.cache }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml', 'testkit/features/Cargo.toml') }}
-        restore-keys: ${{ inputs.cache }}-
     - uses: mamba-org/setup-micromamba@v2
       with:
         micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
