@@ -80,12 +80,6 @@ setup() {
     released replica 2 app web b
     eventually served_by a,b "${ADDRESS[1]}" 8080 on 4
     open_overlay 1
-    # The requests need neither rule.
-    for rule in 'networkdb-ingress choose on 1' 'networkdb-sources postrouting in_overlay'; do
-        read -r table chain place <<<"$rule"
-        handle=$($place nft -a list chain inet "$table" "$chain" | awk '/ip6 daddr/ { print $NF }')
-        $place nft replace rule inet "$table" "$chain" handle "$handle" meta mark 0x7e57 drop
-    done
     start_load 8080 "${ADDRESS[1]}" "${ADDRESS[2]}"
     # These connections stay open during the upgrade.
     for name in first second; do
@@ -93,6 +87,12 @@ setup() {
         eventually grep -x open "$BATS_TEST_TMPDIR/$name"
     done
     on 1 networkdb down
+    # A running agent of 0.1.3 would repair them itself. The requests need neither rule.
+    for rule in 'networkdb-ingress choose on 1' 'networkdb-sources postrouting in_overlay'; do
+        read -r table chain place <<<"$rule"
+        handle=$($place nft -a list chain inet "$table" "$chain" | awk '/ip6 daddr/ { print $NF; exit }')
+        $place nft replace rule inet "$table" "$chain" handle "$handle" meta mark 0x7e57 drop
+    done
     on 1 nft list ruleset | grep 7e57
     in_overlay nft list ruleset | grep 7e57
 
