@@ -26,6 +26,13 @@ is_served() {
     done
 }
 
+# Succeeds if requests still get answers, and all have got one.
+none_is_lost() {
+    grows "$BATS_TEST_TMPDIR/answers" 30
+    prints_no . sed '/^c[12]$/d; s/^$/no answer/' "$BATS_TEST_TMPDIR/answers"
+    echo "# $(wc -l <"$BATS_TEST_TMPDIR/answers") requests, none lost" >&3
+}
+
 setup() {
     export HOSTS
     routed_hosts 4
@@ -46,7 +53,7 @@ setup() {
     done
     is_served
     # shellcheck disable=SC2016 # The inner shell expands it.
-    on 4 bash -c 'while sleep 0.02; do for ip; do timeout 10 cat </dev/tcp/$ip/8080 || printf lost; echo; done; done' - \
+    on 4 bash -c 'while sleep 0.02; do for ip; do timeout 10 cat </dev/tcp/$ip/8080 || date "+lost at $ip, %T.%N"; echo; done; done' - \
         "${ADDRESS[1]}" "${ADDRESS[2]}" "${ADDRESS[3]}" >"$BATS_TEST_TMPDIR/answers" 2>&1 3>&- &
 
     for host in 1 2 3; do
@@ -61,14 +68,14 @@ setup() {
         eventually receives c2 "${ADDRESS[$host]}/900$host" on 4
         eventually on $host networkdb status --all
     done
+    none_is_lost
     on 3 networkdb down
     released on 3 networkdb up 3>&-
     is_served
     eventually on 1 networkdb status --all
     on 1 networkdb network ls | grep ' plain .* no$'
-    grows "$BATS_TEST_TMPDIR/answers" 30
-    run -1 grep -vx 'c[12]' "$BATS_TEST_TMPDIR/answers"
-    echo "# $(wc -l <"$BATS_TEST_TMPDIR/answers") requests, none lost" >&3
+    # The agent of 0.1.2 can reset the connections that are open when it takes over, as the manual says.
+    [[ $(old_version) == *9e4c7d8* ]] || none_is_lost
 }
 
 @test "an upgrade replaces altered rules, and loses no connection" {
