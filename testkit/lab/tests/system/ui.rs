@@ -98,6 +98,7 @@ fn page_loads_from_its_node_only() -> Result<()> {
 }
 
 #[test]
+#[ignore = "starts a browser; .ci/full runs it"]
 fn cluster_tab_shows_a_killed_host() -> Result<()> {
     let Some(mut rig) = Rig::start(3, &["--preset", "fast"])? else {
         return Ok(());
@@ -163,6 +164,7 @@ fn write_on_another_node_appears() -> Result<()> {
 }
 
 #[test]
+#[ignore = "starts a browser; .ci/full runs it"]
 fn killed_node_is_shown_as_down() -> Result<()> {
     let Some(mut rig) = Rig::start(3, &["--preset", "fast"])? else {
         return Ok(());
@@ -398,6 +400,7 @@ fn large_table_is_paged_and_searched() -> Result<()> {
 }
 
 #[test]
+#[ignore = "starts a browser; .ci/full runs it"]
 fn keyboard_opens_and_closes_an_entry() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &["--network", "net1"])? else {
         return Ok(());
@@ -443,6 +446,7 @@ fn keyboard_opens_and_closes_an_entry() -> Result<()> {
 }
 
 #[test]
+#[ignore = "starts a browser; .ci/full runs it"]
 fn page_reconnects_to_a_restarted_node() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &["--network", "net1"])? else {
         return Ok(());
@@ -469,6 +473,7 @@ fn page_reconnects_to_a_restarted_node() -> Result<()> {
 }
 
 #[test]
+#[ignore = "starts a browser; .ci/full runs it"]
 fn thousand_members_and_check_results_are_shown() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &["--network", "net1"])? else {
         return Ok(());
@@ -522,6 +527,7 @@ fn thousand_members_and_check_results_are_shown() -> Result<()> {
 }
 
 #[test]
+#[ignore = "starts a browser; .ci/full runs it"]
 fn values_are_decoded() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &[])? else {
         return Ok(());
