@@ -35,7 +35,8 @@ start_host() {
     system_files "$1" systemctl --root=. --quiet enable docker
     boot "$1" >/dev/null
     BOOTED+=("$1")
-    in_system "$1" sh -ec "useradd --groups docker reader
+    in_system "$1" sh -ec "id reader >/dev/null 2>&1 || useradd reader
+        usermod --append --groups docker reader
         echo 'reader ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/reader
         echo 192.0.2.1$1 host$1 >>/etc/hosts"
     in_system "$1" install /dev/stdin /usr/local/bin/networkdb <"$BATS_TEST_TMPDIR/networkdb"
