@@ -63,7 +63,7 @@ journey() {
 install_program() {
     local package
     if [ "$2" = package ]; then
-        package=$(DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 xtask dist --binaries "$PROGRAMS" --version "0.$$.$1" | tail -n 1)
+        package=$(package_of "$PROGRAMS" "0.$$.$1")
         in_system "$1" sh -c 'cat >/root/new.deb && dpkg --install /root/new.deb' <"$package"
         rm "$package"
     else

@@ -14,9 +14,8 @@ setup_file() {
         strip -o "$dir/$program" "$(command -v "$program")"
     done
     # A small package takes longer.
-    export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
     for version in 1 2; do
-        package=$(umask 077 && xtask dist --binaries "$dir" --version $version | tail -n 1)
+        package=$(umask 077 && package_of "$dir" $version)
         mv "$package" "$BATS_FILE_TMPDIR/$version.deb"
     done
     boot 1

@@ -101,3 +101,10 @@ remove_systems() {
         eventually find "$groups/$HOSTS-$host" -depth -type d -delete
     done
 }
+
+# Builds a Debian package of some programs, and prints its path: package_of DIRECTORY VERSION
+package_of() {
+    # Other files run at the same time, so each builds in its own directory.
+    CARGO_TARGET_DIR=$BATS_FILE_TMPDIR DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 \
+        xtask dist --binaries "$1" --version "$2" | tail -n 1
+}

@@ -64,7 +64,7 @@ queries() {
 @test "Ansible forms the cluster, and a second run changes nothing" {
     mkdir "$BATS_TEST_TMPDIR/programs"
     for program in networkdb ssd diagnosticClient; do strip -o "$BATS_TEST_TMPDIR/programs/$program" "$(command -v $program)"; done
-    package=$(DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 xtask dist --binaries "$BATS_TEST_TMPDIR/programs" --version "0.$$" | tail -n 1)
+    package=$(package_of "$BATS_TEST_TMPDIR/programs" "0.$$")
     mv "$package" "$BATS_TEST_TMPDIR/networkdb.deb"
     copy_files in_system 4 /root "$GUIDES/provisioning/playbook.yml" "$BATS_TEST_TMPDIR/networkdb.deb"
     networkdb keygen | in_system 4 install -m 600 /dev/stdin /root/gossip.key

@@ -15,7 +15,7 @@ setup_file() {
     for program in networkdb ssd diagnosticClient; do
         strip -o "$dir/$program" "$(command -v "$program")"
     done
-    package=$(DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 xtask dist --binaries "$dir" --version 1 | tail -n 1)
+    package=$(package_of "$dir" 1)
     start_podman 1 bookworm
     start_podman 2
     start_podman 3

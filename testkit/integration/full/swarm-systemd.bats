@@ -15,9 +15,8 @@ setup_file() {
     export HOSTS
     routed_hosts 2
     strip_programs networkdb ssd diagnosticClient
-    export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
     for version in 1 2; do
-        mv "$(xtask dist --binaries "$BATS_FILE_TMPDIR/programs" --version $version | tail -n 1)" "$BATS_FILE_TMPDIR/$version.deb"
+        mv "$(package_of "$BATS_FILE_TMPDIR/programs" $version)" "$BATS_FILE_TMPDIR/$version.deb"
     done
     PATH=/usr/local/bin:/usr/sbin:/usr/bin:$PATH
     for host in 1 2; do
