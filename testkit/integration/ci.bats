@@ -84,7 +84,7 @@ started() {
     [[ $(started) == 'a '*last && $(started) != *first* ]]
 }
 
-@test "a step leaves no process behind, and one of a killed run is not started twice" {
+@test "a step leaves no process behind, even if the run is killed" {
     # shellcheck disable=SC2016 # The step expands it.
     echo 'sleep 600 & echo $! >"$SCRIPTS/pid"' >a
     full a
@@ -95,9 +95,8 @@ started() {
     "${FULL[@]}" checkout/.ci/full --again a >printed 3>&- &
     eventually test -s pid
     kill -KILL $!
-    fails_with 'not finished' full --status a
-    fails_with 'another run' full a
-    kill "$(<pid)"
+    eventually ended "$(<pid)"
+    fails_with interrupted full --status a
     rm a
     eventually full a
 }
