@@ -79,8 +79,11 @@ pub fn run(program: &Path, kind: BalancerKind) -> Result<()> {
         BalancerKind::Ipvs => "ipvsadm -d -f 256 -r 10.8.0.12:0",
         BalancerKind::Nftables => "nft flush chain inet networkdb-services rr-vips4-2-256",
     };
-    run_in(&file, line)?;
-    ensure!(agent.services()?.operations != 0, "not found");
+    // On a busy machine, the agent can repair the change before the request arrives.
+    until("the change to be reported", SOON, || {
+        run_in(&file, line)?;
+        Ok(agent.services()?.operations != 0)
+    })?;
     agent.repair()?;
     agent.wait_for_targets(&[(11, 1), (12, 1)])?;
     // The next agent adopts the kernel state, and removes nothing until it has received all records.
