@@ -13,7 +13,9 @@ use networkdb::NetworkId;
 use super::KernelError;
 use super::containers::namespace::Namespace;
 pub use super::firewall::exposed::PREFIX;
+use super::firewall::exposed::{guard_network, release_network};
 use super::firewall::host::reconcile_forwarding;
+use super::sys::policy::send;
 use super::sys::socket::{RequestError, kernel_error};
 use super::sys::{addresses, links, netns};
 use crate::program;
@@ -46,13 +48,25 @@ pub fn configure(name: &str, wanted: &[IpNet]) -> Result<(), KernelError> {
         let link = links::get_named(&mut host.socket, name)?;
         let link = link.ok_or_else(|| RequestError::custom("it was removed"))?;
         let held = addresses::list(&mut host.socket, Some(link.index))?;
-        if link.is_up && wanted.iter().all(|net| held.contains(&(link.index, *net))) {
-            return Ok(());
+        if !link.is_up || !wanted.iter().all(|net| held.contains(&(link.index, *net))) {
+            reconcile_forwarding()?;
+            host.configure(name, wanted, &[], Vec::new())?;
         }
-        reconcile_forwarding()?;
-        host.configure(name, wanted, &[], Vec::new())
+        let routes = wanted
+            .iter()
+            .map(|net| addresses::route_with_largest_hop_limit(link.index, *net));
+        send(&mut host.socket, routes.collect())
     };
     set().map_err(|error| kernel_error(format!("set up interface {name}"), error))
+}
+
+/// Keeps all but the programs of the host from using the `port` of a network that leads to its interface. `None` ends that.
+#[doc(hidden)]
+pub fn guard(network: &Path, port: Option<&str>, addresses: &[IpNet]) -> Result<(), KernelError> {
+    let set = || Ok(port.map_or_else(release_network, |port| guard_network(port, addresses)));
+    let done = Namespace::open(network).and_then(|it| netns::inside(it.file(), set));
+    let done = done.unwrap_or_else(|error| Err(error.into()));
+    done.map_err(|error| kernel_error("guard the interface of this host".to_owned(), error))
 }
 
 /// Opens the sockets of a name server at the gateway of a network, in its namespace.

@@ -8,13 +8,15 @@ use ipnet::IpNet;
 
 use super::KernelError;
 use super::containers::namespace::Namespace;
-use super::firewall::{self, flows, forwarding, host};
+use super::firewall::{self, flows, forwarding, host, ports};
 use super::sys::links::{self, Link};
 use super::sys::socket::{Request, RequestError, Socket, kernel_error};
 use super::sys::{addresses, netns};
 use crate::mac::Mac;
 
 pub use super::firewall::bridge::HostBridge;
+#[doc(hidden)]
+pub use super::firewall::ports::DOCKER_GATEWAY;
 pub use super::host::ports::{ForwardedPort, PortReservation, free_port, is_free_port};
 
 /// Is 1 if the rules for IPv4 also apply to packets from port to port of a bridge.
@@ -70,6 +72,20 @@ impl Namespace {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Confines a container on the gateway `bridges` of this host: it has only its own addresses there, and reaches no other container.
+    #[doc(hidden)]
+    pub fn confine(&mut self, container: &mut Self, bridges: &[&str]) -> Result<(), KernelError> {
+        for bridge in bridges {
+            if let Some(port) = self.port_to(bridge, container)? {
+                let confined = ports::confine(&mut self.socket, &port, bridges);
+                confined.map_err(|error| {
+                    kernel_error(format!("filter port {port} of {bridge}"), error)
+                })?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes a bridge with its rules. Does nothing if it does not exist.

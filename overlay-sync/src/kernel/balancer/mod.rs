@@ -306,7 +306,7 @@ impl KernelBalancer {
             let is_intact = match &frontend {
                 Frontend::Address(ip) => selects && source_nat.translates(*ip),
                 Frontend::Published(port) => {
-                    published.contains(port) && source_nat.translates(uplink.inner(port.is_v6))
+                    published.contains(port) && source_nat.publishes(uplink.inner(port.is_v6))
                 }
             };
             held.indices.insert(frontend, index);

@@ -26,7 +26,9 @@ pub(super) const TABLE: &str = "networkdb-sources";
 const SETS: &str = "map sources4 { type ipv4_addr : ipv4_addr; flags interval; }
 map sources6 { type ipv6_addr : ipv6_addr; flags interval; }
 set frontends4 { type ipv4_addr; }
-set frontends6 { type ipv6_addr; }";
+set frontends6 { type ipv6_addr; }
+set guarded4 { type ipv4_addr; }
+set guarded6 { type ipv6_addr; }";
 
 /// Contents of the table.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +40,9 @@ pub(super) struct SourceNat {
     pub(super) sources: BTreeMap<IpNet, IpAddr>,
     /// Original destinations of connections to targets.
     frontends: BTreeSet<IpAddr>,
+    /// Addresses of the uplink that accept only the connections that the host has translated. One is added after the host has the
+    /// rule that marks those, which an earlier release lacks.
+    guarded: BTreeSet<IpAddr>,
 }
 
 impl SourceNat {
@@ -55,7 +60,14 @@ impl SourceNat {
             }
             if let Some(set) = object.get("set") {
                 let ips = nft::elements(set).filter_map(|one| one.as_str()?.parse().ok());
-                nat.frontends.extend(ips.collect::<Vec<IpAddr>>());
+                let ips: Vec<IpAddr> = ips.collect();
+                match set["name"]
+                    .as_str()
+                    .is_some_and(|it| it.starts_with("guarded"))
+                {
+                    true => nat.guarded.extend(ips),
+                    false => nat.frontends.extend(ips),
+                }
             }
         }
         Ok(nat)
@@ -64,6 +76,11 @@ impl SourceNat {
     /// Returns true if connections to a frontend with this address get their source.
     pub(super) fn translates(&self, ip: IpAddr) -> bool {
         self.is_intact && self.frontends.contains(&ip)
+    }
+
+    /// Does the same for the address of the uplink, which must also be guarded.
+    pub(super) fn publishes(&self, ip: IpAddr) -> bool {
+        self.translates(ip) && self.guarded.contains(&ip)
     }
 
     /// Creates the table or replaces its rules, unless they are right.
@@ -76,6 +93,7 @@ impl SourceNat {
                 .collect();
             let mut all = source_changes(&BTreeMap::new(), &self.sources);
             all.extend(self.frontends.iter().map(|ip| frontend_change("add", *ip)));
+            all.extend(self.guarded.iter().map(|ip| guard(*ip)));
             nft::inside(Some(namespace), || table().update(&changes, &all))?;
             self.is_intact = true;
         }
@@ -98,7 +116,9 @@ impl SourceNat {
                     script += &self.set_frontend(*ip, false)
                 }
                 ServiceOp::Set(Frontend::Published(port), _) => {
-                    script += &self.set_frontend(uplink.inner(port.is_v6), true)
+                    let ip = uplink.inner(port.is_v6);
+                    script += &self.set_frontend(ip, true);
+                    script.extend(self.guarded.insert(ip).then(|| guard(ip)));
                 }
                 // The address of the uplink stays in the set.
                 ServiceOp::Remove(Frontend::Published(_))
@@ -138,6 +158,13 @@ fn frontend_change(verb: &str, ip: IpAddr) -> String {
     format!("{verb} element inet {TABLE} {set} {{ {ip} }}\n")
 }
 
+fn guard(ip: IpAddr) -> String {
+    format!(
+        "add element inet {TABLE} {} {{ {ip} }}\n",
+        set_for("guarded", ip)
+    )
+}
+
 fn source_changes(held: &BTreeMap<IpNet, IpAddr>, wanted: &BTreeMap<IpNet, IpAddr>) -> String {
     element_changes(TABLE, held, wanted, |subnet, ip| {
         [
@@ -152,7 +179,8 @@ fn source_changes(held: &BTreeMap<IpNet, IpAddr>, wanted: &BTreeMap<IpNet, IpAdd
 ///
 /// Packets that are routed directly keep the address of the frontend and do not match. The MSS of TCP connections is
 /// reduced, because packets from outside may be larger than the tunnels carry. Packets that leave through the uplink
-/// get its address, because the host has no route to containers.
+/// get its address, because the host has no route to containers. A connection from the uplink needs the
+/// [largest hop limit](crate::kernel::firewall), so a neighbour cannot reach a port while the rules of the host are missing.
 fn table() -> Table {
     let sources = [
         "ct original ip daddr @frontends4 ip daddr != @frontends4 snat ip to ip daddr map @sources4",
@@ -160,7 +188,17 @@ fn table() -> Table {
         &format!("oifname \"{NAMESPACE_END}\" masquerade"),
     ];
     let clamp = ["tcp flags syn tcp option maxseg size set rt mtu"];
+    let untrusted = [
+        "ip daddr @guarded4 ct state new ip ttl != 255 drop",
+        "ip6 daddr @guarded6 ct state new ip6 hoplimit != 255 drop",
+    ];
     Table::new(INET, TABLE, SETS)
+        .chain("uplink", "", untrusted)
+        .chain(
+            "prerouting",
+            "filter hook prerouting priority mangle - 10",
+            [format!("iifname \"{NAMESPACE_END}\" jump uplink")],
+        )
         .chain(
             "postrouting",
             "nat hook postrouting priority srcnat",

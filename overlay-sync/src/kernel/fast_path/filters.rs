@@ -9,37 +9,27 @@ use rustix::io::Errno;
 
 use super::objects::{Loaded, PREFIX};
 use crate::kernel::sys::links::parse_u32;
-use crate::kernel::sys::socket::{
-    Attributes, NESTED, Raw, Request, RequestError, Socket, push_attribute,
+use crate::kernel::sys::socket::{Attributes, NESTED, RequestError, Socket, push_attribute};
+use crate::kernel::sys::tc::{
+    BPF_FLAGS, CLSACT, DELETE_FILTER, DIRECT_ACTION, INGRESS, KIND, NEW_FILTER, NEW_QDISC, OPTIONS,
+    clsact, message, place, send,
 };
 
 // Types of messages.
-const NEW_QDISC: u16 = 36;
 const DELETE_QDISC: u16 = 37;
 const GET_QDISC: u16 = 38;
-const NEW_FILTER: u16 = 44;
-const DELETE_FILTER: u16 = 45;
 const GET_FILTER: u16 = 46;
 
-// Attributes, and those within the options.
-const KIND: u16 = 1;
-const OPTIONS: u16 = 2;
+// Attributes within the options.
 const BPF_FD: u16 = 6;
 const BPF_NAME: u16 = 7;
-const BPF_FLAGS: u16 = 8;
 const BPF_ID: u16 = 11;
 
-/// The result of the program is the action.
-const DIRECT_ACTION: u32 = 1;
-
-/// Parent and handle of the queueing discipline `clsact`, and the parents of its filters.
-const CLSACT: u32 = 0xffff_fff1;
-const CLSACT_HANDLE: u32 = 0xffff_0000;
-const INGRESS: u32 = 0xffff_fff2;
+/// Parent of the filters for leaving frames.
 const EGRESS: u32 = 0xffff_fff3;
 
 /// Priority 65,000 for all protocols. The filters of other software come first, and see the packets as they arrive.
-const PLACE: u32 = 65_000 << 16 | 3_u16.to_be() as u32;
+const PLACE: u32 = place(65_000);
 
 /// Handles of our filter. The second one says that we have added the queueing discipline, and so remove it.
 const HANDLES: [u32; 2] = [0x6e64_0000, 0x6e64_0001];
@@ -135,32 +125,4 @@ fn remove_own_qdisc(socket: &mut Socket, link: u32, handle: u32) -> Result<(), R
         true => send(socket, clsact(DELETE_QDISC, link), 0),
         false => Ok(()),
     }
-}
-
-fn clsact(kind: u16, link: u32) -> Raw {
-    message(
-        kind,
-        [link, CLSACT_HANDLE, CLSACT, 0],
-        &[(KIND, b"clsact\0")],
-    )
-}
-
-/// Returns a message with the interface, the handle, the parent and the place.
-fn message(kind: u16, header: [u32; 4], attributes: &[(u16, &[u8])]) -> Raw {
-    let mut payload = [&[0; 4], header.map(u32::to_ne_bytes).as_flattened()].concat();
-    for (kind, value) in attributes {
-        push_attribute(&mut payload, *kind, value);
-    }
-    Raw(kind, payload)
-}
-
-fn send(socket: &mut Socket, message: Raw, flags: u16) -> Result<(), RequestError> {
-    let request = Request {
-        message,
-        flags,
-        ignored_errors: &[],
-    };
-    let mut outcome = Ok(());
-    socket.batch([request], |_, error| outcome = Err(error));
-    outcome
 }

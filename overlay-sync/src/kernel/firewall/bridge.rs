@@ -65,21 +65,8 @@ fn translated(bridge: &HostBridge) -> impl Iterator<Item = &ForwardedPort> {
 /// a connection that a container has opened, or to a published port.
 fn table_of(bridge: &HostBridge) -> Table {
     let name = &bridge.name;
-    let (enters, returns) = (
-        format!("iifname != \"{name}\""),
-        format!("iifname \"{name}\""),
-    );
     let leaves = format!("iifname \"{name}\" oifname != \"{name}\"");
-    let mut forward = vec![
-        format!("oifname != \"{name}\" accept"),
-        format!("{enters} ct state established,related accept"),
-        format!("{enters} ct status dnat accept"),
-        format!("{enters} drop"),
-    ];
-    if bridge.is_isolating {
-        forward.push(format!("{returns} ct status dnat accept"));
-        forward.push(format!("{returns} drop"));
-    }
+    let forward = guard(name, bridge.is_isolating);
     let mut postrouting = vec![format!(
         "oifname \"{name}\" ip saddr 127.0.0.0/8 masquerade"
     )];
@@ -128,6 +115,25 @@ fn table_of(bridge: &HostBridge) -> Table {
             "nat hook postrouting priority srcnat",
             postrouting,
         )
+}
+
+/// Returns the rules of a forward chain that keep others out of a bridge. If it is isolating, its own containers are others, too.
+pub(super) fn guard(name: &str, is_isolating: bool) -> Vec<String> {
+    let (enters, returns) = (
+        format!("iifname != \"{name}\""),
+        format!("iifname \"{name}\""),
+    );
+    let mut rules = vec![
+        format!("oifname != \"{name}\" accept"),
+        format!("{enters} ct state established,related accept"),
+        format!("{enters} ct status dnat accept"),
+        format!("{enters} drop"),
+    ];
+    if is_isolating {
+        rules.push(format!("{returns} ct status dnat accept"));
+        rules.push(format!("{returns} drop"));
+    }
+    rules
 }
 
 /// Returns the rule that translates the destination. The port comes first, because `fib` looks up a route.

@@ -1,10 +1,14 @@
-//! The table `inet networkdb-exposed`. Only programs of this host use the interfaces of exposed networks, and only they begin a
+//! The tables `networkdb-exposed`. Only programs of this host use the interfaces of exposed networks, and only they begin a
 //! connection.
+//!
+//! The table of the host tracks connections. The one in the namespace of each network outlasts a flush of the host's rules.
 
+use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
 
-use crate::kernel::nft::netlink::INET;
-use crate::kernel::nft::table::{self, Table};
+use super::LARGEST_HOP_LIMIT;
+use crate::kernel::nft::netlink::{BRIDGE, INET};
+use crate::kernel::nft::table::{self, Table, header};
 use crate::kernel::sys::links;
 use crate::kernel::sys::socket::{RequestError, Socket};
 
@@ -12,6 +16,9 @@ const TABLE: &str = "networkdb-exposed";
 
 /// Start of the names of these interfaces. Other rules match those that begin with `networkdb`.
 pub const PREFIX: &str = "ndb-";
+
+/// Priority of the packets that have entered a network through such an interface. An ordinary account can set at most 6.
+pub(super) const FROM_HOST: &str = "6e64:0";
 
 /// Sets the table while such an interface exists, and removes it otherwise.
 pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
@@ -34,5 +41,70 @@ pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
             [format!("iifname {link} jump begin")],
         )
         .chain("forward", "filter hook forward priority filter", forward)
+        // A program can choose another hop limit than that of the route.
+        .chain("own", "", LARGEST_HOP_LIMIT)
+        .chain(
+            "output",
+            "filter hook output priority filter",
+            [format!("oifname {link} jump own")],
+        )
         .set()
+}
+
+/// Sets the table in the calling thread's namespace, which is that of a network. `port` leads to the host, which has the `addresses`.
+///
+/// Not every kernel tracks connections on a bridge. So a datagram passes to each port from which the host has sent one lately.
+pub(in crate::kernel) fn guard_network(
+    port: &str,
+    addresses: &[IpNet],
+) -> Result<(), RequestError> {
+    let from_host = [
+        &format!("meta priority set {FROM_HOST}"),
+        "ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 accept",
+        "ip ttl != 255 drop",
+        "ip6 hoplimit != 255 drop",
+        "update @asking { udp sport }",
+    ];
+    let own = addresses
+        .iter()
+        .map(|net| format!("{} daddr {} jump replies", header(net.addr()), net.addr()));
+    let discovery = [
+        "ether type arp accept",
+        "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
+    ];
+    let to_host = discovery
+        .map(str::to_owned)
+        .into_iter()
+        .chain(own)
+        .chain(["drop".to_owned()]);
+    let replies = [
+        "ip frag-off & 0x1fff != 0 accept",
+        "frag frag-off != 0 accept",
+        "tcp flags & (syn | ack) != syn accept",
+        "udp dport @asking update @asking { udp dport } accept",
+        "icmp type != echo-request accept",
+        "icmpv6 type != echo-request accept",
+    ];
+    let asking =
+        "set asking { type inet_service; flags dynamic, timeout; timeout 3m; size 65536; }";
+    Table::new(BRIDGE, TABLE, asking)
+        .chain("from-host", "", from_host)
+        .chain(
+            "prerouting",
+            "filter hook prerouting priority -400",
+            [format!("iifname \"{port}\" jump from-host")],
+        )
+        .chain("replies", "", replies)
+        .chain("to-host", "", to_host)
+        .chain(
+            "postrouting",
+            "filter hook postrouting priority 400",
+            [format!("oifname \"{port}\" jump to-host")],
+        )
+        .set()
+}
+
+/// Removes that table.
+pub(in crate::kernel) fn release_network() -> Result<(), RequestError> {
+    table::remove(BRIDGE, TABLE)
 }

@@ -5,16 +5,20 @@ mod elements;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use netlink_packet_route::link::InfoKind;
 
 pub(in crate::kernel) use self::elements::{Forward, Ports};
-use super::{flows, forwarding, host};
+use super::paths::Paths;
+use super::{LARGEST_HOP_LIMIT, flows, forwarding, host};
+use crate::kernel::KernelError;
 use crate::kernel::host::ports::ForwardedPort;
 use crate::kernel::host::uplink::{UPLINK_PREFIX, UPLINK_RANGES, UplinkNumber};
 use crate::kernel::nft;
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table::{Table, header, set_for};
-use crate::kernel::sys::socket::{RequestError, Socket};
-use crate::kernel::sys::{addresses, settings};
+use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
+use crate::kernel::sys::{addresses, links, settings};
+use crate::record::Protocol;
 use crate::service::Published;
 
 const TABLE: &str = "networkdb-ingress";
@@ -73,7 +77,7 @@ impl Ingress {
         let inside = elements::inside(&self.subnets);
         let [changes, all] =
             [known, &Ports::new()].map(|held| elements::script(held, wanted) + &inside);
-        let is_new = self.table(wanted).update(&changes, &all)?;
+        let is_new = self.table(wanted)?.update(&changes, &all)?;
         if is_new || known != wanted {
             follow(known, wanted)?;
         }
@@ -95,7 +99,7 @@ impl Ingress {
     /// Reads the ports that are forwarded. There are none if the rules differ.
     pub(in crate::kernel) fn read_ports(&self) -> Result<Ports, RequestError> {
         let held = elements::held()?;
-        Ok(if self.table(&held).is_intact()? {
+        Ok(if self.table(&held)?.is_intact()? {
             held
         } else {
             Ports::new()
@@ -107,7 +111,7 @@ impl Ingress {
     /// Packets with a source address of the host or of the network, and packets from the namespace that return to it, get the
     /// address of the link. Otherwise the replies would bypass the host. Containers cannot open connections to the host or beyond it,
     /// except to published ports. Neighbour discovery on the link is allowed, because IPv6 uses packets for it.
-    fn table(&self, ports: &Ports) -> Table {
+    fn table(&self, ports: &Ports) -> Result<Table, RequestError> {
         let subnets = elements::subnets(ports);
         let mut table = Table::new(INET, TABLE, &elements::definitions(&subnets));
         for (port, hook) in self
@@ -123,22 +127,7 @@ impl Ingress {
             );
             table = table.chain(&name, &format!("filter hook {hook} priority raw"), [rule]);
         }
-        let choose = [
-            "meta l4proto . th dport . ip daddr @spared4 return",
-            "meta l4proto . th dport . ip6 daddr @spared6 return",
-            "meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @ports4",
-            "meta nfproto ipv6 ip6 daddr != ::1 fib daddr type local dnat ip6 to meta l4proto . th dport map @ports6",
-        ];
-        let mut choose = choose.map(str::to_owned).to_vec();
-        for subnet in subnets {
-            let (name, ip) = (elements::map_of(subnet), header(subnet.addr()));
-            choose.push(format!("{ip} daddr {subnet} jump {name}"));
-            let rule = format!(
-                "meta nfproto ipv{} fib daddr type local dnat {ip} to meta l4proto . th dport map @{name}",
-                set_for("", subnet.addr())
-            );
-            table = table.chain(&name, "", [rule]);
-        }
+        let table = with_translation(table, &subnets)?;
         let link = format!("\"{UPLINK_PREFIX}*\"");
         let sources = [
             format!("oifname != {link} return"),
@@ -153,21 +142,21 @@ impl Ingress {
             "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
             "drop",
         ];
-        let (all, inner) = (["jump choose"], format!("iifname {link} jump begin"));
+        let inner = format!("iifname {link} jump begin");
         // No rule can forward from `::1`, and the socket that reserves the port would not answer.
         let refusal = "ip6 daddr ::1 meta l4proto . th dport @refused6 reject";
         let refusal = elements::has_refusal(ports).then_some(refusal);
         let input = [inner.as_str()].into_iter().chain(refusal);
         // A neighbour could otherwise send to the link directly, past the addresses of a port.
         let forward = [&inner, &format!("oifname {link} jump begin")];
-        table
-            .chain("choose", "", choose)
+        let translated = format!("oifname {link} ct status dnat jump trusted");
+        Ok(table
+            .chain("trusted", "", LARGEST_HOP_LIMIT)
             .chain(
-                "prerouting",
-                "nat hook prerouting priority dstnat",
-                [LOOPBACK_FROM_OUTSIDE, "jump choose"],
+                "translated",
+                "filter hook postrouting priority filter",
+                [translated],
             )
-            .chain("output", "nat hook output priority -100", all)
             .chain(
                 "postrouting",
                 "nat hook postrouting priority srcnat",
@@ -175,8 +164,83 @@ impl Ingress {
             )
             .chain("begin", "", begin)
             .chain("input", "filter hook input priority filter", input)
-            .chain("forward", "filter hook forward priority filter", forward)
+            .chain("forward", "filter hook forward priority filter", forward))
     }
+}
+
+/// Reads the ports of services that the kernel forwards, each with a subnet of the addresses that have it. It blocks.
+#[doc(hidden)]
+pub fn open_ports() -> Result<BTreeSet<(Protocol, u16, IpNet)>, KernelError> {
+    let held = elements::held()
+        .map_err(|error| kernel_error("read the published ports".to_owned(), error))?;
+    let each = held.iter().flat_map(|(port, it)| {
+        it.subnets
+            .iter()
+            .map(|net| (port.protocol, port.port, *net))
+    });
+    Ok(each.collect())
+}
+
+/// Adds the chains that translate the destination. Some ports are limited to the addresses in `subnets`.
+fn with_translation(mut table: Table, subnets: &BTreeSet<IpNet>) -> Result<Table, RequestError> {
+    let everywhere = [
+        "meta l4proto . th dport . ip daddr @spared4 return",
+        "meta l4proto . th dport . ip6 daddr @spared6 return",
+        "meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @ports4",
+        "meta nfproto ipv6 ip6 daddr != ::1 fib daddr type local dnat ip6 to meta l4proto . th dport map @ports6",
+    ];
+    let mut choose = everywhere.map(str::to_owned).to_vec();
+    for subnet in subnets {
+        let (name, ip) = (elements::map_of(*subnet), header(subnet.addr()));
+        choose.push(format!("{ip} daddr {subnet} jump {name}"));
+        let rule = format!(
+            "meta nfproto ipv{} fib daddr type local dnat {ip} to meta l4proto . th dport map @{name}",
+            set_for("", subnet.addr())
+        );
+        table = table.chain(&name, "", [rule]);
+    }
+    let mut arriving = vec![LOOPBACK_FROM_OUTSIDE.to_owned()];
+    if subnets.iter().all(|it| it.addr().is_loopback()) {
+        arriving.push("jump choose".to_owned());
+    } else {
+        arriving.extend(
+            rightful_arrivals()?
+                .iter()
+                .map(|it| format!("{it} goto choose")),
+        );
+        arriving.push("goto everywhere".to_owned());
+        table = table.chain("everywhere", "", everywhere);
+    }
+    Ok(table
+        .chain("choose", "", choose)
+        .chain(
+            "prerouting",
+            "nat hook prerouting priority dstnat",
+            arriving,
+        )
+        .chain("output", "nat hook output priority -100", ["jump choose"]))
+}
+
+/// Returns the matches for packets that may reach a limited port: those that arrive at the interface with their destination, those of
+/// containers, and those for an address of no real interface. Linux itself accepts each of its addresses at every interface.
+fn rightful_arrivals() -> Result<Vec<String>, RequestError> {
+    let mut socket = Socket::open()?;
+    let mut matches = vec![
+        "fib daddr . iif type local".to_owned(),
+        format!("iifname \"{UPLINK_PREFIX}*\""),
+        Paths::read(&BTreeSet::new(), &[], None)?.containers_at("iif"),
+    ];
+    let dummies = links::list(&mut socket, InfoKind::Dummy)?.into_iter();
+    // A kernel without that kind lists all links.
+    let dummies = dummies.filter(|it| it.kind.as_deref() == Some("dummy"));
+    for link in dummies.map(|it| it.index).chain([links::LOOPBACK]) {
+        let held = addresses::list(&mut socket, Some(link))?.into_iter();
+        let held = held
+            .map(|(_, net)| net.addr())
+            .filter(|ip| !ip.is_loopback());
+        matches.extend(held.map(|ip| format!("{} daddr {ip}", header(ip))));
+    }
+    Ok(matches)
 }
 
 /// Makes the tracked flows through the links of these ports follow the `wanted` ones.

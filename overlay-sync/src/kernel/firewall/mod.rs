@@ -3,6 +3,8 @@
 //! | file | owns |
 //! |---|---|
 //! | `bridge` | the table `networkdb-BRIDGE` of each bridge: isolation, outbound traffic, published ports |
+//! | `docker` | the table `networkdb-docker`: the same isolation for `docker_gwbridge` |
+//! | `ports` | filters at the ports of gateway bridges: a container has only its own addresses, and reaches only the host |
 //! | `ingress` | the table `networkdb-ingress`: published ports of services |
 //! | `exposed` | the table `networkdb-exposed`: nothing is forwarded through the interfaces that the host has in networks |
 //! | `flows` | tracked flows, which follow the published ports of both |
@@ -16,10 +18,14 @@
 //! Our tables only drop and translate. Packets that they accept must still pass the operator's rules. All state is in the kernel,
 //! so it works without an agent, and a later agent can take it over or remove it.
 //!
+//! Another program can flush these tables. So the guards that can be elsewhere are: at the ports of bridges, and in the namespaces of
+//! networks. A namespace trusts a packet with the hop limit 255, because one that the host has forwarded has less (RFC 5082).
+//!
 //! Each packet of the host pays for each chain at its hooks, and for each rule there. So a chain at `prerouting`, `input` or `output`
 //! that filters has one rule, which selects our packets, and does not exist without a purpose.
 
 pub(super) mod bridge;
+mod docker;
 pub(super) mod exposed;
 pub(super) mod flows;
 pub(super) mod forwarding;
@@ -28,10 +34,13 @@ pub(super) mod ingress;
 mod iptables;
 mod others;
 mod paths;
+pub(super) mod ports;
 mod reconciler;
 mod source;
 mod tunnels;
 
+#[doc(hidden)]
+pub use self::ingress::open_ports;
 pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};
 pub use self::reconciler::{Firewall, Members, clear};
 pub use self::tunnels::Refused;
@@ -39,3 +48,9 @@ pub(super) use self::tunnels::Tunnels;
 
 /// Start of the names of our tables.
 const TABLE_PREFIX: &str = "networkdb-";
+
+/// Rules that make the namespace of a network trust a packet.
+const LARGEST_HOP_LIMIT: [&str; 2] = [
+    "meta nfproto ipv4 ip ttl set 255",
+    "meta nfproto ipv6 ip6 hoplimit set 255",
+];

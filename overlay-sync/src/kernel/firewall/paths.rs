@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::host::{OUTSIDE, is_own_bridge};
+use crate::kernel::nft::table::set_of;
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::{addresses, links};
 
@@ -19,7 +20,9 @@ const GUEST_PORTS: [&str; 4] = ["veth", "tun", "netkit", "dummy"];
 pub(super) struct Paths {
     /// Bridges that lead to other hosts. All others lead to containers or virtual machines.
     pub(super) outside_bridges: BTreeSet<u32>,
-    /// The other bridges, with each of their subnets that overlaps one of interest.
+    /// Bridges with a virtual machine.
+    pub(super) machine_bridges: BTreeSet<u32>,
+    /// The bridges that do not lead to other hosts, with each of their subnets that overlaps one of interest.
     pub(super) local_subnets: BTreeSet<(u32, IpNet)>,
     /// Members to which the route selects another source than the tunnel address.
     pub(super) misrouted: BTreeSet<IpAddr>,
@@ -47,6 +50,10 @@ impl Paths {
                 .is_some_and(|it| GUEST_PORTS.contains(&it))
         });
         let mut outside: BTreeSet<u32> = ports.map(|link| link.master).collect();
+        let machines = all
+            .iter()
+            .filter(|link| link.kind.as_deref() == Some("tun") && link.master != 0);
+        paths.machine_bridges = machines.map(|link| link.master).collect();
         let with_address = own.iter().filter(|(_, net)| members.contains(&net.addr()));
         outside.extend(with_address.map(|(link, _)| *link));
         for ip in members.iter().chain(&OUTSIDE).filter(|ip| !is_own(ip)) {
@@ -77,5 +84,13 @@ impl Paths {
                 .extend(held.filter(|(_, net)| overlaps(net)));
         }
         Ok(paths)
+    }
+
+    /// Returns the match for packets from containers (`iif`) or to them (`oif`). It includes a bridge from the moment that it exists.
+    pub(super) fn containers_at(&self, side: &str) -> String {
+        match &self.outside_bridges {
+            none if none.is_empty() => format!("meta {side}kind \"bridge\""),
+            outside => format!("meta {side}kind \"bridge\" {side} != {}", set_of(outside)),
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps the rules that belong to no single link: the filter of the tunnels, forwarding, and our chain in iptables.
+//! Keeps the rules that belong to no single link: the filter of the tunnels, the guard of Docker's gateway, forwarding, and our chain in iptables.
 //!
 //! It acts on notifications, so an idle host runs no program. Only the older interface of iptables reports nothing.
 
@@ -17,7 +17,7 @@ use tracing::warn;
 
 use super::iptables::Iptables;
 use super::tunnels::{self, Filter, Refused, Tunnels};
-use super::{host, source};
+use super::{docker, host, source};
 use crate::kernel::KernelError;
 use crate::kernel::host::watch::{AnyChange, HostWatch};
 use crate::kernel::nft::netlink::INET;
@@ -46,8 +46,9 @@ struct State {
     cluster: Mutex<Cluster>,
     /// Held while the kernel is changed. True after [`Firewall::remove`].
     is_removed: Mutex<bool>,
-    /// Last errors of the filter, of the source of WireGuard, and of the rest.
-    errors: Mutex<[Option<KernelError>; 3]>,
+    /// Last errors of the filter, of the source of WireGuard, of the rest, and of Docker's gateway.
+    errors: Mutex<[Option<KernelError>; 4]>,
+    docker: Mutex<docker::Guard>,
     /// Another program may have changed the filter.
     is_doubtful: Notify,
 }
@@ -66,7 +67,7 @@ struct Cluster {
 pub struct Members {
     /// Addresses of the members, failed ones included.
     pub addresses: BTreeSet<IpAddr>,
-    /// Addresses of the nodes that have left.
+    /// Addresses of the nodes that have left. Unless they are also those of members, they are refused although rows lead to them.
     pub left: BTreeSet<IpAddr>,
     /// No member is missing. Until then, those of an earlier run are accepted too.
     pub is_complete: bool,
@@ -81,7 +82,9 @@ pub struct Members {
 /// Removes the filter of the tunnels, and what no link needs any more.
 pub fn clear() -> Result<(), KernelError> {
     let removed = table::remove(INET, tunnels::TABLE).and(table::remove(INET, source::TABLE));
-    let cleared = removed.and(host::reconcile());
+    let cleared = removed
+        .and(docker::Guard::default().reconcile(false))
+        .and(host::reconcile());
     cleared.map_err(|error| kernel_error("remove the rules of this host".to_owned(), error))
 }
 
@@ -137,6 +140,7 @@ impl Firewall {
     fn filter(&self) -> Option<Filter> {
         let (mut filter, cluster) = (self.tunnels.filter(), self.state.cluster.lock());
         let members = cluster.members.as_ref()?;
+        filter.members.retain(|ip| !members.left.contains(ip));
         filter
             .members
             .extend(members.addresses.iter().chain(&cluster.inherited));
@@ -153,8 +157,9 @@ impl Firewall {
         loop {
             let mut is_right = true;
             if let Some(filter) = self.filter() {
+                let has_networks = !filter.local.is_empty();
                 written = self.write_filter(filter, written).await;
-                is_right = written.is_some();
+                is_right = self.guard_docker(has_networks).await && written.is_some();
             }
             tokio::select! {
                 () = self.tunnels.changed.notified() => {}
@@ -184,6 +189,17 @@ impl Firewall {
         };
         let operation = "make WireGuard send from its tunnel address, instead of the source address of the route";
         self.attempt(1, operation, write).await
+    }
+
+    /// Returns false after an error.
+    async fn guard_docker(&self, is_needed: bool) -> bool {
+        let state = Arc::clone(&self.state);
+        let guard = move || {
+            let is_removed = state.is_removed.lock();
+            state.docker.lock().reconcile(is_needed && !*is_removed)
+        };
+        let operation = "keep the containers on docker_gwbridge apart";
+        self.attempt(3, operation, guard).await.is_some()
     }
 
     async fn reconcile_host(&self) {

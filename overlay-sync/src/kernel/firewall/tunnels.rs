@@ -1,7 +1,10 @@
 //! The table `inet networkdb-tunnels`, which accepts VXLAN with our VNIs from members only. Other VNIs on the port are not touched.
 //!
-//! It also keeps containers from sending such packets to members, because they would leave with the address of this host. And a
-//! container that has left an encrypted network, or has lost its interface there, sends nothing for it by its default route.
+//! It also keeps containers and ordinary accounts from sending such packets, because they would leave with the address of this host.
+//! And a container that has left an encrypted network, or has lost its interface there, sends nothing for it by its default route.
+//!
+//! A rule sees only the first VNI of a datagram that the kernel splits later (`UDP_SEGMENT`). So the other datagrams of containers and
+//! accounts leave with a low hop limit, which the receiver refuses for our VNIs. Those for this host are never split in time, and are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,6 +16,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 
+use super::exposed::FROM_HOST;
 use super::paths::Paths;
 use crate::kernel::host::uplink::UPLINK_PREFIX;
 use crate::kernel::nft;
@@ -34,6 +38,14 @@ counter dropped { }";
 
 /// The VNI in a packet, by its bits after the start of the UDP header (RFC 7348, section 5).
 const VNI: &str = "@th,96,24";
+
+const DROP: &str = "counter name dropped drop";
+
+/// The header of each IP version, its number, and its field for the hop limit.
+const VERSIONS: [(&str, u8, &str); 2] = [("ip", 4, "ttl"), ("ip6", 6, "hoplimit")];
+
+/// Hop limit of the packets that a host lets others send to the port. Its own tunnels begin with 64.
+const UNTRUSTED: u8 = 24;
 
 /// VXLAN packets that this host has dropped because no member has sent them.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -234,21 +246,13 @@ impl Filter {
         Ok(self)
     }
 
-    /// Returns the match for packets of containers. It includes a bridge from the moment that it exists.
-    fn container_match(&self) -> String {
-        match &self.paths.outside_bridges {
-            none if none.is_empty() => "meta iifkind \"bridge\"".to_owned(),
-            outside => format!("meta iifkind \"bridge\" iif != {}", set_of(outside.iter())),
-        }
-    }
-
     /// Returns the rules that drop packets of containers for encrypted networks on their way out of this host.
     fn stray_rules(&self) -> Vec<String> {
         let local = self.paths.local_subnets.iter().map(|(bridge, net)| {
             let ip = if net.addr().is_ipv4() { "ip" } else { "ip6" };
             format!("oif {bridge} {ip} daddr {net} accept")
         });
-        let (mut rules, containers) = (Vec::from_iter(local), self.container_match());
+        let (mut rules, containers) = (Vec::from_iter(local), self.paths.containers_at("iif"));
         for (ip, is_v6) in [("ip", false), ("ip6", true)] {
             let subnets = self
                 .encrypted
@@ -264,58 +268,105 @@ impl Filter {
         rules
     }
 
-    fn table(&self) -> Table {
-        let select = |(port, vnis): (&u16, &BTreeSet<Vni>)| {
-            let vnis = set_of(vnis.iter().map(|vni| vni.number()));
-            [("ip", 4), ("ip6", 6)].map(|(ip, version)| {
-                let foreign =
-                    format!("udp dport {port} {ip} saddr != @members{version} {VNI} {vnis}");
-                (foreign, ip, version)
-            })
-        };
-        let arriving = self
-            .local
-            .iter()
-            .flat_map(select)
-            .flat_map(|(foreign, ip, version)| {
+    /// Returns the rules for packets to this host.
+    fn arriving(&self) -> Vec<String> {
+        let mut rules = Vec::new();
+        for (port, vnis) in &self.local {
+            rules.extend(VERSIONS.map(|(ip, _, hops)| {
+                format!("{ip} {hops} <= {UNTRUSTED} {} {DROP}", ours(*port, vnis))
+            }));
+        }
+        rules.extend(
+            VERSIONS.map(|(ip, version, _)| format!("{ip} saddr @members{version} accept")),
+        );
+        for (port, vnis) in &self.local {
+            for (ip, version, _) in VERSIONS {
                 // A rule ends at an update that fails because the set is full.
-                [
-                    format!("{foreign} update @refused{version} {{ {ip} saddr }}"),
-                    format!("{foreign} counter name dropped drop"),
-                ]
-            });
-        let members = ["ip saddr @members4 accept", "ip6 saddr @members6 accept"];
-        let arriving = members.map(str::to_owned).into_iter().chain(arriving);
-        let passing = self
+                rules.push(format!(
+                    "{} update @refused{version} {{ {ip} saddr }}",
+                    ours(*port, vnis)
+                ));
+            }
+            rules.push(format!("{} {DROP}", ours(*port, vnis)));
+        }
+        // A virtual machine can be a node of a swarm.
+        rules.extend(
+            self.paths
+                .machine_bridges
+                .iter()
+                .map(|it| format!("iif {it} accept")),
+        );
+        rules.push(format!("{} {DROP}", self.paths.containers_at("iif")));
+        rules
+    }
+
+    /// Returns the rules for packets that this host forwards.
+    fn passing(&self) -> Vec<String> {
+        let mut rules = Vec::from(
+            VERSIONS.map(|(ip, version, _)| format!("{ip} saddr @members{version} accept")),
+        );
+        // Containers of this host can be a cluster of their own. Any other address can be that of a member.
+        rules.push(format!("{} accept", self.paths.containers_at("oif")));
+        rules.push("goto untrusted".to_owned());
+        rules
+    }
+
+    /// Returns the rules for packets that may get the address of this host, but are from none of its tunnels.
+    fn untrusted(&self) -> Vec<String> {
+        let dropped = self
             .known
             .iter()
-            .flat_map(select)
-            .map(|(foreign, ip, version)| {
-                format!("{foreign} {ip} daddr @members{version} counter name dropped drop")
-            });
+            .map(|(port, vnis)| format!("{} {DROP}", ours(*port, vnis)));
+        let marked = VERSIONS
+            .map(|(ip, _, hops)| format!("{ip} {hops} > {UNTRUSTED} {ip} {hops} set {UNTRUSTED}"));
+        [format!("oif \"lo\" {DROP}")]
+            .into_iter()
+            .chain(dropped)
+            .chain(marked)
+            .collect()
+    }
+
+    fn table(&self) -> Table {
         // A container can write any source. That of a member does not come from its bridge.
-        let forged = self.known.iter().map(|(port, vnis)| {
-            let (vnis, containers) = (set_of(vnis.iter().map(|vni| vni.number())), self.container_match());
-            format!(
-                "udp dport {port} {containers} {VNI} {vnis} fib saddr . iif oif missing counter name dropped drop"
-            )
-        });
-        let jumps = |ports: &BTreeMap<u16, _>, to: &str| {
-            Vec::from_iter(ports.keys().map(|it| format!("udp dport {it} jump {to}")))
+        let containers = self.paths.containers_at("iif");
+        let each = |ports: &BTreeMap<u16, _>, rest: &str| {
+            Vec::from_iter(ports.keys().map(|it| format!("udp dport {it} {rest}")))
         };
-        let input = jumps(&self.local, "arriving");
-        let forward = [jumps(&self.known, "passing"), self.stray_rules()].concat();
+        let forged = each(
+            &self.known,
+            &format!("{containers} fib saddr . iif oif missing {DROP}"),
+        );
+        // The packet of a tunnel has the socket of the inner one, if that is in this namespace.
+        let output = each(
+            &self.known,
+            &format!("meta skuid != 0 meta priority != {FROM_HOST} goto untrusted"),
+        );
+        let forward = [each(&self.known, "jump passing"), self.stray_rules()].concat();
         Table::new(INET, TABLE, OBJECTS)
             .chain("forged", "filter hook prerouting priority raw", forged)
-            .chain("arriving", "", arriving)
-            .chain_if_used("input", "filter hook input priority filter + 20", &input)
-            .chain("passing", "", passing)
+            .chain("arriving", "", self.arriving())
+            .chain_if_used(
+                "input",
+                "filter hook input priority filter + 20",
+                &each(&self.local, "jump arriving"),
+            )
+            .chain("untrusted", "", self.untrusted())
+            .chain("output", "filter hook output priority filter + 20", output)
+            .chain("passing", "", self.passing())
             .chain(
                 "forward",
                 "filter hook forward priority filter + 20",
                 forward,
             )
     }
+}
+
+/// Returns the match for packets to a port with one of some VNIs.
+fn ours(port: u16, vnis: &BTreeSet<Vni>) -> String {
+    format!(
+        "udp dport {port} {VNI} {}",
+        set_of(vnis.iter().map(|vni| vni.number()))
+    )
 }
 
 /// Reads the members that the table accepts, and what it has dropped.

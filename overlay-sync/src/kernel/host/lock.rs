@@ -8,7 +8,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::mem::forget;
 use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{process, thread};
@@ -17,6 +18,7 @@ use networkdb::NodeName;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::geteuid;
 use tracing::warn;
 
@@ -53,21 +55,41 @@ pub enum LockError {
 /// Reserves the data path of this network namespace for this process. Waits up to `patience` for an agent that is
 /// stopping.
 pub fn lock_namespace(patience: Duration) -> Result<(), LockError> {
-    wait(patience, || {
+    let locked = wait(patience, || {
         let socket = bind()?.map_err(LockError::Namespace)?;
         forget(socket);
         Ok(())
-    })
+    });
+    match locked {
+        // An agent listens at the name. Every user can take it without that.
+        Err(LockError::Namespace(owner)) if owner == UNKNOWN => {
+            warn!(
+                "a process that is no agent holds the lock of the data path; continuing without it"
+            );
+            Ok(())
+        }
+        locked => locked,
+    }
 }
 
 /// Reserves a directory of network namespaces for this process. Waits up to `patience` for an agent that is stopping.
 pub fn lock_directory(dir: &Path, patience: Duration) -> Result<(), LockError> {
     fs::create_dir_all(dir)?;
-    wait(patience, || {
-        let file = open(dir)?.map_err(|user| LockError::Directory(user, dir.to_owned()))?;
-        forget(file);
-        Ok(())
-    })
+    let lock = || {
+        wait(patience, || {
+            open(dir)?.map_err(|user| LockError::Directory(user, dir.to_owned()))
+        })
+    };
+    let mut locked = lock();
+    // Every user can lock the file of an earlier release, now or later.
+    if fs::metadata(dir.join(FILE))?.mode() & 0o077 != 0 {
+        if let Err(error) = &locked {
+            warn!(%error, "replacing a lock file that every user can hold");
+        }
+        fs::remove_file(dir.join(FILE))?;
+        locked = lock();
+    }
+    locked.map(forget)
 }
 
 /// Publishes the name of this process, which another agent reports if it cannot get a lock.
@@ -76,8 +98,11 @@ pub fn announce(dir: &Path, node: &NodeName) -> io::Result<()> {
     fs::write(dir.join(FILE), format!("node {node} (pid {pid})"))?;
     let short = &text[..text.floor_char_boundary(NODE_BYTES_MAX)];
     let name = SocketAddr::from_abstract_name(format!("{SOCKET}/{pid}/{short}"))?;
-    forget(UnixDatagram::bind_addr(&name)?);
-    Ok(())
+    match UnixDatagram::bind_addr(&name) {
+        // Every user can take the name. Another agent then reports only the process.
+        Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(()),
+        bound => bound.map(forget),
+    }
 }
 
 /// Returns the agent that uses a directory of network namespaces.
@@ -88,10 +113,10 @@ pub fn user_of(dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-fn wait(
+fn wait<T>(
     patience: Duration,
-    mut lock: impl FnMut() -> Result<(), LockError>,
-) -> Result<(), LockError> {
+    mut lock: impl FnMut() -> Result<T, LockError>,
+) -> Result<T, LockError> {
     let mut attempts = patience.as_millis() / PAUSE.as_millis();
     loop {
         match lock() {
@@ -108,7 +133,7 @@ fn wait(
 fn open(dir: &Path) -> io::Result<Result<File, String>> {
     let mut options = File::options();
     let options = options.read(true).write(true).create(true).truncate(false);
-    let mut file = options.open(dir.join(FILE))?;
+    let mut file = options.mode(0o600).open(dir.join(FILE))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(Ok(file)),
         Err(Errno::WOULDBLOCK) => {
@@ -128,9 +153,19 @@ fn bind() -> io::Result<Result<Option<UnixListener>, String>> {
         Err(error) if error.kind() == ErrorKind::AddrInUse => {}
         outcome => return outcome.map(|socket| Ok(Some(socket))),
     }
-    let owner = match UnixStream::connect_addr(&name) {
-        Ok(stream) => getsockopt(&stream, PeerCredentials)?,
-        // The owner has just exited. The caller tries again.
+    // A blocking call would wait for ever if the backlog is full.
+    let stream = socket_with(
+        AddressFamily::UNIX,
+        SocketType::STREAM,
+        SocketFlags::NONBLOCK | SocketFlags::CLOEXEC,
+        None,
+    )?;
+    let owner = match connect(
+        &stream,
+        &SocketAddrUnix::new_abstract_name(SOCKET.as_bytes())?,
+    ) {
+        Ok(()) => getsockopt(&stream, PeerCredentials)?,
+        // The owner may have just exited. The caller tries again.
         Err(_) => return Ok(Err(UNKNOWN.to_owned())),
     };
     let pid = owner.pid();
@@ -155,6 +190,20 @@ fn bind() -> io::Result<Result<Option<UnixListener>, String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_that_every_user_can_lock_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        let other = File::create(&path).unwrap();
+        other
+            .set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))
+            .unwrap();
+        other.lock().unwrap();
+        lock_directory(dir.path(), PAUSE).unwrap();
+        assert_eq!(fs::metadata(path).unwrap().mode() & 0o777, 0o600);
+        assert!(lock_directory(dir.path(), PAUSE).is_err());
+    }
 
     #[test]
     fn directory_has_one_user() {

@@ -11,7 +11,8 @@ use netlink_packet_route::link::{
     AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute, LinkMessage,
 };
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
+    RouteScope, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
@@ -35,8 +36,20 @@ pub(crate) fn list(
     socket: &mut Socket,
     link: Option<u32>,
 ) -> Result<Vec<(u32, IpNet)>, RequestError> {
+    list_in(socket, link, None)
+}
+
+/// Does the same in another namespace, which is given by its number in this one.
+pub(crate) fn list_in(
+    socket: &mut Socket,
+    link: Option<u32>,
+    namespace: Option<i32>,
+) -> Result<Vec<(u32, IpNet)>, RequestError> {
     let mut message = AddressMessage::default();
     message.header.index = link.unwrap_or_default();
+    message
+        .attributes
+        .extend(namespace.map(AddressAttribute::TargetNetNsId));
     let found = socket.dump(RouteNetlinkMessage::GetAddress(message), |kind, payload| {
         parse_address(payload).filter(|_| kind == RTM_NEWADDR)
     })?;
@@ -175,6 +188,31 @@ pub(crate) fn link_route(index: u32, is_v6: bool) -> Request {
         ignored_errors: &[Errno::EXIST],
         ..new_default_route(index, is_v6, None)
     }
+}
+
+/// Gives the packets that the host sends to the subnet of an address the largest hop limit. Same as
+/// `ip route replace SUBNET dev DEV src ADDRESS hoplimit 255`. For IPv6, the kernel's own route stays behind it.
+pub(crate) fn route_with_largest_hop_limit(index: u32, net: IpNet) -> Request {
+    let mut request = link_route(index, net.addr().is_ipv6());
+    if let RouteNetlinkMessage::NewRoute(route) = &mut request.message {
+        route.header.destination_prefix_length = net.prefix_len();
+        route.header.protocol = RouteProtocol::Kernel;
+        route.attributes.extend([
+            RouteAttribute::Destination(net.network().into()),
+            RouteAttribute::Metrics(vec![RouteMetric::Hoplimit(255)]),
+        ]);
+        match net {
+            IpNet::V4(_) => {
+                (route.header.scope, request.flags) =
+                    (RouteScope::Link, NLM_F_CREATE | NLM_F_REPLACE);
+                route
+                    .attributes
+                    .push(RouteAttribute::PrefSource(net.addr().into()));
+            }
+            IpNet::V6(_) => route.attributes.push(RouteAttribute::Priority(255)),
+        }
+    }
+    request
 }
 
 fn new_default_route(index: u32, is_v6: bool, gateway: Option<IpAddr>) -> Request {

@@ -314,14 +314,19 @@ pub(crate) fn list_all(socket: &mut Socket) -> Result<Vec<Link>, RequestError> {
 /// Returns the MAC address of the other end of a veth pair. Returns `None` for other links, and if the namespace of the
 /// other end cannot be read.
 pub(crate) fn peer_address(socket: &mut Socket, link: &Link) -> Option<Mac> {
+    peer(socket, link).ok().flatten()?.mac()
+}
+
+/// Returns the other end of a veth pair, `None` for other links.
+pub(crate) fn peer(socket: &mut Socket, link: &Link) -> Result<Option<Link>, RequestError> {
     if link.kind.as_deref() != Some("veth") {
-        return None;
+        return Ok(None);
     }
     let mut message = LinkMessage::default();
     message.header.index = link.peer;
     let namespace = link.peer_namespace.map(LinkAttribute::IfNetnsId);
     message.attributes = namespace.into_iter().collect();
-    get(socket, message).ok().flatten()?.mac()
+    get(socket, message)
 }
 
 /// Returns the link with a name; `None` if it does not exist.

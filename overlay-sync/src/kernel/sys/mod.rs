@@ -10,3 +10,4 @@ pub(super) mod policy;
 pub(super) mod rows;
 pub(super) mod settings;
 pub(super) mod socket;
+pub(super) mod tc;

@@ -277,7 +277,7 @@ fn set_neighbour(link: u32, ip: IpAddr, mac: Mac) -> Request {
     set(message)
 }
 
-fn remove_neighbour(link: u32, ip: IpAddr) -> Request {
+pub(crate) fn remove_neighbour(link: u32, ip: IpAddr) -> Request {
     remove(neighbour_message(link, ip), ABSENT)
 }
 

@@ -15,6 +15,7 @@ use ipnet::IpNet;
 
 pub use self::ruleset::Hook;
 use self::ruleset::{Chains, Packet};
+use super::docker;
 use super::host::{OUTSIDE, OwnLink, own_links};
 use super::iptables::Iptables;
 use crate::kernel::KernelError;
@@ -33,6 +34,7 @@ pub struct OtherRules {
     tables: Vec<(Owner, Option<bool>, Chains)>,
     /// Our links that forward packets.
     links: Vec<OwnLink>,
+    lacks_docker_nat: bool,
 }
 
 /// The program that an operator uses to change a table.
@@ -94,7 +96,13 @@ impl OtherRules {
                 links: own_links(&mut Socket::open()?)?,
                 ..Self::default()
             };
-            let mut tables = nftables::parse(&nft::list_all()?);
+            let objects = nft::list_all()?;
+            let mut tables = nftables::parse(&objects);
+            all.lacks_docker_nat = objects
+                .iter()
+                .any(|it| it["table"]["name"] == docker::TABLE)
+                && !nftables::translates_sources(&objects)
+                && !Iptables::has_legacy_tables();
             for program in Iptables::in_use()? {
                 let chains = iptables::parse(&program.list()?);
                 let family = if program.is_v6 { "ip6" } else { "ip" };
@@ -108,6 +116,13 @@ impl OtherRules {
             Ok(all)
         };
         read().map_err(|error| kernel_error("read the rules of the firewall".to_owned(), error))
+    }
+
+    /// Returns true if our containers use `docker_gwbridge`, and no other program has a chain that could give them the address of the host.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lacks_docker_nat(&self) -> bool {
+        self.lacks_docker_nat
     }
 
     fn add_tables(&mut self, tables: BTreeMap<nftables::TableId, Chains>) {

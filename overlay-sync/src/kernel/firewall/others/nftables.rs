@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value as Json;
 
 use super::ruleset::{Chain, Chains, Field, Hook, Match, Rule, Value, Verdict};
+use crate::kernel::firewall::TABLE_PREFIX;
 
 /// Statements that neither select packets nor decide about them.
 const NEUTRAL: [&str; 5] = ["counter", "log", "mangle", "notrack", "flow"];
@@ -56,6 +57,16 @@ pub(super) fn parse(objects: &[Json]) -> BTreeMap<TableId, Chains> {
         }
     }
     tables
+}
+
+/// Returns true if another program has a chain that can translate the sources of packets.
+pub(super) fn translates_sources(objects: &[Json]) -> bool {
+    let mut chains = objects.iter().map(|it| &it["chain"]);
+    chains.any(|it| {
+        it["type"] == "nat"
+            && it["hook"] == "postrouting"
+            && !text(&it["table"]).starts_with(TABLE_PREFIX)
+    })
 }
 
 fn text(value: &Json) -> &str {

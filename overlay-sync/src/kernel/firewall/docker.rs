@@ -1,0 +1,58 @@
+//! The table `inet networkdb-docker`, which guards `docker_gwbridge` like our own gateway.
+//!
+//! Docker does that too, but it does not restore its rules after a reload of the firewall. The containers of swarm's own networks
+//! share the bridge, so each port gets the filter of its sources here.
+
+use std::collections::BTreeSet;
+
+use netlink_packet_route::link::InfoKind;
+
+use super::bridge;
+use super::ports::{self, DOCKER_GATEWAY};
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{self, Table};
+use crate::kernel::sys::links;
+use crate::kernel::sys::socket::{RequestError, Socket};
+
+pub(super) const TABLE: &str = "networkdb-docker";
+
+/// The indices of the ports that have their filter. `None` if an earlier run may have left some.
+#[derive(Debug, Default)]
+pub(super) struct Guard(Option<BTreeSet<u32>>);
+
+impl Guard {
+    /// Guards the bridge if it exists and this host has networks, and removes the guards otherwise.
+    pub(super) fn reconcile(&mut self, is_needed: bool) -> Result<(), RequestError> {
+        let mut socket = Socket::open()?;
+        let Some(gateway) = links::get_named(&mut socket, DOCKER_GATEWAY)? else {
+            return table::remove(INET, TABLE);
+        };
+        if !is_needed && self.0.as_ref().is_some_and(BTreeSet::is_empty) {
+            return table::remove(INET, TABLE);
+        }
+        let mut all = links::list(&mut socket, InfoKind::Veth)?;
+        all.retain(|link| link.master == gateway.index);
+        if !is_needed {
+            all.iter()
+                .try_for_each(|port| ports::release(&mut socket, port))?;
+            self.0 = Some(BTreeSet::new());
+            return table::remove(INET, TABLE);
+        }
+        let rules = bridge::guard(DOCKER_GATEWAY, true);
+        let mut outcome = Table::new(INET, TABLE, "")
+            .chain("forward", "filter hook forward priority filter", rules)
+            .set();
+        let pinned = self.0.get_or_insert_default();
+        pinned.retain(|index| all.iter().any(|port| port.index == *index));
+        all.retain(|port| !pinned.contains(&port.index));
+        for port in all {
+            match ports::pin_sources(&mut socket, &port) {
+                Ok(is_pinned) => pinned.extend(is_pinned.then_some(port.index)),
+                // Its container has just ended.
+                Err(_) if links::get_index(&mut socket, port.index)?.is_none() => {}
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        outcome
+    }
+}

@@ -1,0 +1,206 @@
+//! Filters at the ports of gateway bridges, which the containers of all networks share.
+//!
+//! They see what a container sends, outlast a flush of the host's rules, and end with the port. Permanent neighbour entries would
+//! outlast the container instead, and cut off the next one with its address while no agent runs.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use rustix::io::Errno;
+
+use crate::kernel::sys::links::{self, Link};
+use crate::kernel::sys::policy::send;
+use crate::kernel::sys::socket::{RequestError, Socket};
+use crate::kernel::sys::tc::{self, Match, Program, Verdict};
+use crate::kernel::sys::{addresses, rows};
+use crate::mac::Mac;
+
+/// Docker's bridge to the outside.
+pub const DOCKER_GATEWAY: &str = "docker_gwbridge";
+
+/// Priorities of the filter of sources, and of that of destinations.
+const SOURCES: u16 = 28_260;
+const DESTINATIONS: u16 = 28_261;
+
+// Types of frames, and offsets in them.
+const TYPE: u32 = 12;
+const ARP: [u8; 2] = [8, 6];
+const IPV4: [u8; 2] = [8, 0];
+const IPV6: [u8; 2] = [0x86, 0xdd];
+const ARP_SENDER: u32 = 28;
+const NEXT_HEADER: u32 = 20;
+const ICMPV6_TYPE: u32 = 54;
+const ADVERTISED: u32 = 62;
+
+// Messages of neighbour discovery (RFC 4861). They have the hop limit 255.
+const ICMPV6: u8 = 58;
+const ROUTER_ADVERTISEMENT: u8 = 134;
+const SOLICITATION: u8 = 135;
+const ADVERTISEMENT: u8 = 136;
+const REDIRECT: u8 = 137;
+
+/// Extension headers of IPv6, behind which such a message could hide.
+const EXTENSIONS: [u8; 5] = [0, 43, 44, 51, 60];
+
+/// Sets both filters of a port. Its container reaches nothing on the gateway `bridges` but the host.
+pub(in crate::kernel) fn confine(
+    socket: &mut Socket,
+    port: &str,
+    bridges: &[&str],
+) -> Result<(), RequestError> {
+    let Some(port) = links::get_named(socket, port)? else {
+        return Ok(());
+    };
+    let (mut gateways, mut host) = (Vec::new(), None);
+    for name in bridges {
+        if let Some(bridge) = links::get_named(socket, name)? {
+            gateways.extend(global_addresses(socket, bridge.index, None)?);
+            host = host.or(bridge.mac().filter(|_| bridge.index == port.master));
+        }
+    }
+    let host = host.ok_or_else(|| RequestError::custom("it has left its bridge"))?;
+    only_to_host(host, &gateways)
+        .set(socket, port.index, DESTINATIONS)
+        .map_err(explained)?;
+    pin_sources(socket, &port).map(drop)
+}
+
+/// Keeps the container of a port from using the addresses of others. Returns false if its interface is not up yet.
+pub(super) fn pin_sources(socket: &mut Socket, port: &Link) -> Result<bool, RequestError> {
+    let peer = links::peer(socket, port)?.filter(|it| it.is_up);
+    let Some(mac) = peer.and_then(|it| it.mac()) else {
+        return Ok(false);
+    };
+    let own = global_addresses(socket, port.peer, port.peer_namespace)?;
+    if own.is_empty() {
+        return Ok(false);
+    }
+    let subnets = global_addresses(socket, port.master, None)?;
+    only_from(mac, &own, &subnets)
+        .set(socket, port.index, SOURCES)
+        .map_err(explained)?;
+    // It may have announced any address until now. The host asks for these again.
+    let mut learned = rows::neighbours(socket, port.master)?;
+    learned.retain(|_, row| !row.is_permanent && row.mac.is_some());
+    let removals = learned
+        .into_keys()
+        .map(|ip| rows::remove_neighbour(port.master, ip));
+    send(socket, removals.collect()).map(|()| true)
+}
+
+/// Removes the filters of a port.
+pub(super) fn release(socket: &mut Socket, port: &Link) -> Result<(), RequestError> {
+    tc::remove(socket, port.index, SOURCES).and(tc::remove(socket, port.index, DESTINATIONS))
+}
+
+fn explained(error: RequestError) -> RequestError {
+    match error.is(Errno::NOENT) || error.is(Errno::OPNOTSUPP) {
+        true => RequestError::custom("the kernel lacks the module sch_ingress or cls_bpf"),
+        false => error,
+    }
+}
+
+fn global_addresses(
+    socket: &mut Socket,
+    link: u32,
+    namespace: Option<i32>,
+) -> Result<Vec<IpNet>, RequestError> {
+    let all = addresses::list_in(socket, Some(link), namespace)?
+        .into_iter()
+        .map(|(_, net)| net);
+    Ok(all
+        .filter(|it| !matches!(it, IpNet::V6(it) if it.addr().is_unicast_link_local()))
+        .collect())
+}
+
+/// Returns the filter for a container that has a MAC address, and its `own` addresses in the `subnets`. It may route for others.
+fn only_from(mac: Mac, own: &[IpNet], subnets: &[IpNet]) -> Program {
+    let (mut program, sender) = (Program::default(), Match::at(6, &mac.bytes()));
+    let [arp, v4, v6] = [ARP, IPV4, IPV6].map(|it| Match::at(TYPE, &it));
+    for header in EXTENSIONS {
+        program.rule(
+            &[&v6, &Match::at(NEXT_HEADER, &[header, 255])],
+            Verdict::Drop,
+        );
+    }
+    let icmp = Match::at(NEXT_HEADER, &[ICMPV6]);
+    for kind in [ROUTER_ADVERTISEMENT, REDIRECT] {
+        program.rule(
+            &[&v6, &icmp, &Match::at(ICMPV6_TYPE, &[kind])],
+            Verdict::Drop,
+        );
+    }
+    let advertisement = Match::at(ICMPV6_TYPE, &[ADVERTISEMENT]);
+    for (frame, offset, is_v6) in [
+        (&[&v4][..], 26, false),
+        (&[&arp], ARP_SENDER, false),
+        (&[&v6, &icmp, &advertisement], ADVERTISED, true),
+        (&[&v6], 22, true),
+    ] {
+        let of_version = |net: &&IpNet| net.addr().is_ipv6() == is_v6;
+        for net in own.iter().filter(of_version) {
+            program.rule(
+                &[frame, &[&sender, &prefix(offset, net.addr().into())]].concat(),
+                Verdict::Pass,
+            );
+        }
+        for net in subnets.iter().filter(of_version) {
+            program.rule(&[frame, &[&prefix(offset, *net)]].concat(), Verdict::Drop);
+        }
+    }
+    for frame in [arp, v4, v6] {
+        program.rule(&[&frame, &sender], Verdict::Pass);
+    }
+    program
+}
+
+/// Returns the filter that passes frames to the MAC address of the host, unless it would route them to the subnets of its `gateways`.
+///
+/// The container still answers the other ports that ask for its address. Swarm's published ports send their replies directly.
+fn only_to_host(host: Mac, gateways: &[IpNet]) -> Program {
+    let (mut program, receiver) = (Program::default(), Match::at(0, &host.bytes()));
+    let [arp, v4, v6] = [ARP, IPV4, IPV6].map(|it| Match::at(TYPE, &it));
+    program.rule(&[&arp], Verdict::Pass);
+    let icmp = Match::at(NEXT_HEADER, &[ICMPV6]);
+    for kind in [SOLICITATION, ADVERTISEMENT] {
+        program.rule(
+            &[&v6, &icmp, &Match::at(ICMPV6_TYPE, &[kind])],
+            Verdict::Pass,
+        );
+    }
+    let place = |net: &IpNet| {
+        if net.addr().is_ipv4() {
+            (&v4, 30)
+        } else {
+            (&v6, 38)
+        }
+    };
+    for net in gateways {
+        let (frame, offset) = place(net);
+        program.rule(
+            &[frame, &receiver, &prefix(offset, net.addr().into())],
+            Verdict::Pass,
+        );
+    }
+    for net in gateways {
+        let (frame, offset) = place(net);
+        program.rule(&[frame, &prefix(offset, *net)], Verdict::Drop);
+    }
+    for frame in [&v4, &v6] {
+        program.rule(&[frame, &receiver], Verdict::Pass);
+    }
+    program
+}
+
+/// Returns the match for an address in a subnet.
+fn prefix(offset: u32, net: IpNet) -> Match {
+    let bytes = match net.addr() {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    Match {
+        offset,
+        bytes,
+        bits: net.prefix_len().into(),
+    }
+}

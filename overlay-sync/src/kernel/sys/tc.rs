@@ -1,0 +1,184 @@
+//! Requests for traffic control, and filters in classic BPF. A filter outlives the process, and no reload of a firewall removes it.
+//!
+//! Numbers and layouts are those of linux/rtnetlink.h, linux/pkt_sched.h, linux/pkt_cls.h and linux/filter.h.
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rustix::io::Errno;
+
+use super::socket::{NESTED, Raw, Request, RequestError, Socket, push_attribute};
+
+// Types of messages.
+pub(crate) const NEW_QDISC: u16 = 36;
+pub(crate) const NEW_FILTER: u16 = 44;
+pub(crate) const DELETE_FILTER: u16 = 45;
+
+// Attributes, and those within the options.
+pub(crate) const KIND: u16 = 1;
+pub(crate) const OPTIONS: u16 = 2;
+const BPF_OPS_LEN: u16 = 4;
+const BPF_OPS: u16 = 5;
+pub(crate) const BPF_FLAGS: u16 = 8;
+
+/// The result of the program is the action.
+pub(crate) const DIRECT_ACTION: u32 = 1;
+
+/// Parent and handle of the queueing discipline `clsact`, and the parent of its filters for arriving frames.
+pub(crate) const CLSACT: u32 = 0xffff_fff1;
+const CLSACT_HANDLE: u32 = 0xffff_0000;
+pub(crate) const INGRESS: u32 = 0xffff_fff2;
+
+// Instructions.
+const LOAD_WORD: u16 = 0x20;
+const LOAD_BYTE: u16 = 0x30;
+const AND: u16 = 0x54;
+const JUMP_IF_EQUAL: u16 = 0x15;
+const RETURN: u16 = 0x06;
+
+/// The action on a frame.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Verdict {
+    /// Further filters see it.
+    Pass = -1,
+    Drop = 2,
+}
+
+/// Requires that a frame has the first `bits` of some bytes at an offset.
+#[derive(Clone, Debug)]
+pub(crate) struct Match {
+    pub(crate) offset: u32,
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) bits: u32,
+}
+
+/// Rules in classic BPF. The first one whose matches all hold decides, and a frame without one is dropped.
+#[derive(Debug, Default)]
+pub(crate) struct Program(Vec<(u16, u8, u32)>);
+
+impl Match {
+    pub(crate) fn at(offset: u32, bytes: &[u8]) -> Self {
+        let bits = u32::try_from(8 * bytes.len()).expect("a field of a header");
+        Self {
+            offset,
+            bytes: bytes.to_vec(),
+            bits,
+        }
+    }
+
+    /// Returns the instructions, each with its constant.
+    fn compile(&self) -> Vec<(u16, u32)> {
+        let (mut code, mut done) = (Vec::new(), 0);
+        while done < self.bits {
+            let left = self.bits - done;
+            let (load, size): (_, u32) = if left >= 32 {
+                (LOAD_WORD, 32)
+            } else {
+                (LOAD_BYTE, 8)
+            };
+            let bytes = &self.bytes[done as usize / 8..][..size as usize / 8];
+            let value = bytes.iter().fold(0, |all, it| all << 8 | u32::from(*it));
+            let mask = u32::MAX << size.saturating_sub(left);
+            code.push((load, self.offset + done / 8));
+            code.extend((left < size).then_some((AND, mask)));
+            code.push((JUMP_IF_EQUAL, value & mask));
+            done += size;
+        }
+        code
+    }
+}
+
+impl Program {
+    /// Appends a rule.
+    pub(crate) fn rule(&mut self, matches: &[&Match], verdict: Verdict) {
+        let code: Vec<_> = matches.iter().flat_map(|it| it.compile()).collect();
+        for (at, (operation, constant)) in code.iter().enumerate() {
+            let to_next_rule = u8::try_from(code.len() - at).expect("a rule has few matches");
+            let otherwise = if *operation == JUMP_IF_EQUAL {
+                to_next_rule
+            } else {
+                0
+            };
+            self.0.push((*operation, otherwise, *constant));
+        }
+        self.0.push((RETURN, 0, (verdict as i32).cast_unsigned()));
+    }
+
+    /// Adds it as a filter of an interface, or replaces that. Same as `tc filter replace dev DEV ingress pref PRIORITY bpf da bytecode`.
+    pub(crate) fn set(
+        mut self,
+        socket: &mut Socket,
+        link: u32,
+        priority: u16,
+    ) -> Result<(), RequestError> {
+        self.rule(&[], Verdict::Drop);
+        let count = u16::try_from(self.0.len())
+            .map_err(|_| RequestError::custom("the filter is too long"))?;
+        let (mut code, mut options) = (Vec::new(), Vec::new());
+        for (operation, otherwise, constant) in self.0 {
+            code.extend(
+                [
+                    &operation.to_ne_bytes()[..],
+                    &[0, otherwise],
+                    &constant.to_ne_bytes(),
+                ]
+                .concat(),
+            );
+        }
+        push_attribute(&mut options, BPF_OPS_LEN, &count.to_ne_bytes());
+        push_attribute(&mut options, BPF_OPS, &code);
+        push_attribute(&mut options, BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes());
+        match send(socket, clsact(NEW_QDISC, link), NLM_F_CREATE | NLM_F_EXCL) {
+            Err(error) if !error.is(Errno::EXIST) => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        let attributes = [(KIND, &b"bpf\0"[..]), (OPTIONS | NESTED, &options)];
+        let filter = message(NEW_FILTER, [link, 1, INGRESS, place(priority)], &attributes);
+        send(socket, filter, NLM_F_CREATE | NLM_F_REPLACE)
+    }
+}
+
+/// Removes the filter with a priority, if the interface has it.
+pub(crate) fn remove(socket: &mut Socket, link: u32, priority: u16) -> Result<(), RequestError> {
+    let filter = message(
+        DELETE_FILTER,
+        [link, 0, INGRESS, place(priority)],
+        &[(KIND, b"bpf\0")],
+    );
+    let is_absent = |error: &RequestError| {
+        let mut errors = [Errno::NOENT, Errno::INVAL, Errno::NODEV, Errno::OPNOTSUPP].into_iter();
+        errors.any(|it| error.is(it))
+    };
+    send(socket, filter, 0).or_else(|error| is_absent(&error).then_some(()).ok_or(error))
+}
+
+/// Returns the place of a filter for all protocols.
+pub(crate) const fn place(priority: u16) -> u32 {
+    (priority as u32) << 16 | 3_u16.to_be() as u32
+}
+
+pub(crate) fn clsact(kind: u16, link: u32) -> Raw {
+    message(
+        kind,
+        [link, CLSACT_HANDLE, CLSACT, 0],
+        &[(KIND, b"clsact\0")],
+    )
+}
+
+/// Returns a message with the interface, the handle, the parent and the place.
+pub(crate) fn message(kind: u16, header: [u32; 4], attributes: &[(u16, &[u8])]) -> Raw {
+    let mut payload = [&[0; 4], header.map(u32::to_ne_bytes).as_flattened()].concat();
+    for (kind, value) in attributes {
+        push_attribute(&mut payload, *kind, value);
+    }
+    Raw(kind, payload)
+}
+
+pub(crate) fn send(socket: &mut Socket, message: Raw, flags: u16) -> Result<(), RequestError> {
+    let request = Request {
+        message,
+        flags,
+        ignored_errors: &[],
+    };
+    let mut outcome = Ok(());
+    socket.batch([request], |_, error| outcome = Err(error));
+    outcome
+}
