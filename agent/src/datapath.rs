@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::HeldByShim;
+use libnetwork::services::image::ImageLabels;
 use networkdb::NetworkId;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
@@ -52,6 +53,7 @@ pub(crate) struct DataPathSettings {
     dir: PathBuf,
     probes: bool,
     has_fast_path: bool,
+    pub(crate) image_labels: ImageLabels,
     load_balancer: LoadBalancer,
     configs: BTreeMap<NetworkId, NetworkConfig>,
 }
@@ -115,6 +117,10 @@ impl DataPathSettings {
                 .unwrap_or_else(|| netns::DIR.into()),
             probes: args.data_path_probe != Some(Switch::Off),
             has_fast_path: args.fast_path.unwrap_or(false),
+            image_labels: match args.image_labels {
+                Some(true) | None => ImageLabels::Applied,
+                Some(false) => ImageLabels::Ignored,
+            },
             load_balancer: args.load_balancer.unwrap_or_default(),
             configs,
         }))
@@ -258,6 +264,7 @@ impl DataPathSettings {
             shim: supervisor.health(),
             dir: self.dir.clone(),
             port: self.port,
+            image_labels: self.image_labels,
         };
         Ok(RunningDataPath {
             parts,

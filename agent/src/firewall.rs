@@ -1,5 +1,6 @@
 //! Passes the members to the firewall of this host, and keeps its rules.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ async fn follow(
     let (mut members, mut live) = (Members::default(), Vec::new());
     set_networks(&mut members, definitions, data_path);
     let (mut looks, mut lives) = (0_u32, life::Cache::default());
+    // The key of a removed host is deleted, with its tunnel address.
+    let mut tunnels = BTreeMap::new();
     loop {
         let peers = db.cluster_peers();
         if peers != live || looks.is_multiple_of(LOOKS * calm_factor(live.len())) {
@@ -58,6 +61,9 @@ async fn follow(
             let all = lives.get(db, &all).await?.members(all);
             // Packets from inner addresses arrive only inside the tunnels.
             let sites = definitions.sites().borrow().peers.clone().into_iter();
+            tunnels.extend(sites.clone().map(|it| (it.tag, it.tunnel.ip())));
+            tunnels.retain(|tag, _| all.iter().any(|it| it.id.tag() == *tag));
+            let current: BTreeSet<IpAddr> = sites.clone().map(|it| it.tunnel.ip()).collect();
             let inner = sites.filter(|it| it.site.as_ref().is_some_and(|site| site.is_inner));
             let inner: Vec<IpAddr> = inner.map(|it| it.tunnel.ip()).collect();
             let addresses = |has_left: bool| {
@@ -70,6 +76,13 @@ async fn follow(
                     .collect()
             };
             (members.addresses, members.left) = (addresses(false), addresses(true));
+            let left = all.iter().filter(|it| it.state == MemberState::Left);
+            members
+                .left
+                .extend(left.filter_map(|it| tunnels.get(&it.id.tag())));
+            members.left.extend(definitions.revoked_addresses());
+            // Another host can have got such an address for its tunnels.
+            members.left.retain(|ip| !current.contains(ip));
             if !members.is_complete && looks >= START_LOOKS {
                 // A node that has restarted knows failed hosts by their entries only.
                 let hosts = definitions.hosts().await?;

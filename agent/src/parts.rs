@@ -10,6 +10,7 @@ use libnetwork::cluster::rotation::Keys;
 use libnetwork::cluster::{self, Definitions};
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::Health;
+use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Fault};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::Lookup;
@@ -48,6 +49,7 @@ pub(crate) struct DataPathParts {
     pub(crate) shim: watch::Receiver<shim::Health>,
     /// Directory of the namespaces. A shim that systemd has not started has its log there.
     pub(crate) dir: PathBuf,
+    pub(crate) image_labels: ImageLabels,
 }
 
 /// The parts of this agent. Cheap to clone.

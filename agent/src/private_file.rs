@@ -3,10 +3,13 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use networkdb::internal::input::{SmallFile, shell_word};
+use rustix::fs::{Mode, fchmod};
+use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use rustix::process::geteuid;
 
 /// Writes a file that only the owner of its directory can read, as a whole or not at all.
@@ -32,6 +35,21 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     };
     let written = write().inspect_err(|_| drop(fs::remove_file(&new)));
     written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Listens at a path. From the first moment, only this user can connect.
+pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
+    let socket = net::socket_with(
+        AddressFamily::UNIX,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
+    // The file gets the mode of the socket.
+    fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
+    net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    net::listen(&socket, -1)?;
+    Ok(socket.into())
 }
 
 /// Moves a file that was just written into its place, durably.

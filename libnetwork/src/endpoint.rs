@@ -119,6 +119,10 @@ pub struct Plug {
     pub container: String,
     /// Name of the network in the engine.
     pub network: String,
+    /// The labels for services that the container has from its image, if only the plugin sees them.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inherited: Option<crate::services::image::Inherited>,
 }
 
 /// Stage in the life of an endpoint.

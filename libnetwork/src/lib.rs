@@ -26,6 +26,8 @@ mod allocation;
 mod changes;
 pub mod cluster;
 mod compat;
+#[doc(hidden)]
+pub mod connections;
 pub mod controller;
 pub mod definitions;
 #[doc(hidden)]

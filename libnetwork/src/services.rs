@@ -1,6 +1,8 @@
 //! Definitions of services: names with a virtual IP (VIP) in a network.
 
 mod check;
+#[doc(hidden)]
+pub mod image;
 mod member;
 mod ports;
 mod rules;

@@ -56,6 +56,23 @@ pub struct NewPluggedEndpoint {
     /// Labels of the container. Those for services count.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// Its image, if the runtime may have copied labels for services from there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub image: Option<Image>,
+}
+
+/// The image of a container.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Image {
+    /// Its name.
+    pub name: String,
+    /// Its labels for services; absent if they are unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub labels: Option<BTreeMap<String, String>>,
 }
 
 /// The endpoints that the plugin of an engine has requested.

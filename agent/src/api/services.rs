@@ -167,6 +167,48 @@ pub struct Membership {
     pub service: Name,
 }
 
+/// Ports that a service no longer publishes, in the form of [`ServiceDetails`].
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClosedPorts {
+    /// Ports on all addresses.
+    pub ports: Vec<PortConfig>,
+    /// Ports with an address, and ranges.
+    #[schema(value_type = Vec<String>)]
+    pub port_rules: Vec<PortRule>,
+}
+
+/// The answer of the hosts about closed ports.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Confirmation {
+    /// The hosts on which a port is open, or may be. Sorted by name.
+    pub unconfirmed: Vec<Unconfirmed>,
+}
+
+/// A host that has not confirmed that ports are closed.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Unconfirmed {
+    /// Its name.
+    pub host: String,
+    /// The reason.
+    pub reason: String,
+}
+
+impl ClosedPorts {
+    /// Requests that all hosts confirm that ports are closed.
+    #[must_use]
+    pub fn confirm(ports: Ports) -> Call<Confirmation> {
+        let closed = Self {
+            ports: ports.plain,
+            port_rules: ports.rules,
+        };
+        Call::new(Method::POST, &["ports", "closed"]).with_body(&closed)
+    }
+}
+
 impl ServiceList {
     /// Requests all services.
     #[must_use]

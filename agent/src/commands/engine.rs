@@ -114,7 +114,7 @@ async fn configure_cni(client: &Client, args: &CniArgs) -> Result<()> {
         print_line(cni::text(network).trim_end());
         return Ok(());
     }
-    check_root(&format!("engine cni {network}"))?;
+    check_root()?;
     if args.remove {
         // A runtime cannot remove a container without the configuration of its network.
         let endpoints = agent::call(client, &PluginEngine::Cni.endpoints())

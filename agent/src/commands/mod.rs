@@ -3,6 +3,7 @@
 pub(crate) mod args;
 pub(crate) mod attach;
 pub(crate) mod check;
+mod closing;
 pub(crate) mod cluster;
 pub(crate) mod datapath;
 pub(crate) mod definitions;

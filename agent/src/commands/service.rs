@@ -15,8 +15,8 @@ use libnetwork::services::{Port, Ports};
 use networkdb::NetworkId;
 
 use super::args::{CreateServiceArgs, Mode, OutputFormat, Scope, ServiceAction, UpdateServiceArgs};
-use super::cluster;
 use super::report::{Refused, exit_code, print_json, print_table};
+use super::{closing, cluster};
 use crate::directory;
 use crate::names::{line, shown};
 use crate::process::{print_error, print_line};
@@ -159,7 +159,10 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
         (change.aliases, change.scheduler) =
             (new.aliases.clone(), Some(new.scheduler.unwrap_or_default()));
         change.check = Some(new.check.clone());
+        let before = service.all_ports();
         service = agent::call(client, &change.put(&args.network, args.name.as_str())).await?;
+        let open = closing::warnings(client, &before, &service.all_ports()).await;
+        service.warnings.extend(open);
     }
     let held = &service.definition;
     if BTreeSet::from_iter(service.all_ports().iter()) != BTreeSet::from_iter(ports.iter())
@@ -225,7 +228,10 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     (previous.aliases, previous.ports) = (held.aliases.clone(), held.ports.clone());
     previous.port_rules.clone_from(&service.port_rules);
     let changed = change.put(held.network.as_str(), held.name.as_str());
-    print_written(&agent::call(client, &changed).await?, args.scope.output)
+    let mut changed = agent::call(client, &changed).await?;
+    let open = closing::warnings(client, &service.all_ports(), &changed.all_ports()).await;
+    changed.warnings.extend(open);
+    print_written(&changed, args.scope.output)
 }
 
 /// Prints a service that was created or changed, and its warnings.
@@ -345,6 +351,9 @@ async fn remove(client: &Client, names: &[String], scope: &Scope) -> Result<()> 
             &ServiceDefinition::remove(network.as_str(), name.as_str()),
         )
         .await?;
+        for warning in closing::warnings(client, &service.all_ports(), &Ports::default()).await {
+            print_error(&format!("warning: {warning}"));
+        }
         if service
             .containers
             .as_ref()

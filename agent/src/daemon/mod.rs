@@ -39,7 +39,7 @@ use crate::discovery::Discovery;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
 use crate::findings::{Losses, Monitor};
-use crate::parts::{Parts, Started};
+use crate::parts::{DataPathParts, Parts, Started};
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
 use crate::process::{duplicate, print_line, systemd};
@@ -270,6 +270,9 @@ impl Agent {
             ),
         }
         if let (Some(running), Some(path)) = (&self.data_path, &settings.data_path) {
+            if running.parts.image_labels != path.image_labels {
+                warn!("changing image-labels requires a restart; setting unchanged");
+            }
             match running.reload(path).await {
                 Ok(()) => self.info.set_overlay_networks(&settings.shown),
                 Err(error) => error!(%error, "could not change the network layouts"),
@@ -368,7 +371,9 @@ async fn serve_containers(
     };
     report_start(definitions, None);
     started.send_modify(|it| it.addresses = Some(addresses.clone()));
-    let Some((path, mut shim)) = path else {
+    let (Some((path, mut shim)), Some(DataPathParts { image_labels, .. })) =
+        (path, &parts.data_path)
+    else {
         return Ok(());
     };
     let of_docker = shim.as_mut().map(|(shim, held)| {
@@ -387,11 +392,22 @@ async fn serve_containers(
     let services = controller.follow_cluster(definitions, balances);
     let docker = of_docker.map(|(shim, held)| {
         (
-            Docker::new(&controller, definitions, shim, parts.socket.clone()),
+            Docker::new(
+                &controller,
+                definitions,
+                shim,
+                parts.socket.clone(),
+                *image_labels,
+            ),
             held,
         )
     });
-    let plugged = Plugged::new(&controller, definitions, parts.socket.as_deref());
+    let plugged = Plugged::new(
+        &controller,
+        definitions,
+        parts.socket.as_deref(),
+        *image_labels,
+    );
     started.send_modify(|it| {
         it.plugged = Some(plugged.clone());
         it.controller = Some(controller.clone());

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::iter::from_fn;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use axum::body::Body;
 use axum::extract::Query;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Method, Response, StatusCode, Uri};
-use futures_util::stream::unfold;
+use futures_util::stream::{iter, unfold};
 use libnetwork::NetworkDefinition;
 use libnetwork::discovery::Listing;
 use networkdb::internal::input::shorten;
@@ -121,8 +123,7 @@ impl Api {
             ["networks", name] if network.is_called(name) => network.describe(),
             ["containers", "json"] => {
                 let (filters, all) = (filters(Filters::OF_LIST)?, self.known().await?);
-                let listed = all.values().filter(|it| filters.accept(it, &network));
-                listed.map(|it| describe::listed(it, &network)).collect()
+                return Ok(list(all, filters, network));
             }
             ["containers", name, "json"] => {
                 describe::inspected(find(&*self.known().await?, name)?, &network)
@@ -160,26 +161,23 @@ impl Api {
     /// A client lists the containers before it requests the events. So the stream begins with an event, lest it miss a change
     /// between the two.
     fn events(self, filters: Filters, present: Containers) -> Response<Body> {
-        let first = Arc::new(
-            present
-                .iter()
-                .skip(1)
-                .map(|(id, it)| (id.clone(), it.clone()))
-                .collect(),
-        );
         let stream = unfold(
-            (self, filters, first),
-            async |(mut api, filters, before): (Self, Filters, Containers)| {
+            (self, filters, present, 1),
+            async |(mut api, filters, before, mut repeated): (Self, Filters, Containers, usize)| {
                 loop {
                     let after = api.containers.borrow_and_update().clone()?;
-                    let events = describe::events(&before, &after);
+                    let first = before.values().take(std::mem::take(&mut repeated));
+                    let first = first
+                        .filter(|it| after.get(&it.id) == Some(it))
+                        .map(|it| ("start", it));
+                    let events = first.chain(describe::events(&before, &after));
                     let events = events
                         .filter(|(action, it)| filters.accept_event(action, it, &api.network));
                     let text: String = events
                         .map(|(action, it)| format!("{}\n", describe::event(action, it)))
                         .collect();
                     if !text.is_empty() {
-                        return Some((Ok::<_, Infallible>(text), (api, filters, after)));
+                        return Some((Ok::<_, Infallible>(text), (api, filters, after, 0)));
                     }
                     api.containers.changed().await.ok()?;
                 }
@@ -187,6 +185,23 @@ impl Api {
         );
         with_json_type(Body::from_stream(stream))
     }
+}
+
+/// Streams the list, so that a client that does not read holds no copy of it.
+fn list(all: Containers, filters: Filters, network: Arc<Network>) -> Response<Body> {
+    let mut last = Unbounded;
+    let items = from_fn(move || {
+        let mut rest = all.range((last.clone(), Unbounded));
+        let (id, found) = rest.find(|(_, it)| filters.accept(it, &network))?;
+        let comma = if last == Unbounded { "" } else { "," };
+        last = Excluded(id.clone());
+        Some(format!("{comma}{}", describe::listed(found, &network)))
+    });
+    let pieces = ["[".to_owned()]
+        .into_iter()
+        .chain(items)
+        .chain(["]".to_owned()]);
+    with_json_type(Body::from_stream(iter(pieces.map(Ok::<_, Infallible>))))
 }
 
 /// Finds a container by its id, its name or the start of its id.

@@ -12,7 +12,7 @@ mod filters;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, Permissions};
-use std::io;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,24 +23,29 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use libnetwork::cluster::Definitions;
+use libnetwork::connections::Connections;
 use libnetwork::fault::codes;
 use libnetwork::{Controller, NetworkDefinition, Subject};
 use networkdb::NetworkId;
 use networkdb::internal::tasks::named;
 use parking_lot::Mutex;
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
+use tokio_io_timeout::TimeoutStream;
 
 use self::calls::{Api, Containers};
 
-/// Limit on the connections of a socket. Further ones wait.
+/// Limit on the connections of a socket. A further one replaces one of the client that has the most.
 const CONNECTIONS_MAX: usize = 128;
 
 /// Limits on the head of a request: its size, and the time until it is complete. The latter also ends an idle connection.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Time after which a client that reads nothing of an answer loses its connection.
+const WRITE_MAX: Duration = Duration::from_secs(10);
 
 /// Time for which this host stays in a network after the last client.
 const LINGER: Duration = Duration::from_secs(2);
@@ -171,22 +176,17 @@ impl Discovery {
             .with_context(|| format!("cannot create {}", dir.display()))?;
         set_mode(&self.dir, 0o700)?;
         set_mode(dir, 0o755)?;
-        // Docker creates a directory there for a container that mounts a missing socket.
-        match fs::remove_file(path).or_else(|_| fs::remove_dir(path)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(error).context(path.display().to_string());
-            }
-            Ok(()) | Err(_) => {}
-        }
-        // The path of a socket has at most 107 bytes, and the name of a network can have 128.
-        let opened = fs::File::open(dir)?;
-        let short = format!(
-            "/proc/self/fd/{}/docker.sock",
-            std::os::fd::AsRawFd::as_raw_fd(&opened)
-        );
+        // A container may be able to write to its directory, so the socket gets its mode in another one.
+        let private = tempfile::Builder::new().prefix(".").tempdir_in(&self.dir)?;
+        let (opened, new) = (fs::File::open(private.path())?, private.path().join("new"));
+        // The path of a socket has at most 107 bytes.
+        let short = format!("/proc/self/fd/{}/new", opened.as_raw_fd());
         let listener = UnixListener::bind(short)
             .with_context(|| format!("cannot listen on {}", path.display()))?;
-        set_mode(path, 0o666)?;
+        set_mode(&new, 0o666)?;
+        // Docker creates a directory there for a container that mounts a missing socket.
+        drop(fs::remove_dir(path));
+        fs::rename(new, path).with_context(|| path.display().to_string())?;
         Ok(listener)
     }
 
@@ -242,26 +242,40 @@ impl Discovery {
 
 /// Answers the clients of a socket, and reports whether there are any.
 async fn accept(listener: UnixListener, api: Api, clients: &watch::Sender<bool>) -> Infallible {
-    let (mut connections, mut http) = (JoinSet::new(), http1::Builder::new());
+    let (mut connections, mut http) = (Connections::new(CONNECTIONS_MAX), http1::Builder::new());
     http.timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIME_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
     loop {
         clients.send_replace(!connections.is_empty());
         tokio::select! {
-            Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+            Some(()) = connections.ended() => {}
+            accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
                     let api = api.clone();
                     let service = service_fn(move |request: hyper::Request<_>| {
                         let (api, (head, _)) = (api.clone(), request.into_parts());
                         async move { Ok::<_, Infallible>(api.answer(&head.method, &head.uri).await) }
                     });
+                    let (client, mut stream) = (client_of(&stream), TimeoutStream::new(stream));
+                    stream.set_write_timeout(Some(WRITE_MAX));
+                    let served = http.serve_connection(TokioIo::new(Box::pin(stream)), service);
                     // An error concerns only its client.
-                    connections.spawn(http.serve_connection(TokioIo::new(stream), service));
+                    connections.serve(client, async { drop(served.await) });
+                    // Its request is read before further connections can replace it.
+                    yield_now().await;
                 }
                 Err(_) => sleep(RETRY_PAUSE).await,
             },
         }
     }
+}
+
+/// Returns the user and the control groups of a client. Those tell containers apart, however many processes they have.
+fn client_of(stream: &UnixStream) -> Option<(u32, Vec<u8>)> {
+    let peer = stream.peer_cred().ok()?;
+    let groups = peer
+        .pid()
+        .and_then(|pid| fs::read(format!("/proc/{pid}/cgroup")).ok());
+    Some((peer.uid(), groups.unwrap_or_default()))
 }

@@ -15,6 +15,7 @@ use libnetwork::Controller;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
 use libnetwork::engine::RequestError;
+use libnetwork::services::image::ImageLabels;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::sleep;
@@ -40,6 +41,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub(crate) struct Plugged {
     pub(crate) podman: Podman,
+    pub(crate) image_labels: ImageLabels,
     controller: Controller,
     /// The plugins reach this agent, and not another one of the machine.
     is_reached: bool,
@@ -83,10 +85,12 @@ impl Plugged {
         controller: &Controller,
         definitions: &Definitions,
         socket: Option<&Path>,
+        image_labels: ImageLabels,
     ) -> Self {
         let is_reached = socket == Some(SOCKET.as_ref());
         Self {
-            podman: Podman::new(controller, definitions, is_reached),
+            podman: Podman::new(controller, definitions, is_reached, image_labels),
+            image_labels,
             controller: controller.clone(),
             reading: Arc::default(),
             is_reached,

@@ -236,6 +236,9 @@ libnetwork::codes! {
     firewall_closes_services(firewall: Text, clients: Text, range: Net, advice: Command) in "service":
         "the firewall of this host ({firewall}) closes the ports of services to {clients}: it drops {range}, to which this host translates them",
         "{advice}";
+    docker_rules_missing() in "note":
+        "no rule of this host translates the addresses of Docker's containers, so they may not reach the outside",
+        "if the firewall was reloaded, run: systemctl restart docker";
     rules_not_written(error: Text) in "kernel" after 2: "this host cannot {error}", RETRIED;
     nft_missing(error: Text, installer: Word) in "kernel" after 2:
         "this host cannot {error}", "run: {installer} install -y nftables";

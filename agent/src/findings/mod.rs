@@ -196,10 +196,12 @@ impl Watcher {
             .map(|it| (it.finding, it.code));
         let mut status = CodedStatus::new(facts.me.name().clone(), up.count(), findings);
         let notes = notes.into_iter().map(|it| (it.code(), it.text, it.remedy));
-        let of_tunnels = datapath::notes(&facts).map(|it| (it.code.name(), it.text(), it.remedy()));
+        let of_facts = datapath::notes(&facts)
+            .chain(firewall::note(&facts))
+            .map(|it| (it.code.name(), it.text(), it.remedy()));
         status
             .notes
-            .extend(notes.chain(of_tunnels).map(|(code, text, remedy)| {
+            .extend(notes.chain(of_facts).map(|(code, text, remedy)| {
                 let mut note = Note::default();
                 (note.code, note.text) = (code, format!("{text}; {remedy}"));
                 note

@@ -107,6 +107,17 @@ async fn plug(
     (request.namespace, request.interface) = (new.netns, of.interface);
     (request.names, request.ips, request.ports, request.labels) =
         (new.names, new.ips, new.ports, new.labels);
+    if let Some(image) = &new.image {
+        let of_image = image
+            .labels
+            .as_ref()
+            .ok_or("its runtime does not describe it");
+        request.plug.inherited =
+            parts
+                .plugged()?
+                .image_labels
+                .apply(&mut request.labels, &image.name, of_image);
+    }
     request.mac = new
         .mac
         .map(|it| it.parse())

@@ -59,6 +59,8 @@ pub(crate) enum Request {
     PortUsers(Vec<PortConfig>, Vec<PortRule>),
     /// Returns the [`published::State`] of a port.
     Published(Protocol, u16),
+    /// Succeeds as soon as the kernel forwards none of these ports.
+    Closed(Vec<PortConfig>, Vec<PortRule>),
     Knock(Knock),
     /// Returns true if the member with this tag accepts a connection at an inner address.
     Answers(u64),
@@ -124,6 +126,9 @@ impl Rpc {
                     .port_users(&Ports { plain, rules })
                     .await;
                 encode(&users.map_err(|it| it.to_string()))
+            }
+            Request::Closed(plain, rules) => {
+                encode(&published::await_closed(&self.parts, &Ports { plain, rules }).await)
             }
             Request::Knock(_) => encode::<()>(&Err("a host does not knock at itself".to_owned())),
             Request::Answers(tag) => encode(&Ok(answers(&self.parts.db, NodeTag(tag)).await)),

@@ -1,14 +1,23 @@
-//! Observes a published port of this host, for a check.
+//! Observes the published ports of this host, for a check or for a command that has closed some.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use libnetwork::ServiceDefinition;
 use libnetwork::cluster::Definitions;
 use libnetwork::services::{Port, Ports};
+use networkdb::internal::tasks;
+use overlay_sync::kernel::firewall::open_ports;
 use overlay_sync::record::Protocol;
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
 use crate::parts::Parts;
+
+/// Longest wait for ports to close, and the interval between two looks.
+pub(crate) const CLOSING_MAX: Duration = Duration::from_secs(4);
+const CLOSING_PERIOD: Duration = Duration::from_millis(50);
 
 /// What a host knows about one of its ports.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -77,4 +86,31 @@ pub(super) async fn observe(
         targets,
         obstacle,
     })
+}
+
+/// Waits until the kernel forwards none of some ports at the addresses that they had.
+pub(super) async fn await_closed(parts: &Parts, ports: &Ports) -> Result<(), String> {
+    if parts.data_path.is_none() {
+        return Ok(());
+    }
+    let (start, all) = (
+        super::now(),
+        [IpNet::from(Ipv4Net::default()), Ipv6Net::default().into()],
+    );
+    loop {
+        let open = tasks::blocking(open_ports)
+            .await
+            .map_err(|it| it.to_string())?;
+        let is_open = |Port { addresses, config }: Port| {
+            let mut scopes = addresses.map_or(all, |it| [it.trunc(); 2]).into_iter();
+            scopes.any(|it| open.contains(&(config.protocol, config.published_port, it)))
+        };
+        if !ports.published().any(is_open) {
+            return Ok(());
+        }
+        if super::now() - start >= CLOSING_MAX {
+            return Err("its kernel still forwards it".to_owned());
+        }
+        sleep(CLOSING_PERIOD).await;
+    }
 }

@@ -138,6 +138,9 @@ pub(crate) struct AgentArgs {
     /// does not cut open connections [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) fast_path: Option<bool>,
+    /// With false, a networkdb. label that a container has from its image has no effect [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) image_labels: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]
     pub(crate) data_path_probe: Option<Switch>,
@@ -281,6 +284,7 @@ impl AgentArgs {
             wireguard_port: self.wireguard_port.or(file.wireguard_port),
             encrypted: self.encrypted.or(file.encrypted),
             fast_path: self.fast_path.or(file.fast_path),
+            image_labels: self.image_labels.or(file.image_labels),
             relay: self.relay.or(file.relay),
             ephemeral: self.ephemeral.or(file.ephemeral),
             data_path_hold: self.data_path_hold.or(file.data_path_hold),

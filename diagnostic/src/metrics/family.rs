@@ -179,7 +179,15 @@ fn pairs(labels: &Labels<'_>) -> Vec<LabelPair> {
     let pair = |(name, value): &(&str, &str)| {
         let mut pair = LabelPair::default();
         pair.set_name((*name).to_owned());
-        pair.set_value((*value).to_owned());
+        // The encoder escapes only line feeds, and a terminal would obey the other control characters.
+        let escape = |c: char| {
+            if c.is_control() && c != '\n' {
+                c.escape_unicode().to_string()
+            } else {
+                c.to_string()
+            }
+        };
+        pair.set_value(value.chars().map(escape).collect());
         pair
     };
     labels.iter().map(pair).collect()

@@ -120,6 +120,15 @@ impl Definitions {
         Some(self.attestation(host.tag())?.proves(keyring.primary()))
     }
 
+    /// Returns the addresses that the revoked hosts had.
+    #[doc(hidden)]
+    pub fn revoked_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        Revocations::read(&self.node)
+            .0
+            .into_values()
+            .filter_map(|it| it.address)
+    }
+
     /// Revokes the key of a host's node. The host still has the gossip key, with which it can become another node.
     #[doc(hidden)]
     pub async fn revoke(&self, node: &NodeId, address: Option<IpAddr>) -> Result<(), WriteError> {
@@ -208,6 +217,16 @@ impl Keeper {
         let ended: BTreeSet<NodeTag> = ended.map(|(id, _)| id.tag()).collect();
         let is_out = |tag| ended.contains(&tag) || revoked.has_tag(tag);
         self.configure(keyring.as_ref(), (&members, &times), is_out);
+        let others = self.checked.values().filter_map(|it| it.1.as_ref());
+        let has_more = |it: &Attestation, own: &Keyring| {
+            it.key_count() > own.keys().count() && it.proves(own.primary())
+        };
+        let lags = others
+            .filter(|it| !is_out(it.tag()))
+            .any(|it| keyring.as_ref().is_some_and(|own| has_more(it, own)));
+        self.definitions
+            .has_lagging_keys
+            .store(lags, Ordering::Relaxed);
         if revoked.contains(db.id()) {
             return self.isolate(keyring).await;
         }

@@ -110,6 +110,8 @@ pub struct Definitions {
     /// Time down after which the others remove this host.
     expiry: Option<Duration>,
     is_leaving: Arc<AtomicBool>,
+    /// Another host has the gossip key of this one, and more keys than this one.
+    has_lagging_keys: Arc<AtomicBool>,
     /// Address of the original, if this host was a copy. It is forgotten when a member has it.
     original: Arc<Mutex<Option<SocketAddr>>>,
     /// The troubles that this host has found with the containers of hosts whose agents do not answer.
@@ -282,6 +284,7 @@ impl Definitions {
             knowledge: Arc::new(Mutex::new(Knowledge::resume(node))),
             expiry: Some(node.protocol().node_reap_interval),
             is_leaving: Arc::default(),
+            has_lagging_keys: Arc::default(),
             original: Arc::default(),
             observed: watch::Sender::default(),
         })

@@ -71,6 +71,11 @@ impl Controller {
         run_to_end(async move { host.attach(network.as_str(), new, owner).await }).await
     }
 
+    /// Sets the routes and the filters of an endpoint's container again.
+    pub(crate) fn revisit(&self, endpoint: &Endpoint) {
+        self.0.reroute(endpoint);
+    }
+
     /// Routes the multicast of the container of an endpoint. Returns false if its interface is not up yet.
     pub(crate) async fn route_multicast(&self, endpoint: &Key) -> bool {
         match self.0.endpoints.with_id(endpoint) {

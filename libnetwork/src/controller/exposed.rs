@@ -19,7 +19,7 @@ use super::{
 };
 use crate::definitions::Name;
 use crate::dns::{self, Scope};
-use crate::drivers::{Network, blocking};
+use crate::drivers::{Network, blocking, port_name};
 use crate::fault::{Subject, codes};
 
 /// Name of the endpoint, the same on all hosts.
@@ -59,7 +59,21 @@ impl Controller {
             .endpoints
             .filter(|it| it.is_exposed && it.network == *network)
         {
+            let namespace = async {
+                self.0
+                    .driver_of(network)
+                    .await
+                    .ok()?
+                    .inner_gateway(network)
+                    .await
+                    .ok()?
+            };
+            let namespace = namespace.await;
             self.delete_endpoint(&endpoint).await?;
+            if let Some((namespace, _)) = namespace {
+                // The namespace may have ended. Rules that stay match no port.
+                drop(blocking(move || exposed::guard(&namespace, None, &[])).await);
+            }
         }
         Ok(())
     }
@@ -138,6 +152,11 @@ impl Host {
         let (network, endpoint) = (network.clone(), endpoint.clone());
         blocking(move || {
             exposed::configure(&endpoint.interface, &endpoint.addresses)?;
+            exposed::guard(
+                &namespace,
+                Some(&port_name(&endpoint.id)),
+                &endpoint.addresses,
+            )?;
             let is_open = shim.text(&key).is_some();
             if renew || !is_open {
                 match exposed::open_name_server(&namespace, gateway) {

@@ -15,7 +15,8 @@ use super::{AttachError, DetachError, Endpoint, GATEWAY, Host, NewNetwork, Store
 use crate::addresses::Subnets;
 use crate::controller::CreateError;
 use crate::definitions::Name;
-use crate::drivers::{Driver, Gateway, Network, port_name};
+use crate::drivers::{Driver, Gateway, Network, bridge_name, port_name};
+use crate::endpoint::Phase;
 
 /// Private subnet (RFC 4193) of the gateway on a host with IPv6. The host translates it, so all hosts have the same one.
 const IPV6: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfd6e, 0x9c41, 0x27d3, 0, 0, 0, 0, 0), 64);
@@ -101,6 +102,17 @@ impl Host {
                 Err(error)
             }
         }
+    }
+
+    /// Keeps a container from the others on its gateway bridge, whichever that is.
+    pub(super) async fn confine(&self, container: &Endpoint) -> Result<(), AttachError> {
+        let own = self.networks.find(GATEWAY).map(|it| bridge_name(&it.id));
+        let confined = self.namespaces.confine(container, own).await;
+        confined.or_else(|error| {
+            (self.phase(container) != Phase::Running)
+                .then_some(())
+                .ok_or(error)
+        })
     }
 
     /// Removes the interface of a container in the gateway network, if it has no other endpoint that needs one.

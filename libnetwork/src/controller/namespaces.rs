@@ -17,6 +17,7 @@ use ipnet::IpNet;
 use networkdb::BoxError;
 use overlay_sync::Mac;
 use overlay_sync::kernel::container::Namespace;
+use overlay_sync::kernel::host_bridge::DOCKER_GATEWAY;
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::record::Protocol;
 use parking_lot::Mutex;
@@ -25,9 +26,6 @@ use tokio::net::TcpSocket;
 use super::reconciler::Sender;
 use super::{AttachError, Endpoint};
 use crate::drivers::{Driver, Network, blocking, open, open_container};
-
-/// Docker's bridge to the outside.
-const DOCKER_GATEWAY: &str = "docker_gwbridge";
 
 /// The network namespaces of a host.
 #[async_trait]
@@ -66,6 +64,11 @@ pub trait Namespaces: fmt::Debug + Send + Sync {
     /// Routes the multicast of a container. Returns false if its interface is not up. Simulated ones have no routes.
     async fn route_multicast(&self, _sender: &Sender) -> Result<bool, AttachError> {
         Ok(true)
+    }
+
+    /// Keeps the container of an endpoint from the others on Docker's gateway bridge, and on our `own`. Simulated ones have no bridges.
+    async fn confine(&self, _endpoint: &Endpoint, _own: Option<String>) -> Result<(), AttachError> {
+        Ok(())
     }
 }
 
@@ -170,6 +173,15 @@ impl Namespaces for OfKernel {
                     .is_some();
             let has_v6 = endpoint.addresses.iter().any(|it| it.addr().is_ipv6());
             Ok(container.route_multicast(is_ours.then(|| endpoint.mac()), has_v6)?)
+        })
+        .await
+    }
+
+    async fn confine(&self, endpoint: &Endpoint, own: Option<String>) -> Result<(), AttachError> {
+        let endpoint = endpoint.clone();
+        blocking(move || {
+            let bridges: Vec<&str> = own.as_deref().into_iter().chain([DOCKER_GATEWAY]).collect();
+            Ok(Namespace::host()?.confine(&mut open_container(&endpoint)?, &bridges)?)
         })
         .await
     }

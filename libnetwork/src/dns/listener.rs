@@ -7,25 +7,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::net::{SendFlags, sendto};
 use serde::{Deserialize, Serialize};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::{JoinSet, yield_now};
+use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-use super::message::Transport;
-use super::resolver::{Client, Resolver};
+use super::budget::Taken;
+use super::message::{Code, Query, Transport};
+use super::resolver::{Begun, Client, Resolver};
 use super::upstream::{read, write};
+use crate::connections::Connections;
 
-/// Largest query that is received over UDP, in bytes.
+/// Largest query, in bytes. A longer one over TCP ends its connection.
 const QUERY_MAX: usize = 4_096;
 
 /// Queries that are received before those of other containers.
 const QUERIES_AT_ONCE: usize = 32;
 
-/// Limit on the TCP connections of a container. Further ones wait.
+/// Limit on the TCP connections of a container. Further ones wait, or replace others if several clients share the server.
 const CONNECTIONS_MAX: usize = 64;
 
 /// Limit on the queries of a connection that have no answer yet. Further ones wait.
@@ -37,11 +40,19 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 /// Pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// Bytes of answers that the kernel keeps for a connection.
+const SEND_BUFFER: usize = 32 << 10;
+
+/// An answer over TCP, with its part of the budget.
+type Answer = (Vec<u8>, Option<Taken>);
+
 /// The sockets of a container.
 #[derive(Debug)]
 pub(super) struct Listener {
     resolver: Arc<Resolver>,
     pub(super) client: Client,
+    /// It is the name server of an exposed network. The host and all containers of that network reach it.
+    pub(super) is_shared: bool,
     udp: UdpSocket,
     open: Mutex<Open>,
 }
@@ -65,6 +76,7 @@ impl Listener {
         Self {
             resolver,
             client: Client::default(),
+            is_shared: udp.local_addr().is_ok_and(|it| !it.ip().is_loopback()),
             udp,
             open: Mutex::default(),
         }
@@ -85,8 +97,16 @@ impl Listener {
         }
     }
 
-    /// Answers a query in a task. Until then, [`Self::take_open`] returns it.
+    /// Answers a query. If it has to wait, a task does that, and [`Self::take_open`] returns it until then.
     pub(super) fn answer(self: &Arc<Self>, open: OpenQuery) {
+        let taken = match self
+            .resolver
+            .begin(&self.client, &open.query, Transport::Udp)
+        {
+            Begun::Ignored => return,
+            Begun::Answered(answer) => return self.send(&answer, open.from),
+            Begun::Waits(taken) => taken,
+        };
         let number = {
             let mut all = self.open.lock();
             let number = all.last + 1;
@@ -100,11 +120,16 @@ impl Listener {
                 .resolver
                 .resolve(&this.client, &open.query, Transport::Udp);
             if let Some(answer) = answer.await {
-                // If the buffer is full or the program has ended, the answer is lost, as on any network.
-                sendto(&this.udp, &answer, SendFlags::DONTWAIT, &open.from).unwrap_or_default();
+                this.send(&answer, open.from);
             }
             this.open.lock().queries.remove(&number);
+            drop(taken);
         });
+    }
+
+    fn send(&self, answer: &[u8], to: SocketAddr) {
+        // If the buffer is full or the program has ended, the answer is lost, as on any network.
+        sendto(&self.udp, answer, SendFlags::DONTWAIT, &to).unwrap_or_default();
     }
 
     /// Returns the queries over UDP that have no answer, for a new version.
@@ -115,12 +140,18 @@ impl Listener {
 
     /// Answers the queries over TCP. The connections end with this task.
     pub(super) async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
-        let mut connections = JoinSet::new();
+        let mut connections = Connections::new(CONNECTIONS_MAX);
         loop {
             tokio::select! {
-                Some(_) = connections.join_next() => {}
-                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((stream, _)) => drop(connections.spawn(Arc::clone(&self).serve_stream(stream))),
+                Some(()) = connections.ended() => {}
+                accepted = listener.accept(), if self.is_shared || !connections.is_full() => match accepted {
+                    Ok((stream, from)) => {
+                        let served = Arc::clone(&self).serve_stream(stream);
+                        // An error concerns only its client.
+                        connections.serve(from.ip(), async { drop(served.await) });
+                        // Its query is read before further connections can replace it.
+                        yield_now().await;
+                    }
                     Err(_) => sleep(ACCEPT_PAUSE).await,
                 },
             }
@@ -130,6 +161,8 @@ impl Listener {
     /// Answers the queries of a connection, each as soon as its answer is known (RFC 7766, section 6.2.1.1).
     async fn serve_stream(self: Arc<Self>, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
+        // The kernel would keep megabytes for a program that does not read.
+        set_socket_send_buffer_size(&stream, SEND_BUFFER)?;
         let (reader, writer) = stream.split();
         let (answers, to_write) = mpsc::channel(1);
         let reading = async {
@@ -143,31 +176,52 @@ impl Listener {
     async fn read_queries(
         self: &Arc<Self>,
         mut reader: ReadHalf<'_>,
-        answers: mpsc::Sender<Vec<u8>>,
+        answers: mpsc::Sender<Answer>,
     ) -> io::Result<()> {
         let pipeline = Arc::new(Semaphore::new(PIPELINE_MAX));
         while let Ok(slot) = Arc::clone(&pipeline).acquire_owned().await {
-            let query = timeout(IDLE_MAX, read(&mut reader)).await??;
+            let query = read(&mut reader, |length| (length <= QUERY_MAX).then_some(()));
+            let query = timeout(IDLE_MAX, query).await??;
+            let taken = match self.resolver.begin(&self.client, &query, Transport::Tcp) {
+                Begun::Ignored => continue,
+                Begun::Answered(answer) => {
+                    self.queue(&query, answer, &answers).await;
+                    continue;
+                }
+                Begun::Waits(taken) => taken,
+            };
             let (this, answers) = (Arc::clone(self), answers.clone());
             tokio::spawn(async move {
-                let _slot = slot;
-                let answer = this.resolver.resolve(&this.client, &query, Transport::Tcp);
-                if let Some(answer) = answer.await {
-                    // The connection may have ended.
-                    drop(answers.send(answer).await);
+                let _held = (slot, taken);
+                if let Some(answer) = this
+                    .resolver
+                    .resolve(&this.client, &query, Transport::Tcp)
+                    .await
+                {
+                    this.queue(&query, answer, &answers).await;
                 }
             });
         }
         Ok(())
     }
+
+    /// Passes an answer to the writer of its connection, or a failure if the container has too many that it does not read.
+    async fn queue(&self, query: &[u8], mut answer: Vec<u8>, answers: &mpsc::Sender<Answer>) {
+        let taken = self.client.budget.for_answer(answer.len());
+        if let (None, Some(query)) = (&taken, Query::parse(query)) {
+            answer = query.empty_reply(Code::ServerFailure);
+        }
+        // The connection may have ended.
+        drop(answers.send((answer, taken)).await);
+    }
 }
 
 async fn write_answers(
     mut writer: WriteHalf<'_>,
-    mut answers: mpsc::Receiver<Vec<u8>>,
+    mut answers: mpsc::Receiver<Answer>,
 ) -> io::Result<()> {
-    while let Some(answer) = answers.recv().await {
-        timeout(IDLE_MAX, write(&mut writer, &answer)).await??;
+    while let Some((answer, _taken)) = answers.recv().await {
+        timeout(IDLE_MAX, write(&mut writer, answer)).await??;
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use super::zone::Zone;
 const PODMAN_DOMAIN: &str = ".dns.podman";
 
 /// Ending after `NAME.NETWORK` by which the programs of a host find the name. ICANN has reserved it for private use.
-const INTERNAL_DOMAIN: &str = ".internal";
+pub(super) const INTERNAL_DOMAIN: &str = ".internal";
 
 /// The links of a network that no view has.
 static NO_LINKS: BTreeMap<String, String> = BTreeMap::new();

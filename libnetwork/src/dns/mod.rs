@@ -13,6 +13,7 @@
 //!
 //! A query passes `listener`, `resolver`, `reply` and `lookup`. Without an answer it continues to `relay` or `upstream`.
 
+mod budget;
 mod listener;
 mod lookup;
 mod message;

@@ -11,14 +11,15 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendFlags, connect, connect_unspec, recv, send};
+use rustix::net::{SendFlags, connect, connect_unspec, send};
 use tokio::io::Interest;
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
+use super::budget::Budget;
 use super::message::{Transport, is_answer_to, is_failure, is_truncated};
-use super::upstream::{MESSAGE_MAX, exchange};
+use super::upstream::{exchange, receive};
 
 /// The way to the other name server.
 #[derive(Debug)]
@@ -87,7 +88,8 @@ impl Relay {
         let stream = net::TcpStream::from(socket.try_clone()?);
         stream.set_nonblocking(true)?;
         let stream = TcpSocket::from_std_stream(stream).connect(self.udp.server);
-        exchange(stream.await?, query).await
+        // There is only one such exchange at a time.
+        exchange(stream.await?, query, &Budget::default()).await
     }
 }
 
@@ -126,14 +128,9 @@ impl Datagrams {
 
     /// Passes the answers to those who wait for them.
     async fn receive(self: Arc<Self>) {
-        let receive = || {
-            let mut answer = vec![0; MESSAGE_MAX];
-            let (length, _) = recv(&self.socket, &mut answer[..], RecvFlags::empty())?;
-            Ok(answer[..length].to_vec())
-        };
         loop {
             let ready = Interest::READABLE | Interest::ERROR;
-            match self.socket.async_io(ready, receive).await {
+            match self.socket.async_io(ready, || receive(&self.socket)).await {
                 Ok(answer) => self.waiting.lock().deliver(answer),
                 Err(_) => self.reconnect(&mut self.waiting.lock()),
             }

@@ -12,7 +12,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::lookup::{Found, Networks};
+use super::Zone;
+use super::lookup::{Found, INTERNAL_DOMAIN, Networks};
 use super::message::{A, AAAA, Code, MX, PTR, Query, Record, SRV, Transport};
 
 /// Returns the reply to a query, `None` if another name server has to answer it.
@@ -40,6 +41,14 @@ pub(super) fn is_unnamed(address: IpAddr, networks: &Networks<'_>) -> bool {
     let name = networks.zones().find_map(|it| it.name(address));
     let digits = name.and_then(|it| it.strip_prefix("docker-"));
     digits.is_some_and(|it| it.len() == 16 && it.bytes().all(|it| it.is_ascii_hexdigit()))
+}
+
+/// Returns true if a query is about a name in `NETWORK.internal`, or about an address of that network.
+pub(super) fn is_in(query: &Query<'_>, zone: &Zone) -> bool {
+    let ending = format!(".{}{INTERNAL_DOMAIN}", zone.name.to_ascii_lowercase());
+    query.subject().is_some_and(|(name, _)| {
+        name.ends_with(&ending) || reversed_address(&name).is_some_and(|it| zone.name(it).is_some())
+    })
 }
 
 /// Returns the reply to a query that no other name server may get. A refusal would make some programs wait.
@@ -98,9 +107,9 @@ mod tests {
     use simple_dns::{Packet, PacketFlag, RCODE, TYPE};
 
     use super::*;
+    use crate::dns::View;
     use crate::dns::message::is_answer_to;
     use crate::dns::testing::{query_of, with_edns};
-    use crate::dns::{View, Zone};
 
     /// Runs `work` with the networks of a container.
     fn with_networks<T>(work: impl FnOnce(&Networks<'_>) -> T) -> T {

@@ -1,6 +1,6 @@
 //! Finds the answer to a query of a container. Queries over UDP and TCP take the same path.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,10 +12,11 @@ use rustix::net::connect_unspec;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
+use super::budget::{Budget, Taken};
 use super::lookup::Networks;
 use super::message::{Code, Query, Transport};
 use super::relay::Relay;
-use super::reply::{deny, is_unnamed, reply, reversed};
+use super::reply::{deny, is_in, is_unnamed, reply, reversed};
 use super::upstream::Upstream;
 use super::{Scope, View, Zone};
 
@@ -24,6 +25,9 @@ const WAITING_MAX: usize = 1_024;
 
 /// Limits on the queries that wait for the name servers of the host: of one container, and of all. Each has sockets of its own.
 const FORWARDS_MAX: [usize; 2] = [128, 1_024];
+
+/// Number of those of a container that may wait although the others have reached the limit for all.
+const FORWARDS_MIN: usize = 16;
 
 /// Longest wait for the name server of an engine. Docker tries three servers for 4 s each.
 const RELAY_WAIT: Duration = Duration::from_secs(13);
@@ -35,6 +39,8 @@ const VIEW_WAIT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Resolver {
     pub(super) zones: RwLock<BTreeMap<NetworkId, Zone>>,
+    /// The networks whose names the name servers of the host can know.
+    pub(super) exposed: RwLock<BTreeSet<NetworkId>>,
     /// Notified when a name may have appeared.
     pub(super) changes: watch::Sender<()>,
     upstream: Upstream,
@@ -46,6 +52,7 @@ pub(super) struct Resolver {
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) settings: RwLock<Settings>,
+    pub(super) budget: Budget,
     waiting: Semaphore,
     forwards: Semaphore,
 }
@@ -69,6 +76,16 @@ pub(super) struct Presence {
     pub(super) addresses: BTreeMap<NetworkId, Ipv4Addr>,
 }
 
+/// The next step for a message.
+#[derive(Debug)]
+pub(super) enum Begun {
+    /// It is no query.
+    Ignored,
+    Answered(Vec<u8>),
+    /// It needs [`Resolver::resolve`], and has the memory for that.
+    Waits(Taken),
+}
+
 /// The source of an answer.
 #[derive(Clone, Copy, Debug)]
 enum Outcome {
@@ -87,6 +104,7 @@ impl Default for Resolver {
     fn default() -> Self {
         Self {
             zones: RwLock::default(),
+            exposed: RwLock::default(),
             changes: watch::Sender::new(()),
             upstream: Upstream::default(),
             forwards: Semaphore::new(FORWARDS_MAX[1]),
@@ -99,6 +117,7 @@ impl Default for Client {
     fn default() -> Self {
         Self {
             settings: RwLock::default(),
+            budget: Budget::default(),
             waiting: Semaphore::new(WAITING_MAX),
             forwards: Semaphore::new(FORWARDS_MAX[0]),
         }
@@ -106,6 +125,24 @@ impl Default for Client {
 }
 
 impl Resolver {
+    /// Answers a message, unless it has to wait and the client has memory left for that.
+    pub(super) fn begin(&self, client: &Client, message: &[u8], transport: Transport) -> Begun {
+        let Some(query) = Query::parse(message) else {
+            return Begun::Ignored;
+        };
+        let is_late = reversed(&query)
+            .is_some_and(|it| self.with_networks(client, |_, networks| is_unnamed(it, networks)));
+        let (outcome, answer) = match self.answer(client, &query, transport).filter(|_| !is_late) {
+            Some(answer) => (Outcome::Local, answer),
+            None => match client.budget.for_query(message.len()) {
+                Some(taken) => return Begun::Waits(taken),
+                None => (Outcome::Overloaded, query.empty_reply(Code::ServerFailure)),
+            },
+        };
+        self.counts[outcome as usize].fetch_add(1, Ordering::Relaxed);
+        Begun::Answered(answer)
+    }
+
     /// Returns the answer to a message, `None` if it is no query.
     pub(super) async fn resolve(
         &self,
@@ -149,11 +186,32 @@ impl Resolver {
 
     /// Returns the answer from the names of our networks.
     fn answer(&self, client: &Client, query: &Query<'_>, transport: Transport) -> Option<Vec<u8>> {
-        self.with_networks(client, |settings, networks| {
+        let own = self.with_networks(client, |settings, networks| {
             let is_closed =
                 settings.is_internal() && settings.relay.is_none() && !settings.view.is_pending;
             reply(query, networks, transport).or_else(|| is_closed.then(|| deny(query, networks)))
+        });
+        own.or_else(|| {
+            self.is_hidden(client, query)
+                .then(|| query.empty_reply(Code::NoSuchName))
         })
+    }
+
+    /// Returns true if a query is about an exposed network that the container is not in.
+    fn is_hidden(&self, client: &Client, query: &Query<'_>) -> bool {
+        let (settings, zones, exposed) = (
+            client.settings.read(),
+            self.zones.read(),
+            self.exposed.read(),
+        );
+        let is_inside = |id| {
+            settings.scope.networks.contains(id)
+                && settings.presence.as_ref().is_none_or(|it| it.is_in(id))
+        };
+        let mut concerned = exposed
+            .iter()
+            .filter(|id| zones.get(*id).is_some_and(|zone| is_in(query, zone)));
+        concerned.any(|id| !is_inside(id))
     }
 
     fn with_networks<T>(
@@ -195,9 +253,13 @@ impl Resolver {
             return Err(Outcome::Failed);
         }
         let _own = client.forwards.try_acquire().map_err(overloaded)?;
-        let _total = self.forwards.try_acquire().map_err(overloaded)?;
+        let is_many = FORWARDS_MAX[0] - client.forwards.available_permits() > FORWARDS_MIN;
+        let _total = is_many
+            .then(|| self.forwards.try_acquire())
+            .transpose()
+            .map_err(overloaded)?;
         let own = client.settings.read().view.upstream.clone();
-        let answer = self.upstream.ask(&own, query, transport).await;
+        let answer = Box::pin(self.upstream.ask(&own, query, transport, &client.budget)).await;
         Ok((Outcome::Host, answer.ok_or(Outcome::Failed)?))
     }
 }

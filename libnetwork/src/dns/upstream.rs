@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::net::netdevice::name_to_index;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use rustix::net::{RecvFlags, recv};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
+use super::budget::Budget;
 use super::message::{Transport, is_answer_to, is_failure};
 use crate::resolvconf::{self, NameServer, ResolvConf};
 
@@ -41,7 +43,7 @@ const WAIT_MAX: Duration = Duration::from_secs(4);
 const PENALTY: Duration = Duration::from_secs(30);
 
 /// Limit on the size of a message, in bytes.
-pub(super) const MESSAGE_MAX: usize = 65_535;
+const MESSAGE_MAX: usize = 65_535;
 
 /// The name servers of the host.
 #[derive(Debug, Default)]
@@ -58,6 +60,7 @@ impl Upstream {
         own: &[IpAddr],
         query: &[u8],
         transport: Transport,
+        budget: &Budget,
     ) -> Option<Vec<u8>> {
         let servers = match own {
             [] => servers_in(&resolvconf::read(FILE.as_ref()).unwrap_or_default()),
@@ -68,11 +71,13 @@ impl Upstream {
                 .collect(),
         };
         self.ask_each(servers, |server| {
-            let query = query.to_vec();
+            let (query, budget) = (query.to_vec(), budget.clone());
             async move {
                 match transport {
                     Transport::Udp => ask_by_udp(server, &query).await,
-                    Transport::Tcp => exchange(TcpStream::connect(server).await?, &query).await,
+                    Transport::Tcp => {
+                        exchange(TcpStream::connect(server).await?, &query, &budget).await
+                    }
                 }
             }
         })
@@ -165,29 +170,44 @@ async fn ask_by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
-    let mut answer = vec![0; MESSAGE_MAX];
     loop {
-        let Ok(length) = timeout(REPEAT, socket.recv(&mut answer)).await else {
+        let ready = Interest::READABLE | Interest::ERROR;
+        let Ok(answer) = timeout(REPEAT, socket.async_io(ready, || receive(&socket))).await else {
             socket.send(query).await?;
             continue;
         };
-        let answer = &answer[..length?];
-        if is_answer_to(query, answer) {
-            return Ok(answer.to_vec());
+        let answer = answer?;
+        if is_answer_to(query, &answer) {
+            return Ok(answer);
         }
     }
 }
 
-/// Sends a query over a connection, and returns the answer.
-pub(super) async fn exchange(mut stream: TcpStream, query: &[u8]) -> io::Result<Vec<u8>> {
-    write(&mut stream, query).await?;
-    read(&mut stream).await
+/// Receives a datagram that has arrived. So a query that waits has no buffer.
+pub(super) fn receive(socket: &UdpSocket) -> io::Result<Vec<u8>> {
+    let mut answer = vec![0; MESSAGE_MAX];
+    let (length, _) = recv(socket, &mut answer[..], RecvFlags::empty())?;
+    Ok(answer[..length].to_vec())
 }
 
-/// Reads a message, which follows its length.
-pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
-    let length = stream.read_u16().await?;
-    let mut message = vec![0; length.into()];
+/// Sends a query over a connection, and returns the answer.
+pub(super) async fn exchange(
+    mut stream: TcpStream,
+    query: &[u8],
+    budget: &Budget,
+) -> io::Result<Vec<u8>> {
+    write(&mut stream, query.to_vec()).await?;
+    read(&mut stream, |length| budget.for_answer(length)).await
+}
+
+/// Reads a message, which follows its length. Fails unless `admit` returns something for that length, and holds that meanwhile.
+pub(super) async fn read<T>(
+    stream: &mut (impl AsyncRead + Unpin),
+    admit: impl FnOnce(usize) -> Option<T>,
+) -> io::Result<Vec<u8>> {
+    let length = stream.read_u16().await?.into();
+    let _admitted = admit(length).ok_or(ErrorKind::InvalidData)?;
+    let mut message = vec![0; length];
     stream.read_exact(&mut message).await?;
     Ok(message)
 }
@@ -195,12 +215,12 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Ve
 /// Writes a message with its length.
 pub(super) async fn write(
     stream: &mut (impl AsyncWrite + Unpin),
-    message: &[u8],
+    message: Vec<u8>,
 ) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(|_| ErrorKind::InvalidData)?;
-    stream
-        .write_all(&[&length.to_be_bytes(), message].concat())
-        .await
+    let whole = [&length.to_be_bytes(), &message[..]].concat();
+    drop(message);
+    stream.write_all(&whole).await
 }
 
 #[cfg(test)]

@@ -203,7 +203,7 @@ fn gateways(subnets: Option<Subnets>) -> impl Iterator<Item = IpNet> {
 }
 
 /// Returns the name of a network's bridge.
-fn bridge_name(network: &NetworkId) -> String {
+pub(crate) fn bridge_name(network: &NetworkId) -> String {
     let id: String = network.as_str().chars().take(ID_LENGTH).collect();
     format!("br-{id}")
 }

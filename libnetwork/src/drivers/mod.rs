@@ -35,6 +35,7 @@ use overlay_sync::record::EndpointRecord;
 use serde::{Deserialize, Serialize};
 
 pub use self::bridge::Bridge;
+pub(crate) use self::bridge::bridge_name;
 pub use self::host::HostNetwork;
 pub use self::null::Null;
 pub use self::overlay::Overlay;

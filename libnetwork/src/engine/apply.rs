@@ -69,6 +69,10 @@ impl Reconciler {
                     controller.renew_name_server(&endpoint).await;
                 }
             }
+            Action::Revisit(endpoint) => {
+                controller.revisit(&endpoint);
+                self.state().memory.revisited.insert(endpoint.id);
+            }
             Action::List(id, listing) => controller.set_listing(&id, listing.as_ref()).await?,
             Action::RemoveEndpoint(endpoint) => {
                 controller.delete_endpoint(&endpoint).await?;
@@ -235,7 +239,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
             codes::container_not_reclaimed(format!("{name} at {address}"), error, engine, target)
         }
         Action::Replug(..) => codes::container_not_reclaimed(name, error, engine, target),
-        Action::Identify(..) | Action::SetView(..) => {
+        Action::Identify(..) | Action::SetView(..) | Action::Revisit(_) => {
             codes::container_without_names(name, error, engine, target)
         }
         Action::List(..) => codes::container_not_listed(name, error),

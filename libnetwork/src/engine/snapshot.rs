@@ -12,6 +12,7 @@ use crate::NetworkDefinition;
 use crate::addresses::overlap;
 use crate::controller::PublishedPort;
 use crate::definitions::NetworkOptions;
+use crate::services::image::Inherited;
 
 /// State of an engine.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -157,6 +158,9 @@ pub struct Container {
     pub name_servers: Vec<IpAddr>,
     /// Why the engine does not describe it.
     pub error: Option<String>,
+    /// The labels for services that it has from images. A pod can have several images.
+    #[doc(hidden)]
+    pub inherited: Vec<Inherited>,
     /// The properties that discovery lists.
     #[doc(hidden)]
     pub details: Details,

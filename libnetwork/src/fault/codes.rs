@@ -86,6 +86,15 @@ crate::codes! {
         "container {container} is not in its service: {error}", RETRIED_OR_RESTART;
     labels_invalid(container: Text, errors: Text) in "service" after 1:
         "container {container}: {errors}", "correct its labels, and create it again";
+    image_labels_applied(container: Text, image: Text, labels: Text) in "note":
+        "the image {image} of container {container} configures services of the cluster with its labels: {labels}",
+        "to keep images from doing that, run on each host: networkdb up --image-labels=false";
+    image_labels_ignored(container: Text, image: Text, labels: Text) in "service" after 1:
+        "labels of container {container} have no effect, because they come from its image {image}: {labels}",
+        "create it again, and give each of these labels another value or an empty one";
+    image_labels_unknown(container: Text, image: Text, error: Text) in "service" after 1:
+        "the labels of container {container} have no effect, because those of its image {image} cannot be read: {error}",
+        "pull the image, and create the container again";
     labels_not_applied(service: Text, error: Text) in "service" after 1:
         "service {service} does not follow the labels of its containers: {error}", RETRIED;
     label_port_taken(service: Text, network: Text, container: Text, port: Text, owner: Text, owner_network: Text)
@@ -139,6 +148,8 @@ crate::codes! {
         "network {networks} needs a newer version on some hosts for multicast or discovery: {hosts}", "upgrade networkdb on those hosts";
     container_without_multicast(container: Text, error: Text) in "endpoint" after 1:
         "container {container} cannot send multicast to its network: {error}", RETRIED_OR_RESTART;
+    container_not_confined(container: Text, error: Text) in "endpoint" after 1:
+        "container {container} can take the addresses of other containers on its gateway bridge: {error}", RETRIED;
     container_not_listed(container: Text, error: Text) in "endpoint" after 1:
         "discovery does not list container {container} as it is: {error}", RETRIED;
     discovery_unavailable(network: Text, error: Text) in "definition" after 1:

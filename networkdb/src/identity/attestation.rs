@@ -106,6 +106,12 @@ impl Attestation {
         self.proofs.contains(&proof(key, &self.public))
     }
 
+    /// Returns the number of gossip keys that the node had when it signed.
+    #[must_use]
+    pub fn key_count(&self) -> usize {
+        self.proofs.len()
+    }
+
     /// Encrypts a secret for the node. Returns `None` if the node's key is weak.
     #[cfg(feature = "node")]
     #[must_use]

@@ -52,6 +52,10 @@ pub(crate) struct UpArgs {
     /// rule does not cut open connections. Hosts that join later inherit it
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) fast_path: Option<bool>,
+    /// With false, a networkdb. label that a container has from its image has no effect, so an image cannot open ports or join
+    /// services. Hosts that join later inherit it [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) image_labels: Option<bool>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
@@ -142,6 +146,7 @@ impl UpArgs {
             self.encrypted.map(|it| format!("--encrypted={it}")),
             self.relay.map(|it| format!("--relay={it}")),
             self.fast_path.map(|it| format!("--fast-path={it}")),
+            self.image_labels.map(|it| format!("--image-labels={it}")),
             self.ephemeral.map(|it| format!("--ephemeral={it}")),
             self.wireguard_port
                 .map(|it| format!("--wireguard-port={it}")),
@@ -149,5 +154,28 @@ impl UpArgs {
             self.is_json().then(|| "--output=json".to_owned()),
         ];
         flags.into_iter().flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, Command, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn each_flag_reaches_the_command_that_sudo_runs() {
+        let command = UpArgs::augment_args(Command::new("up"));
+        let names = command.get_arguments().filter_map(|it| it.get_long());
+        for name in names.filter(|it| !["join", "key-file", "peer"].contains(it)) {
+            let flags =
+                ["=true", "=4000", "=socket", "=json", ""].map(|value| format!("--{name}{value}"));
+            let parsed = flags.iter().find_map(|flag| {
+                let matches = command.clone().try_get_matches_from(["up", flag]).ok()?;
+                Some((flag.clone(), UpArgs::from_arg_matches(&matches).unwrap()))
+            });
+            let (flag, args) = parsed.unwrap();
+            assert_eq!(Vec::from_iter(args.other_flags()), [flag]);
+        }
     }
 }

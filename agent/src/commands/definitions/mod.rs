@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use agent::api::definitions::overlay;
 use agent::api::networks::{NetworkDetails, NetworkList};
-use agent::api::services::ServiceList;
+use agent::api::services::{ServiceDetails, ServiceList};
 use anyhow::Result;
 use diagnostic::Client;
 use diagnostic::flags::ServerArgs;
@@ -15,8 +15,8 @@ use diagnostic::flags::ServerArgs;
 use self::file::{File, Network, Service};
 use self::plan::{Present, Step};
 use super::args::ApplyArgs;
-use super::cluster;
 use super::report::{Refused, exit_code, print_json};
+use super::{closing, cluster};
 use crate::names::line;
 use crate::process::{print_error, print_line};
 
@@ -173,9 +173,11 @@ async fn perform(client: &Client, step: &Step) -> Result<Vec<String>> {
         }
         Step::CreateService(new) => agent::call(client, &new.create()).await?.warnings,
         Step::ReleasePorts(network, name, change) | Step::UpdateService(network, name, change) => {
-            agent::call(client, &change.put(network.as_str(), name.as_str()))
-                .await?
-                .warnings
+            let (network, name) = (network.as_str(), name.as_str());
+            let before = agent::call(client, &ServiceDetails::get(network, name)).await?;
+            let after = agent::call(client, &change.put(network, name)).await?;
+            let open = closing::warnings(client, &before.all_ports(), &after.all_ports()).await;
+            [after.warnings, open].concat()
         }
     })
 }

@@ -35,7 +35,7 @@ const CANNOT_RUN: i32 = 126;
 
 /// Runs the command. This host becomes a member first.
 pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
-    check_root("add")?;
+    check_root()?;
     let is_ip = matches!(args.advertise_addr, Some(Wanted::Ip(_)));
     ensure!(
         !is_ip || args.hosts.len() == 1,

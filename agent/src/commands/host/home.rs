@@ -30,7 +30,7 @@ const DIAGNOSTIC_PORT: u16 = 2_000;
 const PORTS_MAX: u16 = 100;
 
 /// Keys of the config file that should be equal on all hosts. A token passes them on.
-const SHARED: [&str; 8] = [
+const SHARED: [&str; 9] = [
     "cluster",
     "preset",
     "memory-max",
@@ -39,6 +39,7 @@ const SHARED: [&str; 8] = [
     "compat",
     "diagnostic-changes",
     "fast-path",
+    "image-labels",
 ];
 
 /// Content of the config file.

@@ -12,6 +12,7 @@ mod token;
 mod token_input;
 mod up;
 
+use std::env;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
@@ -20,6 +21,7 @@ use agent::api::encryption::Contacts;
 use anyhow::{Context as _, Result, ensure};
 use diagnostic::api::{Member, Members, Node, StateName};
 use diagnostic::{Call, ClientError};
+use networkdb::internal::input::shell_word;
 use overlay_sync::relay::is_inner;
 use rustix::process::geteuid;
 
@@ -36,7 +38,7 @@ const MEMBERS_MAX: usize = 4;
 
 /// Stops the agent. Containers keep their network.
 pub(crate) fn down() -> Result<ExitCode> {
-    check_root("down")?;
+    check_root()?;
     print_line(match service::stop(&Home::default())? {
         true => {
             "The agent has stopped. Containers keep their networks. `networkdb up` starts it again."
@@ -48,7 +50,7 @@ pub(crate) fn down() -> Result<ExitCode> {
 
 /// Prints the command that adds another host.
 pub(crate) async fn token(is_forced: bool) -> Result<ExitCode> {
-    check_root("token")?;
+    check_root()?;
     let home = Home::default();
     ensure!(
         home.config().exists(),
@@ -73,16 +75,17 @@ pub(crate) fn remove() -> Result<()> {
     home.remove()
 }
 
-pub(super) fn check_root(command: &str) -> Result<()> {
+pub(super) fn check_root() -> Result<()> {
     if geteuid().is_root() {
         return Ok(());
     }
     // The path of sudo may lack the directory of this program.
-    let program = std::env::current_exe().unwrap_or_else(|_| "networkdb".into());
-    anyhow::bail!(
-        "this needs root: run `sudo {} {command}`",
-        program.display()
-    )
+    let program = env::current_exe().unwrap_or_else(|_| "networkdb".into());
+    let words = [program.into_os_string()]
+        .into_iter()
+        .chain(env::args_os().skip(1));
+    let words: Vec<String> = words.map(|it| shell_word(&it.to_string_lossy())).collect();
+    anyhow::bail!("this needs root: run `sudo {}`", words.join(" "))
 }
 
 /// Returns the address of the agent, and the other members.

@@ -1,4 +1,4 @@
-//! Gets the token of `networkdb up --join` to a process with root's rights, without showing it in `ps` or in the log of sudo.
+//! Runs `networkdb up` with root's rights, and passes its token without showing it in `ps` or in the log of sudo.
 
 use std::convert::Infallible;
 use std::env;
@@ -16,10 +16,13 @@ use crate::process::print_error;
 /// Limit on the text in which a token is read.
 const INPUT_MAX: u64 = 16 * 1_024;
 
-/// Returns the token of the arguments. Unless this is root and the token is its input, runs the command again in that way.
+const NO_SUDO: &str = "this changes the network of the host, so run it as root; cannot run sudo";
+
+/// Returns the token of the arguments. Unless this is root and any token is its input, runs the command again in that way.
 pub(super) fn token(args: &UpArgs) -> Result<Option<JoinToken>> {
     let (token, is_input) = match args.join.as_deref() {
-        None => return Ok(None),
+        None if geteuid().is_root() => return Ok(None),
+        None => return Err(sudo()?.args(env::args_os().skip(1)).exec()).context(NO_SUDO),
         Some("-") => (read()?, true),
         Some(text) => (text.parse()?, false),
     };
@@ -45,13 +48,17 @@ fn run_again(token: &JoinToken, args: &UpArgs) -> Result<Infallible> {
         again.arg0("networkdb");
         failure = "cannot run this program again";
     } else {
-        // It reads a password from the terminal, not from its input.
-        again = Command::new("sudo");
-        again.arg("--").arg(env::current_exe()?);
-        failure = "this changes the network of the host, so run it as root; cannot run sudo";
+        (again, failure) = (sudo()?, NO_SUDO);
     }
     again.args(["up", "--join", "-"]).args(args.other_flags());
     Err(again.stdin(input).exec()).context(failure)
+}
+
+/// Returns the command that runs this program as root. It reads a password from the terminal, not from its input.
+fn sudo() -> io::Result<Command> {
+    let mut sudo = Command::new("sudo");
+    sudo.arg("--").arg(env::current_exe()?);
+    Ok(sudo)
 }
 
 /// Reads a token from standard input. At a terminal, it does not wait for the end of the input.

@@ -22,7 +22,7 @@ use super::joining::{Wait, check_peers, has_member, not_joined};
 use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
-use super::{Name, check_root, encryption, has_finding, print_token, token_input};
+use super::{Name, encryption, has_finding, print_token, token_input};
 use crate::address::{Address, Choice, HostView, Stored, no_address};
 use crate::commands::args::UpArgs;
 use crate::commands::report::print_json;
@@ -48,7 +48,6 @@ const STATUS_MAX: Duration = Duration::from_secs(5);
 /// Runs the command.
 pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     let token = token_input::token(args)?;
-    check_root("up")?;
     let (home, token) = (
         Home::default(),
         token.map(JoinToken::for_this_host).transpose()?,
@@ -329,11 +328,16 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     if let Some(relays) = args.relay {
         config.insert("relay".to_owned(), json!(relays));
     }
-    match args.fast_path {
-        Some(true) => drop(config.insert("fast-path".to_owned(), json!(true))),
-        // Earlier releases refuse the key.
-        Some(false) => drop(config.remove("fast-path")),
-        None => {}
+    for (key, flag, default) in [
+        ("fast-path", args.fast_path, false),
+        ("image-labels", args.image_labels, true),
+    ] {
+        match flag {
+            // Earlier releases refuse the key.
+            Some(value) if value == default => drop(config.remove(key)),
+            Some(value) => drop(config.insert(key.to_owned(), json!(value))),
+            None => {}
+        }
     }
     if let Some(is_ephemeral) = args.ephemeral {
         config.insert("ephemeral".to_owned(), json!(is_ephemeral));

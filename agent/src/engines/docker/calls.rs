@@ -1,11 +1,9 @@
 //! Performs the calls of Docker that the [shim](super::plugin) passes on.
 
-use std::env::temp_dir;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -33,12 +31,14 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Performs calls in a task, and returns the entry with which the shim reaches it.
 pub(super) fn serve(docker: Docker) -> io::Result<(Entry, AbortHandle)> {
-    let path = temp_dir().join(format!("networkdb-docker-{}", process::id()));
+    let private = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()?;
+    let path = private.path().join("docker");
     let listener = UnixListener::bind(&path)?;
     // The shim has no privileges, and no other process may connect. So the file remains only as a descriptor.
-    let file = open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-    fs::remove_file(&path)?;
-    let file = file?;
+    let file = open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    private.close()?;
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     fs::set_permissions(path, Permissions::from_mode(0o666))?;
     let task = tasks::spawn("docker-calls", async move {

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Engine, EngineError, Snapshot, SwarmChange};
+use libnetwork::services::image::ImageLabels;
 use networkdb::Table;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -32,11 +33,17 @@ pub(super) struct Client {
     /// The subnets of networks for which the user gave only a size, by id. Docker before version 29 shows them as `0.0.0.0/24`.
     subnets: Table<Vec<IpNet>>,
     definitions: Definitions,
+    image_labels: ImageLabels,
 }
 
 impl Client {
-    pub(super) fn new(subnets: Table<Vec<IpNet>>, definitions: &Definitions) -> Self {
+    pub(super) fn new(
+        subnets: Table<Vec<IpNet>>,
+        definitions: &Definitions,
+        image_labels: ImageLabels,
+    ) -> Self {
         Self {
+            image_labels,
             observer: Mutex::default(),
             changed: Arc::default(),
             definitions: definitions.clone(),
@@ -75,6 +82,7 @@ impl Client {
                 api.map_err(failure)?,
                 process,
                 Arc::clone(&self.changed),
+                self.image_labels,
             ));
         }
         Ok(observer.clone())

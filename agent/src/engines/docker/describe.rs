@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
 use libnetwork::engine::{Attachment, Container, Health, Network, Settings, Task};
 use libnetwork::services::LABEL_PREFIX;
+use libnetwork::services::image::SWARM_SERVICE;
 use serde_json::{Value, json};
 
 use super::swarm::PLUGIN;
@@ -268,8 +269,7 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
 /// Returns the service of swarm in the labels of a container.
 fn task(labels: &BTreeMap<String, String>) -> Option<Task> {
     let mut task = Task::default();
-    task.service
-        .clone_from(labels.get("com.docker.swarm.service.name")?);
+    task.service.clone_from(labels.get(SWARM_SERVICE)?);
     let stack = labels.get("com.docker.stack.namespace");
     let short_name = stack.and_then(|it| task.service.strip_prefix(it)?.strip_prefix('_'));
     task.short_name = short_name.map(str::to_owned);

@@ -10,6 +10,7 @@
 //! | `client` | sends requests to Docker |
 //! | `observer` | follows Docker's networks and containers |
 //! | `describe`, `options` | convert Docker's descriptions and options |
+//! | `images` | finds the labels that a container has from its image |
 //! | `probe` | checks that the socket of a driver answers |
 //! | `process` | finds the daemon |
 //! | `swarm` | the plugin through which services of swarm use the networks |
@@ -21,6 +22,7 @@ mod calls;
 mod client;
 mod describe;
 mod driver;
+mod images;
 mod ipam;
 mod observer;
 mod options;
@@ -31,10 +33,10 @@ mod signals;
 pub(crate) mod swarm;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +48,7 @@ use libnetwork::cluster::Definitions;
 use libnetwork::controller::Endpoint;
 use libnetwork::engine::{Reconciler, SwarmChange};
 use libnetwork::fault::codes;
+use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Subject};
 use networkdb::{NetworkId, Table, WriteError};
 use overlay_sync::shim::{Entry, Shim};
@@ -59,6 +62,7 @@ use self::client::Client;
 use self::ipam::Ipam;
 pub(crate) use self::plugin::{Plugin, SOCKET as SOCKET_KEY};
 pub(crate) use self::probe::probe_driver;
+use crate::private_file;
 
 /// Start of each refusal. It shows in the state of a container that this agent has kept from starting.
 const REFUSED: &str = "networkdb agent";
@@ -129,11 +133,16 @@ impl Docker {
         definitions: &Definitions,
         shim: Shim,
         socket: Option<PathBuf>,
+        image_labels: ImageLabels,
     ) -> Self {
         let setting = controller.table("engines");
         let stored = setting.get(DRIVER).ok().flatten();
         let is_connected = stored.is_none_or(|stored| stored.value);
-        let client = Arc::new(Client::new(controller.table("docker-subnets"), definitions));
+        let client = Arc::new(Client::new(
+            controller.table("docker-subnets"),
+            definitions,
+            image_labels,
+        ));
         Self {
             reconciler: Reconciler::new(client.clone(), controller, definitions),
             definitions: definitions.clone(),
@@ -337,8 +346,7 @@ fn listen() -> io::Result<Entry> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    let listener = UnixListener::bind(path)?;
-    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    let listener = private_file::listen(path)?;
     Ok(Entry {
         key: plugin::SOCKET.to_owned(),
         text: String::new(),

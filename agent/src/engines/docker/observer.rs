@@ -14,11 +14,13 @@ use bollard::models::{EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use futures_util::StreamExt as _;
 use libnetwork::engine::{Container, Health, Network, Snapshot};
+use libnetwork::services::image::ImageLabels;
 use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
+use super::images::Images;
 use super::swarm::Follower;
 use super::{describe, signals};
 
@@ -79,6 +81,7 @@ pub(super) struct Observer {
     pub(super) process: PathBuf,
     pub(super) swarm: Arc<Follower>,
     changed: Arc<Notify>,
+    images: Images,
     inspections: Semaphore,
     state: Mutex<State>,
 }
@@ -132,11 +135,17 @@ impl State {
 
 impl Observer {
     /// Starts to follow the events of a daemon. `changed` is notified after each change.
-    pub(super) fn start(api: bollard::Docker, process: PathBuf, changed: Arc<Notify>) -> Arc<Self> {
+    pub(super) fn start(
+        api: bollard::Docker,
+        process: PathBuf,
+        changed: Arc<Notify>,
+        image_labels: ImageLabels,
+    ) -> Arc<Self> {
         let observer = Arc::new(Self {
             inspections: Semaphore::new(INSPECTIONS_MAX as usize),
             state: Mutex::default(),
             swarm: Follower::new(api.clone(), Arc::clone(&changed)),
+            images: Images::new(api.clone(), image_labels),
             api,
             process,
             changed,
@@ -269,7 +278,14 @@ impl Observer {
             let found = self.api.inspect_container(&id, None).await;
             let config = found.as_ref().ok().and_then(|it| it.config.as_ref());
             let stop_signal = config.and_then(|it| it.stop_signal.clone());
-            let found = found.map(|found| describe::inspected(found, &self.process));
+            let described = async {
+                let mut found = found?;
+                let inherited = self.images.separate(&mut found).await?;
+                let (mut container, has_policy) = describe::inspected(found, &self.process);
+                container.inherited.extend(inherited);
+                Ok((container, has_policy))
+            };
+            let found = described.await;
             let mut state = self.state.lock();
             let now = state.tick();
             let known = state.containers.entry(id.clone()).or_default();

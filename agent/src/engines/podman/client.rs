@@ -11,6 +11,7 @@ use diagnostic::Method;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Engine, EngineError, Settings, Snapshot, SwarmChange};
 use libnetwork::fault::{Reporting, codes};
+use libnetwork::services::image::ImageLabels;
 use libnetwork::{Fault, NetworkDefinition, Subject};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::changes::{Files, follow_events};
-use super::describe::{self, Inspected, Listed};
+use super::describe::{self, Image, Inspected, Listed};
 use super::network::{DRIVER, Network};
 use super::service::{self, Info, SETTINGS, get, require, send};
 
@@ -47,6 +48,7 @@ pub(super) struct Client {
     /// True while the events of Podman matter.
     is_busy: watch::Sender<bool>,
     files: Option<Files>,
+    image_labels: ImageLabels,
 }
 
 /// The last answers of Podman.
@@ -55,6 +57,8 @@ struct Reading {
     networks: Vec<Network>,
     listed: Vec<Listed>,
     inspected: BTreeMap<String, Inspected>,
+    /// The images of the containers with labels for services, by id.
+    images: BTreeMap<String, Image>,
     /// Time at which each network was first listed, by id.
     seen: BTreeMap<String, Instant>,
     /// Networks that a user has removed, by id.
@@ -86,7 +90,11 @@ struct Wanted {
 }
 
 impl Client {
-    pub(super) fn new(definitions: &Definitions, is_watching: bool) -> Self {
+    pub(super) fn new(
+        definitions: &Definitions,
+        is_watching: bool,
+        image_labels: ImageLabels,
+    ) -> Self {
         let files = is_watching.then(Files::new).transpose();
         let files = files.inspect_err(|error| warn!(%error, "changes in Podman are noticed late"));
         Self {
@@ -97,6 +105,7 @@ impl Client {
             changed: Notify::new(),
             is_busy: watch::Sender::new(false),
             files: files.unwrap_or_default(),
+            image_labels,
         }
     }
 
@@ -199,7 +208,7 @@ impl Client {
         let networks = require("/networks/json").await?;
         self.files.iter().for_each(|it| it.watch(&info.store));
         let has_other_networks = reading.set_networks(networks, now());
-        let (has_other_containers, faults) = reading.read_containers().await?;
+        let (has_other_containers, faults) = reading.read_containers(self.image_labels).await?;
         let faults = faults.into_iter().map(|it| (it, Duration::ZERO));
         self.definitions.faults.replace(PART, faults);
         reading.refreshed = refreshed.or(Some(began));
@@ -267,8 +276,16 @@ impl Reading {
 
     /// Lists the containers, and inspects those that are in our networks or next to one that is. Returns true if one has changed,
     /// and a fault for each that cannot be inspected.
-    async fn read_containers(&mut self) -> Result<(bool, Vec<Fault>), EngineError> {
-        let listed: Vec<Listed> = require("/containers/json?all=true").await?;
+    async fn read_containers(
+        &mut self,
+        setting: ImageLabels,
+    ) -> Result<(bool, Vec<Fault>), EngineError> {
+        let mut listed: Vec<Listed> = require("/containers/json?all=true").await?;
+        self.images
+            .retain(|id, _| listed.iter().any(|it| it.image_id == *id));
+        for container in &mut listed {
+            self.separate_labels(container, setting).await?;
+        }
         let earlier = std::mem::replace(&mut self.listed, listed);
         let key = |it: &Listed| {
             (
@@ -308,6 +325,34 @@ impl Reading {
         // Their order varies.
         self.listed.iter_mut().for_each(|it| it.networks.sort());
         Ok((earlier != self.listed, unknown.into_values().collect()))
+    }
+
+    /// Removes the labels of a container that have no effect, and notes those that it has from its image.
+    async fn separate_labels(
+        &mut self,
+        container: &mut Listed,
+        setting: ImageLabels,
+    ) -> Result<(), EngineError> {
+        let id = &container.image_id;
+        // A container with `--rootfs` has no image.
+        if id.is_empty() || !setting.needs_image(&container.labels) {
+            return Ok(());
+        }
+        let mut error = "Podman does not have it".to_owned();
+        if !self.images.contains_key(id) {
+            match get(&format!("/images/{id}/json")).await {
+                Ok(found) => self.images.extend(found.map(|it| (id.clone(), it))),
+                Err(EngineError::Refused(refusal)) => error = refusal,
+                Err(error) => return Err(error),
+            }
+        }
+        let of_image = self
+            .images
+            .get(id)
+            .map(|it| &it.labels)
+            .ok_or(error.as_str());
+        container.inherited = setting.apply(&mut container.labels, &container.image, of_image);
+        Ok(())
     }
 
     fn is_ours(&self, container: &Listed) -> bool {

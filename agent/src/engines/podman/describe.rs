@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use libnetwork::engine::{self, Attachment, Container, Health, Settings};
 use libnetwork::services::LABEL_PREFIX;
+use libnetwork::services::image::Inherited;
 use libnetwork::{NetworkDefinition, Networks};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -26,10 +27,14 @@ pub(super) struct Listed {
     #[serde(deserialize_with = "or_default")]
     pub(super) networks: Vec<String>,
     #[serde(deserialize_with = "or_default")]
-    labels: BTreeMap<String, String>,
+    pub(super) labels: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
     ports: Vec<PortMapping>,
-    image: String,
+    pub(super) image: String,
+    #[serde(rename = "ImageID")]
+    pub(super) image_id: String,
+    #[serde(skip)]
+    pub(super) inherited: Option<Inherited>,
     pod: String,
     pod_name: String,
     /// It holds the namespace of its pod.
@@ -38,6 +43,14 @@ pub(super) struct Listed {
     state: String,
     /// Its health.
     pub(super) status: String,
+}
+
+/// An image.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Image {
+    #[serde(deserialize_with = "or_default")]
+    pub(super) labels: BTreeMap<String, String>,
 }
 
 /// Details of a container that the list lacks.
@@ -206,6 +219,7 @@ fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Contai
     };
     (container.is_running, container.health) = (listed.is_running(), listed.health());
     container.labels = listed.own_labels().collect();
+    container.inherited.extend(listed.inherited.clone());
     let details = &mut container.details;
     (details.image, details.created, details.labels) =
         (listed.image.clone(), created.clone(), listed.labels.clone());
@@ -260,6 +274,8 @@ fn add_members(pod: &mut Container, members: &[&Listed]) {
         .chain(of_members)
         .min_by_key(|it| *it == Health::Healthy);
     pod.health = health.or(serving.is_empty().then_some(Health::Starting));
+    pod.inherited
+        .extend(members.iter().filter_map(|it| it.inherited.clone()));
     for (key, value) in members.iter().flat_map(|it| it.own_labels()) {
         pod.labels.entry(key).or_insert(value);
     }

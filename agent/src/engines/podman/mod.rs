@@ -28,6 +28,7 @@ use libnetwork::Controller;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
 use libnetwork::engine::{Engine as _, Health, Reconciler, RequestError};
+use libnetwork::services::image::ImageLabels;
 use networkdb::{Table, WriteError};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -57,9 +58,10 @@ impl Podman {
         controller: &Controller,
         definitions: &Definitions,
         is_reached: bool,
+        image_labels: ImageLabels,
     ) -> Self {
         let (client, setting) = (
-            Arc::new(Client::new(definitions, is_reached)),
+            Arc::new(Client::new(definitions, is_reached, image_labels)),
             controller.table("engines"),
         );
         let stored = setting.get(client.name()).ok().flatten();

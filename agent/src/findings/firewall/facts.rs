@@ -40,6 +40,7 @@ pub(in crate::findings) struct FirewallFacts {
     /// Reasons why our own rules are missing.
     pub(super) errors: Vec<String>,
     pub(super) lacks_nft: bool,
+    pub(super) lacks_docker_nat: bool,
     /// A live host whose tunnel is broken, and what the filter has dropped.
     pub(super) refused: Option<(IpAddr, Refused)>,
 }
@@ -131,6 +132,7 @@ impl Inspector {
         self.running = None;
         match tasks::joined(done).await {
             Ok((rules, obstacles, files)) => {
+                self.facts.lacks_docker_nat = rules.lacks_docker_nat();
                 (self.rules, self.has_failed) = (Some(rules), false);
                 (self.facts.obstacles, self.facts.files) = (obstacles, files);
             }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use libnetwork::fault::Coded;
 use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 use overlay_sync::record::Protocol;
 
@@ -60,6 +61,14 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         causes.push(Cause::new(format!("firewall/{number}"), cause));
     }
     refused(facts, causes);
+}
+
+/// Returns the note about Docker's missing rules. The operator may route its containers instead.
+pub(super) fn note(facts: &Facts) -> Option<Coded> {
+    facts
+        .firewall
+        .lacks_docker_nat
+        .then(codes::docker_rules_missing)
 }
 
 /// Returns the cause for a rule that drops the packets of services because of their translated addresses.

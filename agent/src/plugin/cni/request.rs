@@ -281,6 +281,7 @@ impl Config {
         new.labels = labels
             .filter(|(key, _)| key.starts_with(LABEL_PREFIX))
             .collect();
+        new.image = described.image;
         Ok(new)
     }
 

@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -82,10 +83,14 @@ impl Keys {
         }
     }
 
-    /// Returns true between the first and the last step of a rotation.
+    /// Returns true from the first step of a rotation until this host and all others have made the last step of one.
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
-        self.active.lock().as_ref().is_some_and(Ring::is_unfinished)
+        let lags = self.definitions.has_lagging_keys.load(Ordering::Relaxed);
+        self.active
+            .lock()
+            .as_ref()
+            .is_some_and(|it| it.is_unfinished() || lags && !it.former.is_empty())
     }
 
     /// Reads the keys from a file, which is used from now on. Returns false if that would turn the keys on or off.
@@ -126,8 +131,20 @@ impl Keys {
             }
             Step::Finish(key) => ring.finish(key).map_err(text)?,
         }
-        if ring != before {
-            file.write(&ring).await?;
+        if ring != before
+            && let Err(error) = file.write(&ring).await
+        {
+            let latest = ring
+                .ranks()
+                .iter()
+                .map(|it| it.generation)
+                .fold(0, u64::max);
+            // The disk cannot hold this either.
+            self.active
+                .lock()
+                .iter_mut()
+                .for_each(|it| it.note_failure(latest));
+            return Err(error);
         }
         let ranks = ring.ranks();
         self.activate(ring).await?;

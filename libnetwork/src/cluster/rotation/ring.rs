@@ -4,7 +4,7 @@
 //! ordered by generation and id, and the primary key of a host only moves up. So however rotations stop or overlap, every host has
 //! the primary key of every other one.
 //!
-//! Generations and former keys are comments in the file, which older agents skip.
+//! Generations, former keys and a failed rotation are comments in the file, which older agents skip.
 
 use std::fmt;
 
@@ -18,7 +18,10 @@ const GENERATION: &str = "# generation ";
 /// Start of the line with the ids of removed keys.
 const FORMER: &str = "# former keys ";
 
-/// Limit on these ids. They are part of each token.
+/// Start of the line with the id of a key that a rotation has failed to replace.
+const UNREPLACED: &str = "# not replaced ";
+
+/// Limit on the ids of removed keys. They are part of each token.
 const FORMER_MAX: usize = 16;
 
 /// Position of a key in the order.
@@ -36,6 +39,8 @@ pub struct Ring {
     keys: Vec<(Rank, GossipKey)>,
     /// Ids of removed keys, the latest first. By them a host that was left out recognises a token of its cluster.
     pub former: Vec<u32>,
+    /// Id of the key that was the primary one when a rotation failed. It counts while that key exists.
+    unreplaced: Option<u32>,
 }
 
 /// The relation of the keys of a token to those of a host.
@@ -81,6 +86,9 @@ impl Ring {
         Ok(Self {
             keys: keys.collect(),
             former: former.take(FORMER_MAX).collect(),
+            unreplaced: lines
+                .iter()
+                .find_map(|line| u32::from_str_radix(line.strip_prefix(UNREPLACED)?, 16).ok()),
         })
     }
 
@@ -147,9 +155,18 @@ impl Ring {
         self.keys.iter().any(|(rank, _)| ids.contains(&rank.id))
     }
 
-    /// Returns true if a rotation has added a key, and has not removed the others.
+    /// Returns true if a rotation has added a key, and has not removed the others, or if it has failed before that.
     pub(super) fn is_unfinished(&self) -> bool {
         self.keys.len() > 1 && self.keys.iter().any(|(rank, _)| rank.generation > 0)
+            || self.has_any(self.unreplaced.as_slice())
+    }
+
+    /// Notes that a rotation to a generation has failed, unless another one has reached it.
+    pub(super) fn note_failure(&mut self, generation: u64) {
+        let primary = self.keys[0].0;
+        if generation > primary.generation {
+            self.unreplaced = Some(primary.id);
+        }
     }
 
     pub(super) fn key(&self, rank: Rank) -> Result<&GossipKey, Refusal> {
@@ -174,6 +191,7 @@ impl Ring {
         let primary = self.keys[0].0;
         self.keys
             .retain(|(other, _)| *other != rank || *other == primary);
+        self.note_failure(rank.generation);
     }
 
     /// Makes a key the primary one. All hosts must have it.
@@ -193,6 +211,7 @@ impl Ring {
             self.former.insert(0, earlier.id);
         }
         self.former.truncate(FORMER_MAX);
+        self.unreplaced = self.unreplaced.filter(|id| self.has_any(&[*id]));
         Ok(())
     }
 }
@@ -205,6 +224,9 @@ impl fmt::Display for Ring {
                 writeln!(f, "{GENERATION}{}", rank.generation)?;
             }
             writeln!(f, "{}", key.to_base64())?;
+        }
+        if let Some(id) = self.unreplaced {
+            writeln!(f, "{UNREPLACED}{id:08x}")?;
         }
         let former: Vec<String> = self.former.iter().map(|id| format!("{id:08x}")).collect();
         match former.is_empty() {

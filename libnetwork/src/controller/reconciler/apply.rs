@@ -43,6 +43,22 @@ impl Controller {
                 let _permit = shared.repairs.acquire().await?;
                 host.route(*sender).await?;
             }
+            Action::Confine(endpoint) => {
+                let _permit = shared.repairs.acquire().await?;
+                shared
+                    .memory
+                    .lock()
+                    .unconfined
+                    .remove(&endpoint.namespace_id);
+                let failed = |_: &_| {
+                    shared
+                        .memory
+                        .lock()
+                        .unconfined
+                        .extend([endpoint.namespace_id])
+                };
+                host.confine(&endpoint).await.inspect_err(failed)?;
+            }
             Action::Announce(id, service) => {
                 if let Some((endpoint, _lock)) = host.lock_current(&id).await {
                     let driver = host.driver_of(&endpoint.network).await?;
@@ -183,6 +199,10 @@ impl Host {
             Action::Route(sender) => {
                 let name = has_failed.then_some(sender.endpoint.name.as_str())?;
                 codes::container_without_multicast(name, error).of(container(name))
+            }
+            Action::Confine(endpoint) => {
+                let name = has_failed.then_some(endpoint.name.as_str())?;
+                codes::container_not_confined(name, error).of(container(name))
             }
             Action::Announce(id, _) => codes::backend_not_announced(name_of(id)?, error)
                 .of(Subject::Service(id.to_string())),

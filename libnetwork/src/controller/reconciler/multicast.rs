@@ -75,6 +75,7 @@ impl Host {
             return true;
         };
         let routed = self.namespaces.route_multicast(&sender).await;
+        drop(self.confine(&sender.endpoint).await);
         // The container may get further interfaces. The reconciler follows them, and reports errors.
         self.reconciler
             .report(|it| drop(it.senders.remove(&container)));
@@ -85,11 +86,11 @@ impl Host {
     pub(super) async fn route(&self, sender: Sender) -> Result<(), AttachError> {
         let container = sender.endpoint.namespace_id;
         // A change from now on needs another step.
-        self.reconciler
-            .memory
-            .lock()
-            .senders
-            .insert(container, sender.clone());
+        self.reconciler.report(|memory| {
+            memory.senders.insert(container, sender.clone());
+            // It may have a new interface on a gateway bridge.
+            memory.unconfined.insert(container);
+        });
         let routed = self.namespaces.route_multicast(&sender).await;
         if routed.is_err() && self.phase(&sender.endpoint) == crate::endpoint::Phase::Running {
             self.reconciler.memory.lock().senders.remove(&container);

@@ -88,6 +88,8 @@ pub(super) struct Memory {
     pub(super) has_features: bool,
     /// The way of multicast that each container has got.
     pub(super) senders: BTreeMap<NamespaceId, Sender>,
+    /// Containers whose port on a gateway bridge may lack its filters.
+    pub(super) unconfined: BTreeSet<NamespaceId>,
 }
 
 /// A container that was prepared for the requests of its service.
@@ -111,6 +113,8 @@ pub(super) enum Action {
     Fit(Box<Wanted>),
     /// Route the multicast of a container.
     Route(Box<Sender>),
+    /// Keep the container of an endpoint from the others on its gateway bridge.
+    Confine(Box<Endpoint>),
     /// Write the records of a member with its services.
     Announce(Key, Vec<Option<ServiceDefinition>>),
     /// Let a backend reply to clients, and check it from now on.
@@ -143,6 +147,7 @@ impl Action {
             Self::Inspect(_)
                 | Self::Repair(_)
                 | Self::Route(_)
+                | Self::Confine(_)
                 | Self::FindOldHosts
                 | Self::Observe
         )
@@ -193,22 +198,7 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
         let action = Action::Fit(Box::new(wanted.clone()));
         steps.insert(format!("mtu/{:?}", wanted.interface), action);
     }
-    memory.senders.retain(|id, it| {
-        facts
-            .senders
-            .get(id)
-            .is_some_and(|wanted| wanted.is_like(it))
-    });
-    for (id, sender) in facts
-        .senders
-        .iter()
-        .filter(|(id, _)| !memory.senders.contains_key(id))
-    {
-        steps.insert(
-            format!("multicast/{}", id.number()),
-            Action::Route(Box::new(sender.clone())),
-        );
-    }
+    plan_containers(facts, memory, &mut steps);
     if let Some(services) = &facts.services {
         let members = facts.endpoints.iter().filter(|it| it.member.is_some());
         let members: Vec<Endpoint> = members.cloned().collect();
@@ -226,6 +216,44 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
         plan_old_hosts(facts, services.known, &members, memory, &mut steps);
     }
     steps
+}
+
+/// Gives each container its routes and its filters, and reports the labels that a plugin has found in its image.
+fn plan_containers(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
+    memory.senders.retain(|id, it| {
+        facts
+            .senders
+            .get(id)
+            .is_some_and(|wanted| wanted.is_like(it))
+    });
+    for (id, sender) in facts
+        .senders
+        .iter()
+        .filter(|(id, _)| !memory.senders.contains_key(id))
+    {
+        steps.insert(
+            format!("multicast/{}", id.number()),
+            Action::Route(Box::new(sender.clone())),
+        );
+    }
+    memory
+        .unconfined
+        .retain(|id| facts.senders.contains_key(id));
+    for id in &memory.unconfined {
+        let action = Action::Confine(Box::new(facts.senders[id].endpoint.clone()));
+        steps.insert(format!("gateway/{}", id.number()), action);
+    }
+    for Endpoint { name, plug, .. } in facts.endpoints {
+        if let Some(inherited) = plug.as_ref().and_then(|it| it.inherited.as_ref()) {
+            let fault = inherited
+                .cause(name.as_str())
+                .of(Subject::Service(name.to_string()));
+            steps.insert(
+                format!("image/{name}"),
+                Action::Report(fault, Duration::ZERO),
+            );
+        }
+    }
 }
 
 /// Keeps the records and the checks of this host's containers in line with their services.

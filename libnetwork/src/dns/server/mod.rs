@@ -90,6 +90,7 @@ impl Service for NameServer {
         if let Err(error) = done {
             warn!(key = entry.key, %error, "the name server cannot use an entry");
         }
+        self.note_exposed(&entry.key);
         self.resolver.changes.send_replace(());
     }
 
@@ -114,6 +115,7 @@ impl Service for NameServer {
         if container.is_empty() {
             self.containers.remove(name);
         }
+        self.note_exposed(key);
     }
 
     fn stop(&mut self) -> Vec<Entry> {
@@ -163,6 +165,17 @@ impl Service for NameServer {
 }
 
 impl NameServer {
+    /// Finds the exposed networks after an entry has changed.
+    fn note_exposed(&self, key: &str) {
+        if split(key).0 == CONTAINERS {
+            let served = self.containers.values().flat_map(|it| &it.served);
+            let networks = served
+                .filter(|it| it.listener.is_shared)
+                .flat_map(|it| &it.scope.networks);
+            *self.resolver.exposed.write() = networks.cloned().collect();
+        }
+    }
+
     fn set_zone(&self, network: &str, entry: &Entry) -> io::Result<()> {
         let network = NetworkId::new(network).map_err(io::Error::other)?;
         let zone = Zone::parse(&entry.text, &text_of(entry)?);

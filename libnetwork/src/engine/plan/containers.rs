@@ -227,6 +227,19 @@ impl Claim<'_> {
         }
         if is_inside {
             plan.started.insert(endpoint.id.clone());
+            let has_started = self.container.is_ready || self.container.health.is_some();
+            if has_started
+                && !facts.snapshot.has_plugin
+                && !facts.memory.revisited.contains(&endpoint.id)
+            {
+                let action = Action::Revisit(endpoint.clone());
+                plan.add(
+                    format!("revisit/{}", endpoint.id),
+                    self.subject(),
+                    action,
+                    Duration::ZERO,
+                );
+            }
             let (instance, view) = (&facts.snapshot.instance, views.of(self.container));
             let known = facts.memory.views.get(&endpoint.id);
             if known.is_none_or(|(of, known)| of != instance || *known != view) {
@@ -266,6 +279,7 @@ impl Claim<'_> {
                         engine: facts.engine.to_owned(),
                         container: self.container.id.clone(),
                         network: self.attachment.network_name.clone(),
+                        inherited: None,
                     },
                     namespace: namespace.clone(),
                     ips: vec![address],

@@ -92,8 +92,19 @@ fn lower_key(network: &NetworkId, name: &Name) -> String {
     format!("{network}/{name}").to_ascii_lowercase()
 }
 
-/// Reports the labels of a running container that have no effect.
+/// Reports the labels of a running container that have no effect, or come from its image.
 pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
+    let inherited = container.inherited.iter().enumerate();
+    for (number, it) in inherited.filter(|_| publishing_network(facts, container, None).is_some()) {
+        let fault = it
+            .cause(&container.name)
+            .of(Subject::Service(container.name.clone()));
+        plan.report(
+            format!("image/{}/{number}", container.id),
+            fault,
+            Duration::ZERO,
+        );
+    }
     if container.labels.is_empty() {
         return;
     }

@@ -90,6 +90,8 @@ pub(super) struct Memory {
     pub(super) released: BTreeMap<(NetworkId, IpAddr), Duration>,
     /// The view that the name server has for each endpoint, and the instance of the engine at that time.
     pub(super) views: BTreeMap<Key, (String, View)>,
+    /// Endpoints whose container the controller has looked at since its start was complete.
+    pub(super) revisited: BTreeSet<Key>,
 }
 
 /// A network that a user is creating in the engine.
@@ -168,6 +170,8 @@ pub(super) enum Action {
     Identify(Endpoint, Identity),
     /// Tell the name server about the networks of a container, and about the instance of the engine.
     SetView(Endpoint, String, View),
+    /// Have the controller look at a container again. The engine may have added an interface at the end of its start.
+    Revisit(Endpoint),
     /// Write or delete the record by which discovery lists the endpoint with an id.
     List(Key, Option<Listing>),
     /// Remove an endpoint without a container.
@@ -249,6 +253,7 @@ impl Memory {
         self.starting
             .retain(|id| endpoints.contains(id) && !plan.started.contains(id));
         self.views.retain(|id, _| endpoints.contains(id));
+        self.revisited.retain(|id| endpoints.contains(id));
     }
 }
 
