@@ -156,16 +156,3 @@ check_commands() {
     in_system $other docker stop replica
     in_system "$1" networkdb service rm --network app web
 }
-
-# Restarts a host. Its kernel loses what programs have added: reboot HOST
-reboot() {
-    in_system "$1" systemctl poweroff
-    eventually ended "$(cat "$BATS_FILE_TMPDIR/system$1.system")"
-    # shellcheck disable=SC2016 # The shell of the host expands it.
-    in_network "$1" 'nft flush ruleset
-        sysctl -qw net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0
-        for link in $(ls /sys/class/net); do
-            case $link in lo | eth? | tun0) ;; *) ip link del "$link" 2>/dev/null || true ;; esac
-        done'
-    boot "$1"
-}

@@ -342,3 +342,22 @@ END
             -not -name '*.lock' -not -name resolv.networkdb -not -type d
     done
 }
+
+@test "the labels of an image are a note, and have no effect on a host that ignores them" {
+    image | in_system 3 podman import --change 'ENV PATH=/bin' --change 'LABEL networkdb.publish=8443:80' - eager
+    in_system 3 sh -ec 'podman save eager | ctr images import -; networkdb engine cni app --default'
+    for trusts in false true; do
+        in_system 3 networkdb up --image-labels=$trusts
+        eventually in_system 3 podman network exists app
+        in_system 3 podman run -d --name pod-$trusts --network app --label networkdb.service=eager --stop-signal KILL eager httpd -f
+        in_system 3 ctr run -d --cni --cpu-shares 0 --label networkdb.service=eager localhost/eager:latest ctr-$trusts /bin/httpd -f
+        text='have no effect, because they come from its image localhost/eager:latest'
+        [ $trusts = false ] || text='configures services of the cluster with its labels'
+        for name in {pod,ctr}-$trusts; do
+            eventually in_system 3 sh -c "networkdb status | grep -F 'container $name $text: networkdb.publish=8443:80'"
+        done
+        eventually at 1 networkdb service inspect eager
+        if $trusts; then eventually on 3 curl -s -m 2 127.0.0.1:8443; else prints_no 8443 at 1 networkdb service ls; fi
+        in_system 3 sh -ec "podman rm -f pod-$trusts; ctr task rm -f ctr-$trusts; ctr container rm ctr-$trusts"
+    done
+}

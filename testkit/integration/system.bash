@@ -96,6 +96,8 @@ remove_systems() {
     local host groups
     groups=$(findmnt --first-only --noheadings --types cgroup2 --output TARGET)
     for host in "$@"; do
+        # The setup has failed before its start.
+        [ -e "$BATS_FILE_TMPDIR/system$host.system" ] || continue
         power_off "$host"
         kill "$(cat "$BATS_FILE_TMPDIR/system$host.pid")"
         eventually find "$groups/$HOSTS-$host" -depth -type d -delete
@@ -107,4 +109,17 @@ package_of() {
     # Other files run at the same time, so each builds in its own directory.
     CARGO_TARGET_DIR=$BATS_FILE_TMPDIR DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 \
         xtask dist --binaries "$1" --version "$2" | tail -n 1
+}
+
+# Restarts a host. Its kernel loses what programs have added: reboot HOST
+reboot() {
+    in_system "$1" systemctl poweroff
+    eventually ended "$(cat "$BATS_FILE_TMPDIR/system$1.system")"
+    # shellcheck disable=SC2016 # The shell of the host expands it.
+    in_network "$1" 'nft flush ruleset
+        sysctl -qw net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0
+        for link in $(ls /sys/class/net); do
+            case $link in lo | eth? | tun0) ;; *) ip link del "$link" 2>/dev/null || true ;; esac
+        done'
+    boot "$1"
 }
