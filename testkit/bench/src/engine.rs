@@ -42,7 +42,12 @@ pub(super) fn is_skipped(mode: Mode) -> Result<bool> {
 
 impl Engine {
     pub(super) fn start(hosts: &Hosts, host: usize) -> Result<Self> {
-        let (networkdb, files) = (binary()?, tempfile::tempdir()?);
+        Self::start_with(hosts, host, binary()?)
+    }
+
+    /// Does the same for a host that has another program as `networkdb`.
+    pub(super) fn start_with(hosts: &Hosts, host: usize, networkdb: PathBuf) -> Result<Self> {
+        let files = tempfile::tempdir()?;
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", hosts.namespace(host).display()));
         command.args(["unshare", "--mount", "sh", "-ec", START_DOCKER]);

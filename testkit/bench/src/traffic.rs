@@ -5,6 +5,8 @@
 //!
 //! Rates are per second of CPU time of the whole machine, which includes `wireguard-go` and the threads of the kernel. Client and server
 //! share one core, because waking another one costs more than the network does. The links have their offloads, like real ones.
+//!
+//! If `RELEASED` names the directory with the programs of a release, a second cluster runs that, and takes turns with the first.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -13,7 +15,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use lab::e2e::process::{SOON, now, until};
+use lab::e2e::process::{SOON, binary, now, until};
 use lab::hosts::{Hosts, enter_file, run_in};
 use lab::skip;
 use rustix::net::sockopt::set_tcp_congestion;
@@ -51,15 +53,25 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     {
         return Ok(());
     }
-    let hosts = Hosts::up(&format!("benchtr{}", std::process::id() % 10_000), 3, 135)?;
-    for host in 1..=3 {
-        run_in(
-            &hosts.namespace(host),
-            "ethtool -K eth0 tx on tso on gso on",
+    let released = std::env::var_os("RELEASED").map(|dir| PathBuf::from(dir).join("networkdb"));
+    let (mut clusters, mut ways) = (Vec::new(), Vec::new());
+    for (number, program) in [binary()?].into_iter().chain(released).enumerate() {
+        let hosts = Hosts::up(
+            &format!("bencht{number}{}", std::process::id() % 10_000),
+            3,
+            135,
         )?;
+        for host in 1..=3 {
+            run_in(
+                &hosts.namespace(host),
+                "ethtool -K eth0 tx on tso on gso on",
+            )?;
+        }
+        let start = |host| Engine::start_with(&hosts, host, program.clone());
+        let engines = [start(1)?, start(2)?];
+        ways.push(connect(&hosts, &engines)?);
+        clusters.push((engines, hosts));
     }
-    let engines = [Engine::start(&hosts, 1)?, Engine::start(&hosts, 2)?];
-    let ways = connect(&hosts, &engines)?;
     let loads: [(&str, Unit, Load); 3] = [
         ("throughput", Unit::BytesPerSecond, stream),
         ("round trips", Unit::PerSecond, round_trips),
@@ -67,16 +79,18 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     ];
     let (time, mut all) = (Duration::from_millis(mode.pick(20, 300, 500)), Vec::new());
     for (what, unit, load) in loads {
-        let mut rates = vec![Vec::new(); ways.len()];
-        for round in 0..mode.pick(1, 9, 25) {
-            for index in (round..round + ways.len()).map(|turn| turn % ways.len()) {
-                let Way { name, from, to } = &ways[index];
-                let rate = enter_file(from, || share_core().and_then(|()| load(*to, time)))?;
-                rates[index].push(rate.context(*name)?);
-            }
-        }
-        for (way, rates) in ways.iter().zip(&rates) {
+        let mut measured = measure(&ways, mode.pick(1, 9, 25), load, time)?;
+        let rates = measured.remove(0);
+        for (at, (way, rates)) in ways[0].iter().zip(&rates).enumerate() {
             add_with_spread(report, &format!("{what}: {}", way.name), unit, rates);
+            for earlier in &measured {
+                let ratios: Vec<f64> = rates
+                    .iter()
+                    .zip(&earlier[at])
+                    .map(|(now, then)| now / then)
+                    .collect();
+                report.add("  relative to the release", Unit::Number, &ratios);
+            }
         }
         all.push(rates);
     }
@@ -95,6 +109,28 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         add_with_spread(report, what, Unit::Number, &ratios);
     }
     Ok(())
+}
+
+/// Returns the rates of the rounds, for each cluster and each of its ways.
+fn measure(
+    clusters: &[Vec<Way>],
+    rounds: usize,
+    load: Load,
+    time: Duration,
+) -> Result<Vec<Vec<Vec<f64>>>> {
+    let count = clusters[0].len();
+    let mut rates = vec![vec![Vec::new(); count]; clusters.len()];
+    let turns = |round, count| (round..round + count).map(move |turn| turn % count);
+    for round in 0..rounds {
+        for index in turns(round, count) {
+            for cluster in turns(round, clusters.len()) {
+                let Way { name, from, to } = &clusters[cluster][index];
+                let rate = enter_file(from, || share_core().and_then(|()| load(*to, time)))?;
+                rates[cluster][index].push(rate.context(*name)?);
+            }
+        }
+    }
+    Ok(rates)
 }
 
 /// Reports samples, and the values between which half of them lie.
