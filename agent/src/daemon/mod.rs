@@ -351,6 +351,24 @@ async fn join_and_serve(
     tokio::join!(definitions, serve, attach);
 }
 
+/// Starts the addresses of this host, until that succeeds. Returns `None` if the node has stopped.
+async fn start_addresses(db: &NetworkDb, definitions: &Definitions) -> Option<Addresses> {
+    loop {
+        match Addresses::start_in(db, definitions.faults.clone()).await {
+            Ok(addresses) => {
+                report_start(definitions, None);
+                return Some(addresses);
+            }
+            Err(leases::StartError::Closed(_)) => return None,
+            Err(error) => {
+                let error = format!("{:#}", anyhow!(error));
+                report_start(definitions, Some(codes::addresses_unavailable(error)));
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+}
+
 /// Starts addresses, controller and engines, and runs the engines.
 async fn serve_containers(
     parts: &Parts,
@@ -358,18 +376,9 @@ async fn serve_containers(
     started: &watch::Sender<Started>,
 ) -> Result<()> {
     let (db, definitions) = (&parts.db, &parts.definitions);
-    let addresses = loop {
-        match Addresses::start_in(db, definitions.faults.clone()).await {
-            Ok(addresses) => break addresses,
-            Err(leases::StartError::Closed(_)) => return Ok(()),
-            Err(error) => {
-                let error = format!("{:#}", anyhow!(error));
-                report_start(definitions, Some(codes::addresses_unavailable(error)));
-                sleep(RETRY_PAUSE).await;
-            }
-        }
+    let Some(addresses) = start_addresses(db, definitions).await else {
+        return Ok(());
     };
-    report_start(definitions, None);
     started.send_modify(|it| it.addresses = Some(addresses.clone()));
     let (Some((path, mut shim)), Some(DataPathParts { image_labels, .. })) =
         (path, &parts.data_path)

@@ -271,7 +271,7 @@ async fn accept(listener: UnixListener, api: Api, clients: &watch::Sender<bool>)
     }
 }
 
-/// Returns the user and the control groups of a client. Those tell containers apart, however many processes they have.
+/// Returns the user and the control groups of a client. Those distinguish containers, however many processes they have.
 fn client_of(stream: &UnixStream) -> Option<(u32, Vec<u8>)> {
     let peer = stream.peer_cred().ok()?;
     let groups = peer

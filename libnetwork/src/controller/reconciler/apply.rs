@@ -13,7 +13,7 @@ use crate::cluster::{self, Definitions, NewService, VipRequest};
 use crate::controller::services::{
     Backend, HOLDER, Step, Verdict, network_name, observe_unattended,
 };
-use crate::controller::{AttachError, Controller, GATEWAY, Host, Identity, Stored};
+use crate::controller::{AttachError, Controller, Endpoint, GATEWAY, Host, Identity, Stored};
 use crate::fault::{Fault, Subject, codes};
 use crate::hosts::Hosts;
 use crate::services::{ServiceDefinition, ServiceOptions};
@@ -43,22 +43,7 @@ impl Controller {
                 let _permit = shared.repairs.acquire().await?;
                 host.route(*sender).await?;
             }
-            Action::Confine(endpoint) => {
-                let _permit = shared.repairs.acquire().await?;
-                shared
-                    .memory
-                    .lock()
-                    .unconfined
-                    .remove(&endpoint.namespace_id);
-                let failed = |_: &_| {
-                    shared
-                        .memory
-                        .lock()
-                        .unconfined
-                        .extend([endpoint.namespace_id])
-                };
-                host.confine(&endpoint).await.inspect_err(failed)?;
-            }
+            Action::Confine(endpoint) => host.confine_again(&endpoint).await?,
             Action::Announce(id, service) => {
                 if let Some((endpoint, _lock)) = host.lock_current(&id).await {
                     let driver = host.driver_of(&endpoint.network).await?;
@@ -100,6 +85,21 @@ impl Controller {
 }
 
 impl Host {
+    /// Sets the filters of a container on its gateway bridge.
+    async fn confine_again(&self, endpoint: &Endpoint) -> Result<(), BoxError> {
+        let (shared, container) = (&self.reconciler, endpoint.namespace_id);
+        let _permit = shared.repairs.acquire().await?;
+        // A change from now on needs another step.
+        shared.memory.lock().unconfined.remove(&container);
+        let confined = self.confine(endpoint).await;
+        shared
+            .memory
+            .lock()
+            .unconfined
+            .extend(confined.is_err().then_some(container));
+        Ok(confined?)
+    }
+
     /// Finds the troubles of the containers whose agents do not answer.
     async fn observe(&self, definitions: &Definitions) {
         let (shared, mut found) = (&self.reconciler, Vec::new());

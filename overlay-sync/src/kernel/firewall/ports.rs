@@ -79,7 +79,7 @@ pub(super) fn pin_sources(socket: &mut Socket, port: &Link) -> Result<bool, Requ
     only_from(mac, &own, &subnets)
         .set(socket, port.index, SOURCES)
         .map_err(explained)?;
-    // It may have announced any address until now. The host asks for these again.
+    // It may have announced any address until now. The host resolves these again.
     let mut learned = rows::neighbours(socket, port.master)?;
     learned.retain(|_, row| !row.is_permanent && row.mac.is_some());
     let removals = learned
@@ -156,7 +156,7 @@ fn only_from(mac: Mac, own: &[IpNet], subnets: &[IpNet]) -> Program {
 
 /// Returns the filter that passes frames to the MAC address of the host, unless it would route them to the subnets of its `gateways`.
 ///
-/// The container still answers the other ports that ask for its address. Swarm's published ports send their replies directly.
+/// The container still answers the other ports that resolve its address. Swarm's published ports send their replies directly.
 fn only_to_host(host: Mac, gateways: &[IpNet]) -> Program {
     let (mut program, receiver) = (Program::default(), Match::at(0, &host.bytes()));
     let [arp, v4, v6] = [ARP, IPV4, IPV6].map(|it| Match::at(TYPE, &it));
