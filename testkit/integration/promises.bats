@@ -6,13 +6,18 @@ load profiles
 load engine
 load field
 
+# Runs a command line with the name of the host that has no engine.
+as_host3() {
+    on 3 unshare --uts sh -c "hostname host3; $1"
+}
+
 setup_file() {
     export HOSTS
     routed_hosts 3
     for host in 1 2; do start_engine $host; done
     at 1 networkdb up --image-labels=false
     at 2 sh -c "$(at 1 networkdb token)"
-    on 3 unshare --uts sh -c "hostname host3; $(at 1 networkdb token)"
+    as_host3 "$(at 1 networkdb token)"
     at 1 networkdb network create app --subnet 10.50.0.0/24 --discovery
     for host in 1 2; do eventually at $host docker network inspect app; done
 }
@@ -112,7 +117,7 @@ status_is() {
     on 3 networkdb down
     fails_with 'Permission denied' on 3 setpriv --reuid 65534 --regid 65534 --clear-groups flock /run/networkdb/netns/agent.lock true
     start nsenter --net="/run/netns/tk-$HOSTS-3" setpriv --reuid 65534 -- squat
-    on 3 networkdb up 3>&-
+    as_host3 'networkdb up' 3>&-
 }
 
 @test "the labels of an image have no effect on a host that has inherited the setting, and are a note otherwise" {
@@ -143,7 +148,7 @@ status_is() {
     gives '*8081:80* may still be open on host3*' at 1 sh -c 'networkdb service update --publish-add 127.0.0.1:8081:80 db 2>&1'
     gives '*8082:80* may still be open on host3*' at 1 sh -c 'networkdb export | sed s/8082/8084/ | networkdb apply - 2>&1'
     gives '*8083:80* may still be open on host3*' at 1 sh -c 'networkdb service rm db 2>&1'
-    on 3 networkdb up 3>&-
+    as_host3 'networkdb up' 3>&-
 }
 
 @test "a rotation that fails on a full disk is reported until one has finished" {
