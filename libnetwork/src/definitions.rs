@@ -28,7 +28,7 @@ use sha2::{Digest as _, Sha256};
 pub use self::options::{NetworkOptions, OptionsError};
 pub use self::swarm::{SwarmNameError, SwarmNetwork};
 use crate::addresses::Subnets;
-use crate::underlay::{CLUSTER_RANGES, SUBNET_PREFIX, free_subnet, subnet_of, subnets_in};
+use crate::default_subnets::{CLUSTER_RANGES, SUBNET_PREFIX, free_subnet, subnet_of, subnets_in};
 
 /// Names of networks that container engines or the agents create themselves.
 const RESERVED_NAMES: [&str; 6] = [
@@ -172,12 +172,6 @@ impl NetworkDefinition {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.to_json().expect("texts and numbers are JSON")
-    }
-
-    /// Returns the number of addresses that containers and services can get automatically, without those in `used`.
-    #[must_use]
-    pub fn free_addresses(&self, used: impl Iterator<Item = std::net::IpAddr>) -> usize {
-        crate::layout::Layout::of(self).free(used)
     }
 
     /// Returns the id, which is also that of the gossip network of the containers.

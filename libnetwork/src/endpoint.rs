@@ -4,17 +4,21 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
-use networkdb::{Key, NetworkId};
+use networkdb::{BoxError, Codec, Key, NetworkId};
 use overlay_sync::Mac;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::netns::NamespaceId;
+use overlay_sync::record::EndpointRecord;
 use serde::{Deserialize, Serialize};
 
-use crate::controller::PublishedPort;
 use crate::definitions::Name;
+use crate::ports::PublishedPort;
 use crate::services::Labels;
 use crate::services::Member;
+
+/// Network namespace of this host.
+pub(crate) const HOST: &str = "/proc/self/ns/net";
 
 /// The engine of an endpoint that names none.
 const DEFAULT_ENGINE: &str = "docker";
@@ -257,5 +261,21 @@ impl Endpoint {
     pub(crate) fn container(&self) -> Name {
         let number = self.namespace_id.number().to_string();
         Name::try_from(number).expect("digits")
+    }
+}
+
+/// Encoding of the records with the names of containers.
+#[derive(Debug)]
+pub enum EndpointRecords {}
+
+impl Codec for EndpointRecords {
+    type Value = EndpointRecord;
+
+    fn encode(record: &EndpointRecord) -> Result<Vec<u8>, BoxError> {
+        Ok(record.encode())
+    }
+
+    fn decode(bytes: &[u8]) -> Result<EndpointRecord, BoxError> {
+        Ok(EndpointRecord::decode(bytes)?)
     }
 }

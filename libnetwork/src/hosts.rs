@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use networkdb::NodeId;
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use serde::{Deserialize, Serialize};
 
 use crate::encryption_default::Bootstrap;
-use crate::underlay::Underlay;
 
 /// Version of a host without a record.
 pub const FIRST_VERSION: &str = "86a5d80";
@@ -67,6 +67,24 @@ pub(crate) struct HostRecord {
     /// Seconds down after which the others remove the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) expires_after: Option<u64>,
+}
+
+/// The network of a host with a data path.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Underlay {
+    /// Address that the others send VXLAN packets to.
+    pub address: Option<IpAddr>,
+    /// UDP port of VXLAN. It must be equal on all hosts.
+    pub port: Option<u16>,
+    /// Largest MTU of a container that fits the interfaces to the other hosts, in bytes.
+    pub mtu: Option<u32>,
+    /// Up to 128 routes, without default routes and those to bridges of containers.
+    pub routes: Vec<IpNet>,
+    /// Further addresses that default subnets avoid: bridges of containers, and a summary of the routes beyond the limit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub avoided: Vec<IpNet>,
 }
 
 /// A host of the cluster.

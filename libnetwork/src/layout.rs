@@ -115,6 +115,14 @@ impl Layout {
     }
 }
 
+impl NetworkDefinition {
+    /// Returns the number of addresses that containers and services can get automatically, without those in `used`.
+    #[must_use]
+    pub fn free_addresses(&self, used: impl Iterator<Item = IpAddr>) -> usize {
+        Layout::of(self).free(used)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -23,12 +23,14 @@
 
 pub mod addresses;
 mod allocation;
+mod attach_error;
 mod changes;
 pub mod cluster;
 mod compat;
 #[doc(hidden)]
 pub mod connections;
 pub mod controller;
+mod default_subnets;
 pub mod definitions;
 #[doc(hidden)]
 pub mod discovery;
@@ -44,10 +46,12 @@ mod layout;
 pub mod leases;
 #[doc(hidden)]
 pub mod life;
+mod network;
 pub mod overlaps;
 mod peers;
 pub mod plugin;
 pub mod pool;
+mod ports;
 #[cfg(test)]
 mod released;
 pub mod resolvconf;
@@ -56,6 +60,7 @@ mod schedule;
 pub mod services;
 #[doc(hidden)]
 pub mod sites;
+mod tables;
 pub mod underlay;
 
 pub use addresses::{Block, Subnets};

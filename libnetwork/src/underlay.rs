@@ -4,17 +4,17 @@
 //! addresses: containers then send packets for these addresses into their own network. Default subnets avoid that, and the
 //! default MTU is the one that fits all hosts.
 
-use std::net::{IpAddr, Ipv4Addr};
-
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use overlay_sync::kernel::exposed;
 use overlay_sync::kernel::routes::Route;
 use overlay_sync::kernel::wireguard;
 use overlay_sync::relay::is_inner;
-use serde::{Deserialize, Serialize};
 
 use crate::addresses::{Subnets, overlap};
+use crate::default_subnets::{CLUSTER_RANGES, SUBNET_PREFIX, is_default_route};
 use crate::definitions::NetworkDefinition;
+#[doc(inline)]
+pub use crate::hosts::Underlay;
 use crate::hosts::{Host, Hosts};
 
 /// Limit on each list of routes in a record.
@@ -23,36 +23,8 @@ const ROUTES_MAX: usize = 128;
 /// A route with at most this prefix length is *wide*. It leads to a VPN or a router, and few of its addresses are in use.
 const WIDE_PREFIX: u8 = 8;
 
-/// Default subnets have this prefix length: room for 40 hosts with 50 containers each.
-pub(crate) const SUBNET_PREFIX: u8 = 20;
-
-/// Ranges of the default subnets of the cluster's networks. The second one is for hosts that route all of the first one. It is
-/// part of the shared address space (RFC 6598).
-pub(crate) const CLUSTER_RANGES: [Ipv4Net; 2] = [range(10, 0, 8), range(100, 64, 11)];
-
-/// The same for networks of one host.
-pub(crate) const HOST_RANGES: [Ipv4Net; 2] = [range(172, 16, 12), range(100, 96, 14)];
-
 /// Label of a network whose operator wants it to hide routes. Its value does not matter.
 pub const HIDES_ROUTES: &str = "networkdb.hides-routes";
-
-/// The network of a host with a data path.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct Underlay {
-    /// Address that the others send VXLAN packets to.
-    pub address: Option<IpAddr>,
-    /// UDP port of VXLAN. It must be equal on all hosts.
-    pub port: Option<u16>,
-    /// Largest MTU of a container that fits the interfaces to the other hosts, in bytes.
-    pub mtu: Option<u32>,
-    /// Up to 128 routes, without default routes and those to bridges of containers.
-    pub routes: Vec<IpNet>,
-    /// Further addresses that default subnets avoid: bridges of containers, and a summary of the routes beyond the limit.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub avoided: Vec<IpNet>,
-}
 
 /// A route of a host that containers of a network cannot use.
 #[derive(Clone, Copy, Debug)]
@@ -175,58 +147,8 @@ pub(crate) fn hides(subnet: IpNet, route: IpNet, with_wide: bool) -> bool {
     subnet.contains(&route) || (counts && route.contains(&subnet))
 }
 
-/// Returns the first of the `candidates` that overlaps neither a `used` subnet nor a route. If there is none, it returns one
-/// within the widest possible route. A result never contains a route.
-pub(crate) fn free_subnet(
-    candidates: impl Iterator<Item = Ipv4Net>,
-    used: &[IpNet],
-    routes: &[IpNet],
-) -> Option<Ipv4Net> {
-    let routes = routes.iter().filter(|route| !is_default_route(route));
-    let mut routes: Vec<&IpNet> = routes.collect();
-    routes.sort_unstable();
-    routes.dedup();
-    let mut best: Option<(u8, Ipv4Net)> = None;
-    for candidate in candidates {
-        let subnet = IpNet::V4(candidate);
-        if used.iter().any(|other| overlap(&subnet, other))
-            || routes.iter().any(|route| subnet.contains(*route))
-        {
-            continue;
-        }
-        let around = routes.iter().filter(|route| route.contains(&subnet));
-        let Some(narrowest) = around.map(|route| route.prefix_len()).max() else {
-            return Some(candidate);
-        };
-        if best.is_none_or(|(prefix, _)| narrowest < prefix) {
-            best = Some((narrowest, candidate));
-        }
-    }
-    best.map(|(_, subnet)| subnet)
-}
-
-/// Returns the number of default subnets in a range.
-pub(crate) fn subnets_in(range: Ipv4Net) -> u32 {
-    1 << (SUBNET_PREFIX - range.prefix_len())
-}
-
-/// Returns the default subnet of a range with a number.
-pub(crate) fn subnet_of(range: Ipv4Net, number: u32) -> Ipv4Net {
-    let first = range.addr().to_bits() | number << (32 - SUBNET_PREFIX);
-    Ipv4Net::new_assert(first.into(), SUBNET_PREFIX)
-}
-
-const fn range(first: u8, second: u8, prefix: u8) -> Ipv4Net {
-    Ipv4Net::new_assert(Ipv4Addr::new(first, second, 0, 0), prefix)
-}
-
 fn is_wide(route: &IpNet) -> bool {
     route.prefix_len() <= WIDE_PREFIX
-}
-
-/// Returns true for a default route, and for the parts by which a VPN overrules one, such as 0.0.0.0/1 and 2000::/3.
-fn is_default_route(route: &IpNet) -> bool {
-    route.prefix_len() <= 4
 }
 
 /// Returns true for a bridge of Docker, or an interface of this program. Containers of other networks do not reach its addresses anyway.

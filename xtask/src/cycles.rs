@@ -1,6 +1,6 @@
 //! Checks that the top-level modules below a directory import each other without a cycle.
 //!
-//! The check follows the `mod` declarations from the directory's `mod.rs` or `main.rs`, the root. Each path in a `use`
+//! The check follows the `mod` declarations from the directory's `mod.rs`, `main.rs` or `lib.rs`, the root. Each path in a `use`
 //! declaration or in other code counts as an import. A name that the root imports counts for the module that it comes from, and
 //! one that the root defines counts for none. Comments, strings and `#[cfg(test)]` items are skipped.
 
@@ -38,7 +38,11 @@ struct Tree {
 pub(crate) fn check(workspace: &Path, dir: &str) -> io::Result<Vec<String>> {
     let root = dir.split('/').skip_while(|part| *part != "src").skip(1);
     let root: Segments = root.map(str::to_owned).collect();
-    let file = if root.is_empty() { "main.rs" } else { "mod.rs" };
+    let file = match root.is_empty() {
+        true if workspace.join(dir).join("main.rs").exists() => "main.rs",
+        true => "lib.rs",
+        false => "mod.rs",
+    };
     let mut tree = Tree {
         root: root.clone(),
         ..Tree::default()

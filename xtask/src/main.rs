@@ -72,7 +72,7 @@ const NOT_OWNED: [&str; 4] = [
 ];
 
 /// Directories whose top-level modules must import each other without a cycle.
-const ACYCLIC: [&str; 2] = ["agent/src", "overlay-sync/src/kernel"];
+const ACYCLIC: [&str; 3] = ["agent/src", "libnetwork/src", "overlay-sync/src/kernel"];
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args().skip(1).collect();

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::leases::disk;
 use super::{Definitions, ServiceRecord, each_record, hosts};
-use crate::controller::delete;
 use crate::services::{Labels, Port, ServiceDefinition};
+use crate::tables::delete;
 
 /// Table with the troubles, under the ids of the endpoints.
 const TROUBLES: &str = "service-troubles";

@@ -16,9 +16,9 @@ use tokio::time::sleep;
 
 use super::leases::disk;
 use super::{Definitions, Troubles, services_of};
-use crate::controller::delete;
 use crate::fault::{Fault, Subject, codes};
 use crate::services::{HostPort, ServiceDefinition, host_port, host_port_text, port_owners};
+use crate::tables::delete;
 
 /// Table of this host with the sockets of other programs, and our part in the registry of faults.
 const RIVALS: &str = "port-rivals";

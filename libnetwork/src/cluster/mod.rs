@@ -34,10 +34,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
-use networkdb::internal::engine::{Answers, ConsentError, Decision, RecordRef, Store};
+use networkdb::internal::engine::{Answers, ConsentError, Decision};
 use networkdb::{
-    Closed, Db, Entry, Mirror, NetworkError, NetworkId, NodeId, Raw, Table, TableName,
-    TableOptions, WriteError,
+    Closed, Db, Entry, Mirror, NetworkError, NetworkId, NodeId, Raw, Table, WriteError,
 };
 use overlay_sync::kernel::wireguard::WireGuard;
 use overlay_sync::network::NetworkConfigError;
@@ -62,15 +61,10 @@ use crate::hosts::UpgradeNeeded;
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::pool::FixedAddressError;
 use crate::services::{ServiceConflict, ServiceDefinition};
-
-/// Network that all hosts are attached to. It has no containers.
-pub const CLUSTER: &str = overlay_sync::driver::CLUSTER_NETWORK;
-
-/// Tables of [`CLUSTER`].
-const NETWORKS: &str = "networks";
-const SERVICES: &str = "services";
-/// Table with the demand for encryption, and with the revoked hosts.
-const SECURITY: &str = "security";
+pub use crate::tables::CLUSTER;
+use crate::tables::{
+    NETWORKS, SECURITY, SERVICES, cluster, each_record, network_in, table, table_name,
+};
 
 /// Table in which a network has its own definition.
 const COPY_TABLE: &str = "definition";
@@ -380,42 +374,6 @@ pub(crate) async fn watch_services(
 fn services_in(table: &Table<Raw>) -> Vec<ServiceDefinition> {
     let records = table.iter();
     records.filter_map(|record| service_in(&record)).collect()
-}
-
-fn cluster() -> NetworkId {
-    NetworkId::new(CLUSTER).expect("a short name")
-}
-
-/// Returns a table of [`CLUSTER`]. All hosts store it, and entries end only when they are deleted.
-fn table(node: &NetworkDb, name: &str) -> Table<Raw> {
-    node.typed_table(&cluster(), &table_name(name))
-}
-
-fn table_name(name: &str) -> TableName {
-    let options = TableOptions::default().stored().cluster_owned();
-    TableName::with_options(name, options).expect("a short name")
-}
-
-/// Calls `each` with the records of a table of [`CLUSTER`] whose keys begin with `prefix`, those of failed hosts included.
-fn each_record(
-    store: &Store,
-    table: &TableName,
-    prefix: &str,
-    mut each: impl FnMut(&RecordRef<'_>, &[u8]),
-) {
-    let tables = store.network(&cluster());
-    if let Some(table) = tables.and_then(|tables| tables.table(table)) {
-        table.walk_prefix(prefix, |record| {
-            if let Some(value) = record.value().or(record.hidden_value()) {
-                each(record, value);
-            }
-        });
-    }
-}
-
-/// Decodes the record of a network. Ignores invalid ones.
-fn network_in(entry: &Entry<Vec<u8>>) -> Option<NetworkDefinition> {
-    NetworkDefinition::decode(&entry.key, &entry.value).ok()
 }
 
 /// Decodes the record of a service. Ignores invalid ones.

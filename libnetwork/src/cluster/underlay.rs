@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use networkdb::internal::engine::MemberState;
+use networkdb::internal::tasks::blocking;
 use networkdb::{Closed, NetworkId, WriteError};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::{KernelError, wireguard};
@@ -21,8 +22,8 @@ use super::Definitions;
 use super::hosts::known_records;
 use super::upkeep::report;
 use crate::definitions::{NetworkDefinition, Networks};
-use crate::drivers::{Network, blocking};
 use crate::fault::{Fault, Subject, codes};
+use crate::network::Network;
 use crate::underlay::{Underlay, hides};
 
 /// Interval between two checks for other members.

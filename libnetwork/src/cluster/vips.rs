@@ -14,9 +14,9 @@ use tracing::info;
 
 use super::leases::{Known, container_addresses, reach};
 use super::{Definitions, service_in, table};
-use crate::controller::delete;
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::services::{ServiceDefinition, with_shared_vip};
+use crate::tables::delete;
 
 /// Table with the names of ended services, under `NETWORK/VIP`.
 const FREED: &str = "freed-vips";

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use networkdb::internal::NetworkDb;
-use networkdb::{Codec, Key, NetworkId, Table, WriteError};
+use networkdb::{Key, NetworkId, Table, WriteError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Endpoint;
 use crate::cluster::leases::disk;
+use crate::tables::delete;
 
 /// State of an endpoint.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -193,18 +194,6 @@ impl Stored {
             Self::Incomplete(id) => id,
             Self::Attached(endpoint) => &endpoint.id,
         }
-    }
-}
-
-/// Deletes an entry if there is one.
-pub(crate) async fn delete<C: Codec>(table: &Table<C>, key: &str) -> Result<(), WriteError> {
-    match table.get(key) {
-        Ok(Some(_)) => {}
-        Ok(None) | Err(_) => return Ok(()),
-    }
-    match table.delete(key).await {
-        Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
-        Err(error) => Err(error),
     }
 }
 

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use networkdb::{Key, NetworkId};
 use overlay_sync::Mac;
 
-use super::{
-    AttachError, Controller, DetachError, Endpoint, HOST, NewEndpoint, Owner, delete, run_to_end,
-};
+use super::{AttachError, Controller, DetachError, Endpoint, HOST, NewEndpoint, Owner, run_to_end};
 use crate::definitions::Name;
 use crate::endpoint::Phase;
+use crate::tables::delete;
 
 impl Controller {
     /// Creates an endpoint for a container that an engine is about to start. Its interface is in the namespace of the host.

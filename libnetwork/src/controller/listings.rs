@@ -7,8 +7,9 @@ use std::time::Duration;
 use networkdb::{BoxError, Closed, Key, NetworkId};
 use tokio::time::{sleep, timeout};
 
-use super::{Controller, DetachError, Endpoint, delete};
+use super::{Controller, DetachError, Endpoint};
 use crate::discovery::{Ciphers, Listing, table};
+use crate::tables::delete;
 
 /// Stays in a network for the clients that list its containers.
 const HOLDER: &str = "discovery";

@@ -9,14 +9,15 @@ use networkdb::{Key, NetworkError, NetworkId, Table, WriteError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use super::{CreateError, DetachError, GATEWAY, Host, delete};
+use super::{CreateError, DetachError, GATEWAY, Host};
 use crate::addresses::Subnets;
 use crate::cluster::leases::{AssignError, disk};
+use crate::default_subnets::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
 use crate::definitions::{Name, Networks};
 use crate::drivers::{Driver, Network};
 use crate::layout::Layout;
 use crate::pool::FixedAddressError;
-use crate::underlay::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
+use crate::tables::delete;
 
 /// A network to create on this host.
 #[derive(Clone, Debug)]

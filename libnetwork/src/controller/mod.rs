@@ -11,7 +11,6 @@ mod adopt;
 mod attach;
 mod endpoints;
 mod engines;
-mod error;
 mod exposed;
 mod gateway;
 mod listings;
@@ -20,7 +19,6 @@ mod locks;
 mod names;
 mod namespaces;
 mod plugins;
-mod port_range;
 mod ports;
 mod reconciler;
 mod services;
@@ -38,34 +36,29 @@ use sha2::{Digest as _, Sha256};
 
 pub(crate) use self::adopt::Identity;
 use self::attach::Owner;
-pub(crate) use self::endpoints::delete;
 use self::endpoints::{Endpoints, Stored};
 pub(crate) use self::engines::temporary_name;
-pub use self::error::{AttachError, CreateError, DetachError, NoEndpoint};
 #[doc(hidden)]
 pub use self::exposed::Exposure;
 use self::local::LocalNetworks;
 pub use self::local::NewNetwork;
 pub(crate) use self::locks::Locks;
+pub use self::names::HeldByShim;
 use self::names::Names;
-pub use self::names::{EndpointRecords, HeldByShim};
 #[doc(hidden)]
 pub use self::namespaces::{Inside, Namespaces, OfKernel};
 pub use self::plugins::PlugRequest;
-pub use self::port_range::{PortError, PortRange};
-pub use self::ports::PublishedPort;
 #[doc(hidden)]
 pub use self::reconciler::Sender;
 pub use self::steps::DriverInfo;
+pub use crate::attach_error::{AttachError, CreateError, DetachError, NoEndpoint};
 use crate::cluster::leases::disk;
 use crate::dns::{container_key, zone_key};
 use crate::drivers::{Driver, Gateway, Network};
-use crate::endpoint::Phase;
-pub use crate::endpoint::{Endpoint, NewEndpoint, Plug};
+pub use crate::endpoint::{Endpoint, EndpointRecords, NewEndpoint, Plug};
+use crate::endpoint::{HOST, Phase};
 use crate::fault::{Fault, Registry};
-
-/// Network namespace of this host.
-pub(crate) const HOST: &str = "/proc/self/ns/net";
+pub use crate::ports::{PortError, PortRange, PublishedPort};
 
 /// Length of the random part of an id, and of the checksum after it.
 const RANDOM_BYTES: usize = 12;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::tasks;
-use networkdb::{BoxError, Codec, Key, Mirror, NetworkId};
+use networkdb::{Key, Mirror, NetworkId};
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::record::EndpointRecord;
@@ -43,22 +43,6 @@ pub type HeldByShim = (Shim, Vec<Entry>);
 
 /// Lines of a zone.
 type Lines = BTreeSet<String>;
-
-/// Encoding of the records with the names of containers.
-#[derive(Debug)]
-pub enum EndpointRecords {}
-
-impl Codec for EndpointRecords {
-    type Value = EndpointRecord;
-
-    fn encode(record: &EndpointRecord) -> Result<Vec<u8>, BoxError> {
-        Ok(record.encode())
-    }
-
-    fn decode(bytes: &[u8]) -> Result<EndpointRecord, BoxError> {
-        Ok(EndpointRecord::decode(bytes)?)
-    }
-}
 
 /// Names and sockets that this host has passed to the name server.
 #[derive(Debug, Default)]

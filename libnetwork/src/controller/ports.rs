@@ -1,111 +1,15 @@
-//! Published ports: ports of this host that lead to containers.
+//! Chooses, checks and forwards the published ports of this host's containers.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
 
-use ipnet::IpNet;
 use overlay_sync::kernel::host_bridge::{ForwardedPort, free_port};
 use overlay_sync::kernel::netns::NamespaceId;
-use overlay_sync::record::Protocol;
-use serde::{Deserialize, Serialize};
 
-use super::port_range::{PortError, PortRange};
-use super::{AttachError, Endpoint, GATEWAY, Host};
+use super::{AttachError, Endpoint, GATEWAY, Host, PublishedPort};
 use crate::drivers::{Driver, Gateway, Network, RefusedPorts};
 
 /// Limit on the attempts to find a port that no other container has.
 const CHOICES_MAX: usize = 100;
-
-/// A port of the host that leads to a container. Written as `8080:80`, `127.0.0.1:8080:80` or `53:53/udp`.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct PublishedPort {
-    /// Transport protocol.
-    pub protocol: Protocol,
-    /// Address of the host; `None` for all.
-    pub host_ip: Option<IpAddr>,
-    /// Port of the host. With 0, the controller chooses a free one.
-    pub host_port: u16,
-    /// Port of the container.
-    pub port: u16,
-}
-
-impl FromStr for PublishedPort {
-    type Err = PortError;
-
-    fn from_str(text: &str) -> Result<Self, PortError> {
-        text.parse::<PortRange>()?.single()
-    }
-}
-
-impl TryFrom<String> for PublishedPort {
-    type Error = PortError;
-
-    fn try_from(text: String) -> Result<Self, PortError> {
-        text.parse()
-    }
-}
-
-impl From<PublishedPort> for String {
-    fn from(port: PublishedPort) -> Self {
-        port.to_string()
-    }
-}
-
-impl fmt::Display for PublishedPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host_ip {
-            Some(ip) => write!(f, "{}", SocketAddr::new(ip, self.host_port))?,
-            None => write!(f, "{}", self.host_port)?,
-        }
-        write!(f, ":{}/{}", self.port, self.protocol.name())
-    }
-}
-
-impl PublishedPort {
-    /// Returns true if two containers cannot have these ports at the same time.
-    fn excludes(&self, other: &Self) -> bool {
-        let ips = [self, other].map(|port| port.host_ip.filter(|ip| !ip.is_unspecified()));
-        let is_same_ip = ips.contains(&None) || ips[0] == ips[1];
-        is_same_ip && (self.protocol, self.host_port) == (other.protocol, other.host_port)
-    }
-
-    /// Returns true if these are the ports of a request.
-    pub(super) fn fulfil(held: &[Self], asked: &[Self]) -> bool {
-        let fits = |(held, asked): (&Self, &Self)| {
-            let any = Self {
-                host_port: 0,
-                ..*held
-            };
-            [*held, any].contains(asked)
-        };
-        held.len() == asked.len() && held.iter().zip(asked).all(fits)
-    }
-
-    /// Returns the port for each address of a container that it fits. An IPv6 address of the host also fits a container without one.
-    fn forwarded(self, addresses: &[IpNet]) -> Vec<ForwardedPort> {
-        let to = |host_ip, ip: IpAddr| ForwardedPort {
-            protocol: self.protocol,
-            host_ip,
-            host_port: self.host_port,
-            to: (ip, self.port).into(),
-        };
-        let ips = || addresses.iter().map(IpNet::addr);
-        let has_v6 = ips().any(|ip| ip.is_ipv6());
-        let is_any = self.host_ip.is_none_or(|host| host.is_unspecified());
-        let fits = |ip: &IpAddr| match self.host_ip {
-            Some(host @ IpAddr::V4(_)) => !host.is_unspecified() && ip.is_ipv4(),
-            Some(IpAddr::V6(_)) => !has_v6 || !is_any && ip.is_ipv6(),
-            None => false,
-        };
-        let of_any = ips().filter(|_| is_any).map(|ip| to(None, ip));
-        of_any
-            .chain(ips().filter(fits).map(|ip| to(self.host_ip, ip)))
-            .collect()
-    }
-}
 
 impl Host {
     /// Gives a free port of the host to each port that has none.
@@ -205,65 +109,5 @@ impl Host {
             ports.flat_map(|port| port.forwarded(&container.addresses))
         });
         forwarded.collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn port(text: &str) -> PublishedPort {
-        text.parse().unwrap()
-    }
-
-    #[test]
-    fn ports_are_written_as_in_docker() {
-        let cases = [
-            ("8080:80", "8080:80/tcp"),
-            ("53:5353/udp", "53:5353/udp"),
-            ("127.0.0.1:8080:80", "127.0.0.1:8080:80/tcp"),
-            ("80", "0:80/tcp"),
-            ("0.0.0.0:8080:80", "8080:80/tcp"),
-            ("[::1]:8080:80/tcp", "[::1]:8080:80/tcp"),
-        ];
-        for (text, expected) in cases {
-            assert_eq!(port(text).to_string(), expected);
-            assert_eq!(port(expected), port(text));
-        }
-        assert!("8000-8001:80-81".parse::<PublishedPort>().is_err());
-    }
-
-    #[test]
-    fn ports_exclude_each_other_on_common_addresses_only() {
-        let all = port("8080:80");
-        assert!(all.excludes(&port("127.0.0.1:8080:81")));
-        assert!(!all.excludes(&port("8080:80/udp")));
-        assert!(!port("127.0.0.1:8080:80").excludes(&port("127.0.0.2:8080:80")));
-    }
-
-    #[test]
-    fn port_is_forwarded_to_the_addresses_of_its_version() {
-        let addresses = [
-            "10.0.0.2/24".parse().unwrap(),
-            "fd00::2/64".parse().unwrap(),
-        ];
-        let forwarded = |text, addresses| {
-            let all = port(text).forwarded(addresses).into_iter();
-            let all = all.map(|it| format!("{:?} {}", it.host_ip, it.to.ip()));
-            all.collect::<Vec<_>>().join(", ")
-        };
-        let (both, v4) = (&addresses[..], &addresses[..1]);
-        assert_eq!(forwarded("1:80", both), "None 10.0.0.2, None fd00::2");
-        assert_eq!(forwarded("[::]:1:80", both), "None 10.0.0.2, None fd00::2");
-        assert_eq!(
-            forwarded("[::]:1:80", v4),
-            "None 10.0.0.2, Some(::) 10.0.0.2"
-        );
-        assert_eq!(
-            forwarded("127.0.0.1:1:80", both),
-            "Some(127.0.0.1) 10.0.0.2"
-        );
-        assert_eq!(forwarded("[fd01::1]:1:80", both), "Some(fd01::1) fd00::2");
-        assert_eq!(forwarded("[fd01::1]:1:80", v4), "Some(fd01::1) 10.0.0.2");
     }
 }

@@ -15,7 +15,8 @@ use tracing::warn;
 
 use super::{Driver, Gateway, Network, RefusedPorts, blocking, is_port_name, port_name};
 use crate::addresses::Subnets;
-use crate::controller::{AttachError, DetachError, Endpoint};
+use crate::attach_error::{AttachError, DetachError};
+use crate::endpoint::{Endpoint, HOST};
 
 /// Characters of the network's id in the name of its bridge. The limit for links is 15.
 const ID_LENGTH: usize = 12;
@@ -167,7 +168,7 @@ impl Driver for Bridge {
     }
 
     async fn set_mtu(&self, endpoint: &Endpoint, mtu: u32) -> Result<bool, AttachError> {
-        super::set_pair_mtu(crate::controller::HOST.into(), endpoint, mtu).await?;
+        super::set_pair_mtu(HOST.into(), endpoint, mtu).await?;
         Ok(true)
     }
 

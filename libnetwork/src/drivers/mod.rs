@@ -32,7 +32,6 @@ use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::netns::NamespaceId;
 use overlay_sync::record::EndpointRecord;
-use serde::{Deserialize, Serialize};
 
 pub use self::bridge::Bridge;
 pub(crate) use self::bridge::bridge_name;
@@ -43,38 +42,15 @@ pub(crate) use self::overlay::engine_port;
 #[doc(hidden)]
 pub use self::overlay::publish_names;
 pub use self::remote::{PluginError, Remote};
-use crate::addresses::Subnets;
-use crate::controller::{AttachError, DetachError, Endpoint};
-use crate::definitions::Name;
-use crate::endpoint::Phase;
+use crate::attach_error::{AttachError, DetachError};
+use crate::endpoint::{Endpoint, Phase};
+pub use crate::network::Network;
 
 /// Start of the names of ports. Digits of the endpoint's id follow.
 const PORT_PREFIX: &str = "nd";
 
 /// Length of a port's name, the limit for links.
 const PORT_LENGTH: usize = 15;
-
-/// A network, as its driver sees it.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Network {
-    /// Its id.
-    pub id: NetworkId,
-    /// Its name.
-    pub name: Name,
-    /// Name of its driver.
-    pub driver: String,
-    /// Its subnets. Without them, containers have no address of their own.
-    pub subnets: Option<Subnets>,
-    /// Containers reach nothing outside of the network.
-    pub internal: bool,
-    /// Containers reach each other.
-    #[serde(default = "yes")]
-    pub icc: bool,
-}
-
-fn yes() -> bool {
-    true
-}
 
 /// The way by which the containers of a driver reach the outside.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -28,13 +28,15 @@ use tokio::time::{sleep, timeout};
 
 use super::Knock;
 use super::{Driver, Gateway, Network, RefusedPorts, blocking, open, port_name};
+use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
-use crate::controller::{AttachError, DetachError, Endpoint, EndpointRecords, delete};
 use crate::definitions::NetworkDefinition;
 use crate::discovery;
+use crate::endpoint::{Endpoint, EndpointRecords};
 use crate::hosts::Capability;
 use crate::services::{Labels, ServiceDefinition};
+use crate::tables::delete;
 
 /// Longest wait for the bridge of a network that this host has just joined or left.
 const BRIDGE_WAIT: Duration = Duration::from_secs(5);

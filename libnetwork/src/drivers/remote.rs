@@ -27,12 +27,14 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::{Driver, Gateway, Network, RefusedPorts, blocking, open};
+use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::disk;
-use crate::controller::{AttachError, DetachError, Endpoint, delete};
+use crate::endpoint::Endpoint;
 use crate::plugin::{
     Activation, CreateEndpoint, CreateNetwork, CreatedEndpoint, DeleteNetwork, EndpointId,
     EndpointInterface, Join, Joined, Pool, Refusal,
 };
+use crate::tables::delete;
 
 /// Folder with the sockets of plugins.
 const SOCKETS: &str = "/run/docker/plugins";

@@ -10,10 +10,11 @@ use super::plan::{Action, Step, argument};
 use super::{EngineError, Reconciler, Settings, SwarmChange};
 use crate::addresses::Subnets;
 use crate::cluster::{ChangeError, NetworkSettings, NewNetwork};
-use crate::controller::{Endpoint, Identity, delete};
+use crate::controller::{Endpoint, Identity};
 use crate::definitions::Name;
 use crate::endpoint::Phase;
 use crate::fault::{Fault, Subject, codes};
+use crate::tables::delete;
 
 /// Interval between two attempts to remove a network from the cluster, and their number. Another host may just be leaving it.
 const REMOVAL_PERIOD: Duration = Duration::from_millis(100);

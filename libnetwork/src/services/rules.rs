@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ports::{PORTS_MAX, PortsError, shorten};
 use super::{excerpt, host_port, host_port_text};
-use crate::controller::PortRange;
+use crate::ports::PortRange;
 
 /// Limit on the ports of a service, with all those in its ranges.
 const EXPANDED_MAX: usize = 20_000;

@@ -1,8 +1,10 @@
+use ipnet::Ipv4Net;
 use networkdb::internal::Epoch;
 use proptest::prelude::*;
 
 use super::*;
 use crate::addresses::tests::subnets;
+use crate::default_subnets::{HOST_RANGES, free_subnet, subnet_of, subnets_in};
 use crate::definitions::tests::network;
 use crate::hosts::HostRecord;
 use crate::leases::tests::host;

@@ -9,10 +9,10 @@ use networkdb::{NetworkError, WriteError};
 use overlay_sync::driver::{DataPathError, RegisterError};
 use overlay_sync::kernel::KernelError;
 
-use super::PublishedPort;
 use crate::cluster::ChangeError;
 use crate::cluster::leases::AssignError;
 use crate::definitions::{Conflict, Name};
+use crate::ports::PublishedPort;
 
 /// Why a container was not attached. Nothing is left of the attempt.
 #[derive(Debug, thiserror::Error)]
@@ -144,8 +144,8 @@ pub enum CreateError {
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("this host has no endpoint {name} in network {network}")]
 pub struct NoEndpoint {
-    pub(super) network: String,
-    pub(super) name: String,
+    pub(crate) network: String,
+    pub(crate) name: String,
 }
 
 /// Why a container was not detached, or a network not removed.

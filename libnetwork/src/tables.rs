@@ -1,0 +1,64 @@
+//! The tables that all hosts of a cluster store, and the ways to read them.
+
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::{RecordRef, Store};
+use networkdb::{Codec, Entry, NetworkId, Raw, Table, TableName, TableOptions, WriteError};
+
+use crate::definitions::NetworkDefinition;
+
+/// Network that all hosts are attached to. It has no containers.
+pub const CLUSTER: &str = overlay_sync::driver::CLUSTER_NETWORK;
+
+/// Tables of [`CLUSTER`].
+pub(crate) const NETWORKS: &str = "networks";
+pub(crate) const SERVICES: &str = "services";
+/// Table with the demand for encryption, and with the revoked hosts.
+pub(crate) const SECURITY: &str = "security";
+
+pub(crate) fn cluster() -> NetworkId {
+    NetworkId::new(CLUSTER).expect("a short name")
+}
+
+/// Returns a table of [`CLUSTER`]. All hosts store it, and entries end only when they are deleted.
+pub(crate) fn table(node: &NetworkDb, name: &str) -> Table<Raw> {
+    node.typed_table(&cluster(), &table_name(name))
+}
+
+pub(crate) fn table_name(name: &str) -> TableName {
+    let options = TableOptions::default().stored().cluster_owned();
+    TableName::with_options(name, options).expect("a short name")
+}
+
+/// Calls `each` with the records of a table of [`CLUSTER`] whose keys begin with `prefix`, those of failed hosts included.
+pub(crate) fn each_record(
+    store: &Store,
+    table: &TableName,
+    prefix: &str,
+    mut each: impl FnMut(&RecordRef<'_>, &[u8]),
+) {
+    let tables = store.network(&cluster());
+    if let Some(table) = tables.and_then(|tables| tables.table(table)) {
+        table.walk_prefix(prefix, |record| {
+            if let Some(value) = record.value().or(record.hidden_value()) {
+                each(record, value);
+            }
+        });
+    }
+}
+
+/// Decodes the record of a network. Ignores invalid ones.
+pub(crate) fn network_in(entry: &Entry<Vec<u8>>) -> Option<NetworkDefinition> {
+    NetworkDefinition::decode(&entry.key, &entry.value).ok()
+}
+
+/// Deletes an entry if there is one.
+pub(crate) async fn delete<C: Codec>(table: &Table<C>, key: &str) -> Result<(), WriteError> {
+    match table.get(key) {
+        Ok(Some(_)) => {}
+        Ok(None) | Err(_) => return Ok(()),
+    }
+    match table.delete(key).await {
+        Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
