@@ -179,6 +179,52 @@ status_is() {
     at 1 curl -sS 'localhost:2000/leavenetwork?nid=red%1B%5B31m%07%C2%9B'
 }
 
+# Succeeds if the port of a container on Docker's gateway bridge has the filter of destinations: is_confined CONTAINER
+is_confined() {
+    local index port
+    for index in $(at 1 docker exec "$1" sh -c 'cat /sys/class/net/eth*/iflink'); do
+        port=$(at 1 ip -o link show master docker_gwbridge | sed -n "s/^$index: \([^@]*\)@.*/\1/p")
+        [ -z "$port" ] || break
+    done
+    at 1 tc filter show dev "$port" ingress | grep -q 28261
+}
+
+@test "a container gets its filters whenever Docker connects it to the gateway bridge" {
+    at 1 networkdb network create dual --subnet 10.51.0.0/24 --subnet fd51::/64
+    eventually at 1 docker run --rm --network dual box true
+    at 1 docker run -d --name again --network dual box sleep 600
+    for _ in 1 2 3 4; do
+        at 1 docker restart -t 0 again
+        eventually is_confined again
+    done
+    at 1 docker run -d --name later box sleep 600
+    at 1 docker network connect dual later
+    at 1 docker network disconnect bridge later
+    eventually is_confined later
+}
+
+@test "the operator can route other subnets through a container" {
+    at 1 docker run -d --name router --cap-add NET_ADMIN --network app box sh -c 'busybox ip address add 10.8.0.1/32 dev lo; echo routed >index.html; httpd -f'
+    read -r address _ < <(at 1 docker exec router busybox ip -o -4 address show eth1 | awk '{ print $4 }' | tr / ' ')
+    at 1 sh -ec "iptables -I DOCKER-USER -o docker_gwbridge -j ACCEPT; ip route add 10.8.0.0/24 via $address"
+    in_network 3 "ip route add 10.8.0.0/24 via 10.77.0.2; ip route add $address via 10.77.0.2"
+    eventually gives routed on 3 curl -sS -m 2 10.8.0.1
+    fails_with 'timed out' on 3 curl -sS -m 1 "$address"
+    at 1 iptables -D DOCKER-USER -o docker_gwbridge -j ACCEPT
+}
+
+@test "a port on a subnet follows the addresses of the loopback device" {
+    at 1 docker run -d --name anycast --network app --label networkdb.service=anycast --label networkdb.publish=10.88.0.0/16:8088:80 box \
+        sh -c 'echo anycast >index.html; httpd -f'
+    eventually at 1 sh -c 'nft list table inet networkdb-ingress | grep 8088'
+    at 1 ip address add 10.88.0.1/32 dev lo
+    in_network 3 'ip route add 10.88.0.1 via 10.77.0.2'
+    eventually at 1 nft get element inet networkdb-ingress virtual4 '{ 10.88.0.1 }'
+    eventually gives anycast on 3 curl -sS -m 2 10.88.0.1:8088
+    at 1 ip address del 10.88.0.1/32 dev lo
+    eventually prints_no 10.88 at 1 nft list set inet networkdb-ingress virtual4
+}
+
 @test "swarm's own overlay and other users of VXLAN keep working, and cannot take the addresses of our containers" {
     at 1 docker swarm init --advertise-addr 10.77.0.2
     at 2 docker swarm join --token "$(at 1 docker swarm join-token -q worker)" 10.77.0.2

@@ -70,9 +70,9 @@ impl Reconciler {
                     controller.renew_name_server(&endpoint).await;
                 }
             }
-            Action::Revisit(endpoint) => {
+            Action::Revisit(endpoint, stage) => {
                 controller.revisit(&endpoint);
-                self.state().memory.revisited.insert(endpoint.id);
+                self.state().memory.revisited.insert(endpoint.id, stage);
             }
             Action::List(id, listing) => controller.set_listing(&id, listing.as_ref()).await?,
             Action::RemoveEndpoint(endpoint) => {
@@ -240,7 +240,7 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
             codes::container_not_reclaimed(format!("{name} at {address}"), error, engine, target)
         }
         Action::Replug(..) => codes::container_not_reclaimed(name, error, engine, target),
-        Action::Identify(..) | Action::SetView(..) | Action::Revisit(_) => {
+        Action::Identify(..) | Action::SetView(..) | Action::Revisit(..) => {
             codes::container_without_names(name, error, engine, target)
         }
         Action::List(..) => codes::container_not_listed(name, error),

@@ -338,6 +338,8 @@ impl Observer {
         if let Some(attachment) = attachments.find(|it| Some(&it.network_name) == network.as_ref())
         {
             (attachment.address, attachment.mac) = (Some(address), None);
+            // The description can still be that of its last run.
+            container.is_ready &= container.namespace.as_ref() == Some(&namespace);
             (container.is_running, container.namespace) = (true, Some(namespace));
             self.changed.notify_one();
         }

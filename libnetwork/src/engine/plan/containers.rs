@@ -7,7 +7,7 @@ use std::time::Duration;
 use networkdb::{Key, NetworkId};
 
 use super::names::{Views, names};
-use super::{Action, Facts, LATE, Plan, SHORTLY, UNFINISHED, argument};
+use super::{Action, Facts, LATE, Plan, SHORTLY, Stage, UNFINISHED, argument};
 use crate::controller::{Endpoint, Identity, Plug, PlugRequest};
 use crate::dns::View;
 use crate::endpoint::Phase;
@@ -181,6 +181,23 @@ fn plan_stopped(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
 }
 
 impl Claim<'_> {
+    /// Follows the interface that an engine without a plugin gives the container on its gateway bridge.
+    fn revisit(&self, facts: Facts<'_>, endpoint: &Endpoint, plan: &mut Plan) {
+        let attachments = self.container.attachments.iter();
+        let stage = Stage {
+            is_ready: self.container.is_ready,
+            health: self.container.health,
+            networks: attachments.map(|it| it.network_name.clone()).collect(),
+        };
+        let has_started = stage.is_ready || stage.health.is_some();
+        let is_known = facts.memory.revisited.get(&endpoint.id) == Some(&stage);
+        if has_started && !is_known && !facts.snapshot.has_plugin {
+            let key = format!("revisit/{}", endpoint.id);
+            let action = Action::Revisit(endpoint.clone(), stage);
+            plan.add(key, self.subject(), action, Duration::ZERO);
+        }
+    }
+
     /// Makes an endpoint that of this container.
     fn follow(
         &self,
@@ -227,19 +244,7 @@ impl Claim<'_> {
         }
         if is_inside {
             plan.started.insert(endpoint.id.clone());
-            let has_started = self.container.is_ready || self.container.health.is_some();
-            if has_started
-                && !facts.snapshot.has_plugin
-                && !facts.memory.revisited.contains(&endpoint.id)
-            {
-                let action = Action::Revisit(endpoint.clone());
-                plan.add(
-                    format!("revisit/{}", endpoint.id),
-                    self.subject(),
-                    action,
-                    Duration::ZERO,
-                );
-            }
+            self.revisit(facts, endpoint, plan);
             let (instance, view) = (&facts.snapshot.instance, views.of(self.container));
             let known = facts.memory.views.get(&endpoint.id);
             if known.is_none_or(|(of, known)| of != instance || *known != view) {

@@ -22,6 +22,7 @@ use networkdb::{Key, NetworkId};
 use overlay_sync::Mac;
 use serde::{Deserialize, Serialize};
 
+use super::Health;
 use super::{Settings, Snapshot, SwarmChange};
 use crate::controller::{Endpoint, Identity, PlugRequest};
 use crate::definitions::{Name, NetworkDefinition, Networks};
@@ -90,8 +91,16 @@ pub(super) struct Memory {
     pub(super) released: BTreeMap<(NetworkId, IpAddr), Duration>,
     /// The view that the name server has for each endpoint, and the instance of the engine at that time.
     pub(super) views: BTreeMap<Key, (String, View)>,
-    /// Endpoints whose container the controller has looked at since its start was complete.
-    pub(super) revisited: BTreeSet<Key>,
+    /// The stage of each endpoint's container when the controller last looked at it.
+    pub(super) revisited: BTreeMap<Key, Stage>,
+}
+
+/// The properties of a container that change after its engine has added an interface.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Stage {
+    is_ready: bool,
+    health: Option<Health>,
+    networks: Vec<String>,
 }
 
 /// A network that a user is creating in the engine.
@@ -170,8 +179,9 @@ pub(super) enum Action {
     Identify(Endpoint, Identity),
     /// Tell the name server about the networks of a container, and about the instance of the engine.
     SetView(Endpoint, String, View),
-    /// Have the controller look at a container again. The engine may have added an interface at the end of its start.
-    Revisit(Endpoint),
+    /// Have the controller look at a container again. The engine may have added an interface at the end of its start, or in place of
+    /// another network.
+    Revisit(Endpoint, Stage),
     /// Write or delete the record by which discovery lists the endpoint with an id.
     List(Key, Option<Listing>),
     /// Remove an endpoint without a container.
@@ -253,7 +263,7 @@ impl Memory {
         self.starting
             .retain(|id| endpoints.contains(id) && !plan.started.contains(id));
         self.views.retain(|id, _| endpoints.contains(id));
-        self.revisited.retain(|id| endpoints.contains(id));
+        self.revisited.retain(|id, _| endpoints.contains(id));
     }
 }
 

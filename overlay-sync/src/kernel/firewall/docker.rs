@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
 
 use super::bridge;
 use super::ports::{self, DOCKER_GATEWAY};
 use crate::kernel::nft::netlink::INET;
-use crate::kernel::nft::table::{self, Table};
+use crate::kernel::nft::table::{self, Table, header};
 use crate::kernel::sys::links;
 use crate::kernel::sys::socket::{RequestError, Socket};
 
@@ -38,10 +39,8 @@ impl Guard {
             self.0 = Some(BTreeSet::new());
             return table::remove(INET, TABLE);
         }
-        let rules = bridge::guard(DOCKER_GATEWAY, true);
-        let mut outcome = Table::new(INET, TABLE, "")
-            .chain("forward", "filter hook forward priority filter", rules)
-            .set();
+        let mut outcome =
+            table_of(&ports::global_addresses(&mut socket, gateway.index, None)?).set();
         let pinned = self.0.get_or_insert_default();
         pinned.retain(|index| all.iter().any(|port| port.index == *index));
         all.retain(|port| !pinned.contains(&port.index));
@@ -55,4 +54,29 @@ impl Guard {
         }
         outcome
     }
+}
+
+/// Returns the table for a bridge with some addresses. It passes the packets for other subnets, which a container routes.
+fn table_of(gateways: &[IpNet]) -> Table {
+    let subnets = gateways.iter().map(|it| (header(it.addr()), it.trunc()));
+    let enters = subnets
+        .clone()
+        .map(|(ip, subnet)| format!("{ip} daddr {subnet} goto guard"));
+    let returns = format!("iifname \"{DOCKER_GATEWAY}\" goto guard");
+    // The filter of a port drops a reply that does not pass the host.
+    let hairpins = subnets.map(|(ip, subnet)| {
+        format!("oifname \"{DOCKER_GATEWAY}\" {ip} saddr {subnet} ct status dnat masquerade")
+    });
+    Table::new(INET, TABLE, "")
+        .chain("guard", "", bridge::guard(DOCKER_GATEWAY, true))
+        .chain(
+            "forward",
+            "filter hook forward priority filter",
+            enters.chain([returns]),
+        )
+        .chain(
+            "postrouting",
+            "nat hook postrouting priority srcnat",
+            hairpins,
+        )
 }

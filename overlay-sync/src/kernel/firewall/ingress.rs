@@ -3,6 +3,7 @@
 mod elements;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
@@ -14,14 +15,20 @@ use crate::kernel::KernelError;
 use crate::kernel::host::ports::ForwardedPort;
 use crate::kernel::host::uplink::{UPLINK_PREFIX, UPLINK_RANGES, UplinkNumber};
 use crate::kernel::nft;
-use crate::kernel::nft::netlink::INET;
-use crate::kernel::nft::table::{Table, header, set_for};
+use crate::kernel::nft::netlink::{INET, chains, held_elements};
+use crate::kernel::nft::table::{Table, element_changes, header, set_for};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, links, settings};
 use crate::record::Protocol;
 use crate::service::Published;
 
 const TABLE: &str = "networkdb-ingress";
+
+/// Chain of the ports on all addresses. It exists while a port is limited to a subnet.
+const EVERYWHERE: &str = "everywhere";
+
+/// Start of the names of the sets with the addresses of `lo` and of dummy links.
+const VIRTUAL: &str = "virtual";
 
 /// The kernel drops packets from outside to a loopback address only if they keep that destination.
 const LOOPBACK_FROM_OUTSIDE: &str = "ip daddr 127.0.0.0/8 return";
@@ -78,6 +85,9 @@ impl Ingress {
         let [changes, all] =
             [known, &Ports::new()].map(|held| elements::script(held, wanted) + &inside);
         let is_new = self.table(wanted)?.update(&changes, &all)?;
+        if is_new {
+            follow_addresses()?;
+        }
         if is_new || known != wanted {
             follow(known, wanted)?;
         }
@@ -208,8 +218,8 @@ fn with_translation(mut table: Table, subnets: &BTreeSet<IpNet>) -> Result<Table
                 .iter()
                 .map(|it| format!("{it} goto choose")),
         );
-        arriving.push("goto everywhere".to_owned());
-        table = table.chain("everywhere", "", everywhere);
+        arriving.push(format!("goto {EVERYWHERE}"));
+        table = table.chain(EVERYWHERE, "", everywhere);
     }
     Ok(table
         .chain("choose", "", choose)
@@ -223,24 +233,35 @@ fn with_translation(mut table: Table, subnets: &BTreeSet<IpNet>) -> Result<Table
 
 /// Returns the matches for packets that may reach a limited port: those that arrive at the interface with their destination, those of
 /// containers, and those for an address of no real interface. Linux itself accepts each of its addresses at every interface.
-fn rightful_arrivals() -> Result<Vec<String>, RequestError> {
-    let mut socket = Socket::open()?;
-    let mut matches = vec![
+fn rightful_arrivals() -> Result<[String; 5], RequestError> {
+    Ok([
         "fib daddr . iif type local".to_owned(),
         format!("iifname \"{UPLINK_PREFIX}*\""),
         Paths::read(&BTreeSet::new(), &[], None)?.containers_at("iif"),
-    ];
+        format!("ip daddr @{VIRTUAL}4"),
+        format!("ip6 daddr @{VIRTUAL}6"),
+    ])
+}
+
+/// Makes the sets of the addresses that belong to no real interface follow the host, if a port is limited to a subnet.
+pub(super) fn follow_addresses() -> Result<(), RequestError> {
+    if !chains(INET, TABLE)?.iter().any(|it| it == EVERYWHERE) {
+        return Ok(());
+    }
+    let (mut socket, mut wanted) = (Socket::open()?, BTreeMap::new());
     let dummies = links::list(&mut socket, InfoKind::Dummy)?.into_iter();
     // A kernel without that kind lists all links.
     let dummies = dummies.filter(|it| it.kind.as_deref() == Some("dummy"));
     for link in dummies.map(|it| it.index).chain([links::LOOPBACK]) {
-        let held = addresses::list(&mut socket, Some(link))?.into_iter();
-        let held = held
+        let own = addresses::list(&mut socket, Some(link))?.into_iter();
+        let own = own
             .map(|(_, net)| net.addr())
             .filter(|ip| !ip.is_loopback());
-        matches.extend(held.map(|ip| format!("{} daddr {ip}", header(ip))));
+        wanted.extend(own.map(|ip| (ip, ())));
     }
-    Ok(matches)
+    let held = held_elements(TABLE, VIRTUAL, |key, _| Some((links::parse_ip(key)?, ())))?;
+    let describe = |ip: &IpAddr, (): &()| [set_for(VIRTUAL, *ip), ip.to_string(), String::new()];
+    nft::apply(None, &element_changes(TABLE, &held, &wanted, describe))
 }
 
 /// Makes the tracked flows through the links of these ports follow the `wanted` ones.

@@ -100,7 +100,7 @@ fn explained(error: RequestError) -> RequestError {
     }
 }
 
-fn global_addresses(
+pub(super) fn global_addresses(
     socket: &mut Socket,
     link: u32,
     namespace: Option<i32>,

@@ -17,7 +17,7 @@ use tracing::warn;
 
 use super::iptables::Iptables;
 use super::tunnels::{self, Filter, Refused, Tunnels};
-use super::{docker, host, source};
+use super::{docker, host, ingress, source};
 use crate::kernel::KernelError;
 use crate::kernel::host::watch::{AnyChange, HostWatch};
 use crate::kernel::nft::netlink::INET;
@@ -215,7 +215,10 @@ impl Firewall {
                 true => host::reconcile,
                 false => host::reconcile_forwarding,
             };
-            let reconcile = move || reconcile().and_then(|()| host::check_forwarding());
+            let reconcile = move || {
+                let forwarding = reconcile().and_then(|()| host::check_forwarding());
+                forwarding.and(ingress::follow_addresses())
+            };
             let is_right = self
                 .attempt(2, "forward the packets of containers", reconcile)
                 .await

@@ -22,6 +22,8 @@ map ports6 { type inet_proto . inet_service : ipv6_addr; }
 set spared4 { type inet_proto . inet_service . ipv4_addr; }
 set spared6 { type inet_proto . inet_service . ipv6_addr; }
 set refused6 { type inet_proto . inet_service; }
+set virtual4 { type ipv4_addr; }
+set virtual6 { type ipv6_addr; }
 set inside4 { type ipv4_addr . ipv4_addr; flags interval; }
 set inside6 { type ipv6_addr . ipv6_addr; flags interval; }";
 
