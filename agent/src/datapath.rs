@@ -24,10 +24,10 @@ use overlay_sync::{DataPath, NetworkConfig, Settings, Timing};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use crate::address::OwnAddress;
 use crate::parts::DataPathParts;
 use crate::settings::args::{AgentArgs, Compat, LoadBalancer, Preset, Switch};
 use crate::shim::Supervisor;
+use libnetwork::membership::address::OwnAddress;
 
 /// Default UDP port of VXLAN (RFC 7348, section 5).
 const PORT: u16 = 4_789;

@@ -1,6 +1,5 @@
 //! Runs the WireGuard device of this host, and tells other hosts whether it encrypts.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
@@ -11,7 +10,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::parts::{DataPathParts, Parts};
+use crate::parts::Parts;
 
 /// Pause before `--encrypted` is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -29,11 +28,9 @@ pub(crate) enum Question {
     Encrypts(NetworkId),
 }
 
-/// Publishes the keys of this host and keeps its device, until the node stops. `new_networks` is the value of `--encrypted`.
+/// Keeps the device, until the node stops. `new_networks` is the value of `--encrypted`.
 pub(crate) async fn run(parts: Parts, new_networks: Option<bool>) {
     let (definitions, data_path) = (&parts.definitions, parts.data_path.as_ref());
-    let endpoint = |it: &DataPathParts| SocketAddr::new(it.path.local(), it.wireguard_port);
-    let device = data_path.map(|it| (it.wireguard.clone(), endpoint(it)));
     let keep_device = async {
         if let Some(data_path) = data_path {
             data_path.wireguard.run().await;
@@ -47,15 +44,7 @@ pub(crate) async fn run(parts: Parts, new_networks: Option<bool>) {
             sleep(RETRY_PAUSE).await;
         }
     };
-    // It fails only when the node has stopped.
-    let keys = async {
-        definitions
-            .clone()
-            .serve_keys(device)
-            .await
-            .unwrap_or_default()
-    };
-    tokio::join!(keys, keep_device, set_default);
+    tokio::join!(keep_device, set_default);
 }
 
 impl Question {

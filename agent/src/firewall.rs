@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::{Definitions, life};
+use libnetwork::cluster::Definitions;
+use libnetwork::membership::life;
 use libnetwork::underlay::HIDES_ROUTES;
 use networkdb::TableName;
 use networkdb::internal::NetworkDb;
@@ -60,7 +61,13 @@ async fn follow(
             let all = db.members().await?;
             let all = lives.get(db, &all).await?.members(all);
             // Packets from inner addresses arrive only inside the tunnels.
-            let sites = definitions.sites().borrow().peers.clone().into_iter();
+            let sites = definitions
+                .membership
+                .sites()
+                .borrow()
+                .peers
+                .clone()
+                .into_iter();
             tunnels.extend(sites.clone().map(|it| (it.tag, it.tunnel.ip())));
             tunnels.retain(|tag, _| all.iter().any(|it| it.id.tag() == *tag));
             let current: BTreeSet<IpAddr> = sites.clone().map(|it| it.tunnel.ip()).collect();
@@ -80,7 +87,9 @@ async fn follow(
             members
                 .left
                 .extend(left.filter_map(|it| tunnels.get(&it.id.tag())));
-            members.left.extend(definitions.revoked_addresses());
+            members
+                .left
+                .extend(definitions.membership.revoked_addresses());
             // Another host can have got such an address for its tunnels.
             members.left.retain(|ip| !current.contains(ip));
             if !members.is_complete && looks >= START_LOOKS {

@@ -46,6 +46,8 @@ mod layout;
 pub mod leases;
 #[doc(hidden)]
 pub mod life;
+#[doc(hidden)]
+pub mod membership;
 mod network;
 pub mod overlaps;
 mod peers;

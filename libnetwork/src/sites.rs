@@ -65,8 +65,8 @@ pub struct Neighbour {
 }
 
 impl Site {
-    /// Returns the places at which the host takes first contacts.
-    pub fn doors(&self) -> impl Iterator<Item = SocketAddr> {
+    /// Returns the addresses at which the host accepts join requests.
+    pub fn join_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let addresses = self.outer().filter(|_| !self.is_inner);
         addresses.map(|ip| SocketAddr::new(ip, self.gossip_port))
     }

@@ -191,7 +191,7 @@ is_confined() {
 
 @test "a container gets its filters whenever Docker connects it to the gateway bridge" {
     at 1 networkdb network create dual --subnet 10.51.0.0/24 --subnet fd51::/64
-    eventually at 1 docker run --rm --network dual box true
+    eventually at 1 docker run --rm --network dual box sleep 0
     at 1 docker run -d --name again --network dual box sleep 600
     for _ in 1 2 3 4; do
         at 1 docker restart -t 0 again

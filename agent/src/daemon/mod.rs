@@ -24,7 +24,7 @@ use libnetwork::fault::{Coded, Registry, codes};
 use libnetwork::{Controller, Subject};
 use networkdb::internal::node::{NetworkDb, StartError};
 use networkdb::internal::tasks::{self, named};
-use networkdb::{NetworkError, NetworkId};
+use networkdb::{NetworkError, NetworkId, StopReason};
 use overlay_sync::DataPath;
 use overlay_sync::driver::Balancing;
 use tokio::sync::{oneshot, watch};
@@ -33,7 +33,6 @@ use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use self::settings::Settings;
-use crate::address::OwnAddress;
 use crate::datapath::RunningDataPath;
 use crate::discovery::Discovery;
 use crate::engines::docker::Docker;
@@ -48,7 +47,8 @@ use crate::routes::server::DiagnosticServer;
 use crate::rpc::Rpc;
 use crate::settings::args::AgentArgs;
 use crate::survey::Survey;
-use crate::{encryption, firewall, keys, nat, routes};
+use crate::{address, encryption, firewall, keys, membership, routes};
+use libnetwork::membership::address::{OwnAddress, Restart};
 
 /// Pause after a part has failed to start.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -117,7 +117,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let mut signals = Signals::listen()?;
     let seeds = settings.node.join.clone();
     let losses = settings.node.state_dir.as_deref().map(Losses::find);
-    let mut address = OwnAddress::select(settings.address, &mut settings.node)?;
+    let mut address = address::select(settings.address, &mut settings.node)?;
     let join = settings.node.join.clone();
     let db = NetworkDb::start(settings.node).await.map_err(name_flags)?;
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
@@ -138,7 +138,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
         socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
     };
-    let paths = nat::start(parts.clone(), address.for_paths(settings.relay, seeds));
+    let hosts = membership::start(parts.clone(), address.for_paths(settings.relay, seeds));
     data_path
         .iter()
         .for_each(|it| it.follow(&parts.definitions));
@@ -148,7 +148,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let joining = (join.clone(), settings.networks, attached);
     let serving = join_and_serve(parts.clone(), joining, path, started);
     running.spawn(named("start", serving));
-    running.spawn(named("paths", paths));
+    running.spawn(named("hosts", hosts));
     running.spawn(named("firewall", firewall::run(parts.clone())));
     let encryption = encryption::run(parts.clone(), settings.encrypted);
     running.spawn(named("encryption", encryption));
@@ -196,14 +196,13 @@ async fn open_definitions(
 ) -> Result<Definitions> {
     let definitions = duplicate::or_stopped(db, Definitions::open(db).await)?;
     if has_lost_state {
-        definitions.note_lost_state();
+        definitions.membership.note_lost_state();
     }
     if let Some(original) = duplicate::original() {
-        definitions.note_original(original);
+        definitions.membership.note_original(original);
     }
-    Ok(definitions
-        .with_expiry(expiry)
-        .with_version(env!("NETWORKDB_VERSION")))
+    definitions.membership.set_expiry(expiry);
+    Ok(definitions.with_version(env!("NETWORKDB_VERSION")))
 }
 
 impl Agent {
@@ -212,7 +211,7 @@ impl Agent {
         &mut self,
         flags: &AgentArgs,
         signals: &mut Signals,
-        mut address: OwnAddress,
+        address: OwnAddress,
     ) -> Result<End> {
         let (db, stored) = (self.db.clone(), address.file());
         let mut outdated = pin!(address.outdated(&db));
@@ -222,7 +221,10 @@ impl Agent {
                     SignalAction::Reload => self.reload(flags).await,
                     SignalAction::Stop => break Ok(End::Stopped),
                 },
-                watched = &mut outdated => break watched.map(|()| End::Moved),
+                restart = &mut outdated => break match restart {
+                    Restart::Moved => Ok(End::Moved),
+                    Restart::Copy(addr) => Err(StopReason::DuplicateNodeId { addr }.into()),
+                },
                 reason = self.db.stopped() => {
                     self.stop_data_path().await;
                     self.diagnostics.stop().await;
@@ -232,7 +234,7 @@ impl Agent {
                         return Err(reason.into());
                     }
                     // The node has left. If the file stays, the next one has the same address.
-                    drop(stored.map(std::fs::remove_file));
+                    stored.inspect(|it| it.remove());
                     return Ok(End::Stopped);
                 }
             }

@@ -11,13 +11,13 @@ use networkdb::internal::Config;
 use networkdb::internal::node::NodeConfig;
 use networkdb::{Keyring, NetworkId};
 
-use crate::address::AddressSettings;
 use crate::datapath::DataPathSettings;
 use crate::private_file::read_secret;
 use crate::routes::info::PublicSettings;
 use crate::routes::server::{ServerSettings, SocketSettings};
 use crate::settings::args::{AgentArgs, LogFormat, LogLevel, Preset};
 use crate::settings::{read_config, system_hostname};
+use libnetwork::membership::address::AddressSettings;
 
 /// Default gossip port.
 const GOSSIP_PORT: u16 = 7946;

@@ -9,7 +9,7 @@ use overlay_sync::probe::report::TunnelState;
 use super::codes;
 use super::facts::{Facts, is_silent};
 use super::tracker::Cause;
-use crate::address::{AddressState, Trouble};
+use libnetwork::membership::address::{AddressState, Trouble};
 
 /// Facts about the address of this host.
 #[derive(Clone, Debug)]

@@ -8,8 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use libnetwork::cluster::hosts;
 use libnetwork::cluster::rotation::{Keys, Mismatch};
-use libnetwork::cluster::{hosts, life};
+use libnetwork::membership::life;
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{
@@ -33,10 +34,10 @@ use super::history::History;
 use super::tables::{self, TableFacts};
 use super::tcp::{TcpAnswer, TcpProbes};
 use super::{checksums, now};
-use crate::address::AddressState;
 use crate::names::shown;
 use crate::parts::DataPathParts;
 use crate::shim::Health;
+use libnetwork::membership::address::AddressState;
 
 /// A check that takes some time pauses for this multiple of it.
 const PAUSE_FACTOR: u32 = 300;

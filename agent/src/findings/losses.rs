@@ -6,7 +6,7 @@ use libnetwork::cluster::Definitions;
 
 use super::codes;
 use super::tracker::Cause;
-use crate::address::Stored;
+use crate::address::read_stored;
 
 /// The state directory as the agent has found it.
 #[derive(Clone, Debug, Default)]
@@ -19,7 +19,7 @@ impl Losses {
     /// Call it before the node starts, which creates the files again.
     pub(crate) fn find(dir: &Path) -> Self {
         // An operator who wants a new node removes both files. Release 0.1.0 and a copy that was renewed have no tunnel address.
-        let has_run = dir.join("node.json").exists() && Stored::read(dir).tunnel.is_some();
+        let has_run = dir.join("node.json").exists() && read_stored(dir).tunnel.is_some();
         Self {
             has_lost_key: has_run && !dir.join("key").exists(),
             dir: dir.to_owned(),
@@ -31,7 +31,7 @@ impl Losses {
         let tables = || codes::tables_lost(self.dir.display());
         let found = [
             self.has_lost_key.then(key),
-            definitions.misses_lost_tables().then(tables),
+            definitions.membership.misses_lost_tables().then(tables),
         ];
         found
             .into_iter()

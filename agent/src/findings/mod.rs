@@ -52,11 +52,11 @@ pub(crate) use self::located::Located;
 pub(crate) use self::located::Place;
 pub(crate) use self::losses::Losses;
 use self::tracker::{Cause, Change, Tracker};
-use crate::address::AddressState;
 use crate::directory;
 use crate::parts::Parts;
 use crate::process::heap::Heap;
 use crate::process::until_tick;
+use libnetwork::membership::address::AddressState;
 
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -155,7 +155,7 @@ impl Watcher {
             causes.extend(Cause::of_faults(faults));
             causes.extend(self.losses.causes(&host.definitions));
             let new = || Cause::new("new", codes::only_new_members());
-            causes.extend(host.definitions.has_only_new_members().then(new));
+            causes.extend(host.definitions.membership.has_only_new_members().then(new));
             let rotation = || Cause::new("rotation", codes::rotation_unfinished());
             causes.extend(host.keys.is_unfinished().then(rotation));
             if let Some(source) = self.reader.source() {

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use diagnostic::UNRESERVED;
 use libnetwork::Networks;
-use libnetwork::cluster::keys::Revocations;
 use libnetwork::cluster::{self, leases};
 use libnetwork::hosts::{Capability, Hosts};
+use libnetwork::membership::Revocations;
 use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
 use networkdb::{NetworkId, NodeId};
 use percent_encoding::utf8_percent_encode;

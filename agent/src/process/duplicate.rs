@@ -9,7 +9,7 @@ use networkdb::StopReason;
 use networkdb::internal::node::{NetworkDb, renew_identity};
 use tracing::warn;
 
-use crate::address::Stored;
+use crate::address::{read_stored, write_stored};
 use crate::settings::args::AgentArgs;
 use crate::settings::read_config;
 
@@ -74,10 +74,9 @@ impl Identity {
         }
         let node = node
             .with_context(|| format!("{error}, and this copy cannot become a node of its own"))?;
-        // The new node has no records of containers, and the original keeps the inner address.
-        let mut stored = Stored::read(dir);
-        (stored.tunnel, stored.inner) = (None, None);
-        stored.write(dir)?;
+        let mut stored = read_stored(dir);
+        stored.forget_node();
+        write_stored(dir, &stored)?;
         warn!(original = %addr, %node, "this host is a copy of another one; starting again as a node of its own");
         Ok(*addr)
     }

@@ -6,7 +6,6 @@ use axum::extract::State;
 use axum::middleware::from_fn;
 use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, QueryParams, no_query};
 use libnetwork::NetworkDefinition;
-use libnetwork::sites::Site;
 use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use serde::Deserialize;
@@ -76,19 +75,15 @@ async fn get_encryption(State(rpc): State<Rpc>) -> Result<Json<Encryption>, Prob
     (status = 200, description = "The addresses.", body = Contacts)
 ))]
 async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem> {
-    let mut view = rpc.parts.definitions.sites().borrow().clone();
-    view.peers.sort_by_key(|it| !it.is_up);
-    let sites = view
-        .own
-        .iter()
-        .chain(view.peers.iter().filter_map(|it| it.site.as_ref()));
+    let membership = &rpc.parts.definitions.membership;
     let mut contacts = Contacts::default();
-    contacts.inner_address = rpc.parts.definitions.is_inner();
-    contacts.addresses = sites
-        .flat_map(Site::doors)
-        .map(|it| it.to_string())
+    contacts.inner_address = membership.is_inner();
+    contacts.addresses = membership
+        .join_addresses()
+        .iter()
+        .map(ToString::to_string)
         .collect();
-    contacts.never_joined = !rpc.parts.definitions.has_cluster().await?;
+    contacts.never_joined = !membership.has_cluster().await?;
     Ok(Json(contacts))
 }
 

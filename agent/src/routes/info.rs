@@ -14,13 +14,13 @@ use networkdb::NetworkId;
 use overlay_sync::NetworkConfig;
 use serde::Serialize;
 
-use crate::address::Wanted;
 use crate::process::recent::Recent;
 use crate::settings::args::{
     AgentArgs, Compat, DiagnosticChanges, LoadBalancer, LogFormat, LogLevel, Preset, Switch,
 };
 use crate::settings::memory::MemoryMax;
 use crate::settings::values::TimeSpan;
+use libnetwork::membership::address::Wanted;
 
 /// Path of the recent log lines.
 pub(crate) const LOGS: &str = "/logs";

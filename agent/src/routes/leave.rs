@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::StatusCode;
 use diagnostic::api::{OpenApiRouter, PathParams, Problem, QueryParams};
-use libnetwork::cluster::life::RemoveError;
+use libnetwork::membership::life::RemoveError;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::RemovalError;
 use networkdb::{Key, NodeName, TableName};
@@ -102,7 +102,7 @@ async fn leave(
         }
     }
     info!("leaving the cluster for good");
-    if let Err(error) = parts.definitions.end_own_life().await {
+    if let Err(error) = parts.definitions.membership.end_own_life().await {
         warn!(%error, "the other hosts may list this one as down; `networkdb node rm` removes it");
     }
     parts.db.depart().await;
@@ -156,7 +156,10 @@ async fn remove(
             return Err(Problem::bad_request(format!("{text}; use an id")));
         }
     };
-    let removed = definitions.remove_host(&member, query.force).await;
+    let removed = definitions
+        .membership
+        .remove_host(&member, query.force)
+        .await;
     removed.map_err(|error| match error {
         RemoveError::Refused(error) => removal_problem(error),
         RemoveError::Unknown => Problem::unknown_member(format!(

@@ -8,20 +8,18 @@ pub(crate) mod probe;
 pub(crate) mod published;
 mod report;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use libnetwork::cluster::rotation::Step;
-use libnetwork::cluster::sites::Knock;
+use libnetwork::membership;
 use libnetwork::services::{PortRule, Ports};
 use networkdb::NodeId;
 use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
-use networkdb::internal::{NodeTag, tasks};
+use networkdb::internal::tasks;
 use overlay_sync::record::{PortConfig, Protocol};
-use overlay_sync::relay;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -61,9 +59,8 @@ pub(crate) enum Request {
     Published(Protocol, u16),
     /// Succeeds as soon as the kernel forwards none of these ports.
     Closed(Vec<PortConfig>, Vec<PortRule>),
-    Knock(Knock),
-    /// Returns true if the member with this tag accepts a connection at an inner address.
-    Answers(u64),
+    #[serde(untagged)]
+    Membership(membership::Request),
 }
 
 /// Asks other hosts, and answers them. Cheap to clone.
@@ -102,9 +99,13 @@ impl Rpc {
 
     async fn respond(&self, request: ChannelRequest) {
         let response = match serde_json::from_slice(&request.body) {
-            Ok(Request::Knock(knock)) => {
+            Ok(Request::Membership(asked)) => {
                 let source = request.from.ip().to_canonical();
-                encode(&self.parts.definitions.answer_knock(knock, source).await)
+                self.parts
+                    .definitions
+                    .membership
+                    .answer(asked, source)
+                    .await
             }
             Ok(known) => self.answer(known, request.key).await,
             Err(_) => encode::<()>(&Err("its version does not know the request".to_owned())),
@@ -130,8 +131,7 @@ impl Rpc {
             Request::Closed(plain, rules) => {
                 encode(&published::await_closed(&self.parts, &Ports { plain, rules }).await)
             }
-            Request::Knock(_) => encode::<()>(&Err("a host does not knock at itself".to_owned())),
-            Request::Answers(tag) => encode(&Ok(answers(&self.parts.db, NodeTag(tag)).await)),
+            Request::Membership(_) => encode::<()>(&Err("a host does not join itself".to_owned())),
             Request::Published(protocol, port) => {
                 encode(&published::observe(&self.parts, (protocol, port)).await)
             }
@@ -176,21 +176,6 @@ impl Rpc {
         let answers = join_all(nodes.iter().zip(asked).map(|(node, it)| ask(node, it)));
         let answers = answers.await;
         nodes.into_iter().zip(answers).collect()
-    }
-}
-
-/// Only an inner address counts. At another one, a host that has just got its inner address would answer itself.
-async fn answers(db: &NetworkDb, tag: NodeTag) -> bool {
-    let members = db.members().await.unwrap_or_default();
-    let member = members
-        .iter()
-        .find(|it| it.id.tag() == tag && it.id != *db.id() && it.round_trip.is_some());
-    match member
-        .and_then(peer)
-        .filter(|it| relay::is_inner(it.addr.ip()))
-    {
-        Some(peer) => db.open_channel(&peer).await.is_ok(),
-        None => false,
     }
 }
 
@@ -240,22 +225,6 @@ async fn is_far(db: &NetworkDb, peer: &Peer) -> bool {
     members.any(|it| it.id == peer.id && it.round_trip >= Some(FAR))
 }
 
-/// Sends a request to any member at an address, outside of WireGuard. The caller limits the time.
-pub(crate) async fn request_outside<T: DeserializeOwned>(
-    db: &NetworkDb,
-    addr: SocketAddr,
-    request: &Request,
-) -> Result<T, String> {
-    let body = serde_json::to_vec(request).expect("a request has no maps");
-    let sent = async {
-        db.open_channel_outside(addr, None)
-            .await?
-            .request(&body)
-            .await
-    };
-    decode(&sent.await.map_err(|it| it.to_string())?.0)
-}
-
 pub(crate) fn no_answer(limit: Duration) -> String {
     format!("no answer within {limit:?}")
 }
@@ -274,25 +243,4 @@ fn encode<T: Serialize>(result: &Result<T, String>) -> Vec<u8> {
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     serde_json::from_slice(bytes).map_err(|error| format!("its answer cannot be read: {error}"))?
-}
-
-#[cfg(test)]
-mod tests {
-    use networkdb::test::Cluster;
-    use tokio::time::sleep;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn host_that_answers_at_its_outer_address_is_no_copy_of_itself() {
-        let cluster = Cluster::new(1);
-        let asked = cluster.start("a").await.into_node();
-        let moving = cluster.start("b").await.into_node();
-        sleep(Duration::from_secs(30)).await;
-        let members = asked.members().await.unwrap();
-        let member = members.iter().find(|it| it.id == *moving.id()).unwrap();
-        assert!(member.round_trip.is_some());
-        asked.open_channel(&peer(member).unwrap()).await.unwrap();
-        assert!(!answers(&asked, moving.id().tag()).await);
-    }
 }

@@ -72,9 +72,9 @@ impl Rpc {
             }
         }
         let device = parts
-            .definitions
-            .wireguard()
-            .and_then(|it| it.state().device?.ok());
+            .data_path
+            .as_ref()
+            .and_then(|it| it.wireguard.state().device?.ok());
         let fast_path = match &parts.data_path {
             Some(it) => it.path.fast_path().await.ok().filter(|it| it.on),
             None => None,

@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::memory::MemoryMax;
 use super::values::TimeSpan;
-use crate::address::Wanted;
+use libnetwork::membership::address::Wanted;
 
 /// Flags of `networkdb agent`. All except `config` are also keys of its config file.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]

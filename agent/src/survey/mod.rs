@@ -58,7 +58,7 @@ impl Survey {
         let (db, definitions) = (&self.rpc.parts.db, &self.rpc.parts.definitions);
         let (hosts, members) = (
             definitions.hosts().await?,
-            cluster::life::members(db).await?,
+            libnetwork::membership::life::members(db).await?,
         );
         let answers = join_all(hosts.iter().map(async |host| {
             let member = members.binary_search_by(|it| it.id.cmp(&host.id));
@@ -68,9 +68,19 @@ impl Survey {
             Answer {
                 host: host.into(),
                 round_trip: measured.and(member.and_then(|it| it.round_trip).or(measured)),
-                path: host
-                    .address
-                    .and_then(|ip| Some(*definitions.wireguard()?.paths().borrow().get(&ip)?)),
+                path: host.address.and_then(|ip| {
+                    Some(
+                        *self
+                            .rpc
+                            .parts
+                            .data_path
+                            .as_ref()?
+                            .wireguard
+                            .paths()
+                            .borrow()
+                            .get(&ip)?,
+                    )
+                }),
                 report: answered.map(|it| it.0),
             }
         }));

@@ -11,7 +11,8 @@ use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
 use serde::{Deserialize, Serialize};
 
 use super::leases::disk;
-use super::{Definitions, ServiceRecord, each_record, hosts};
+use super::{Definitions, ServiceRecord, each_record};
+use crate::membership::records;
 use crate::services::{Labels, Port, ServiceDefinition};
 use crate::tables::delete;
 
@@ -165,7 +166,7 @@ impl Definitions {
     /// Returns true if the agent of a host does not answer.
     pub(crate) fn has_absent_hosts(&self) -> bool {
         let mut count = 0;
-        each_record(self.node.store(), &hosts::table(), "", |_, _| count += 1);
+        each_record(self.node.store(), &records::table(), "", |_, _| count += 1);
         count > self.node.peers(&self.cluster).len()
     }
 

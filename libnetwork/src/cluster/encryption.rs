@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use networkdb::{NetworkId, WriteError};
-use overlay_sync::kernel::wireguard::{Implementation, WireGuardError};
+use overlay_sync::kernel::wireguard::{Implementation, WireGuard, WireGuardError};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -88,7 +88,7 @@ impl Definitions {
             return Ok(network);
         }
         self.require_encryption().await?;
-        let hosts = self.settled_hosts().await?;
+        let hosts = self.membership.settled_hosts().await?;
         let network = encrypted_among(network, &hosts);
         match hosts.smallest_mtu(&network) {
             Some((host, mtu)) if mtu < network.mtu_min() => Err(EncryptionError::Mtu {
@@ -110,9 +110,15 @@ impl Definitions {
         if self.as_encrypted(id_or_name).await? == before {
             return Ok(before);
         }
-        let (id, hosts) = (before.id(), self.settled_hosts().await?);
+        let (id, hosts) = (before.id(), self.membership.settled_hosts().await?);
         let encrypt = |network| Ok(encrypted_among(network, &hosts));
         Ok(self.command_network(id.as_str(), encrypt).await?)
+    }
+
+    /// Sets the device that carries the encrypted networks of this host.
+    #[doc(hidden)]
+    pub fn set_wireguard(&self, wireguard: &WireGuard) {
+        self.wireguard.get_or_init(|| wireguard.clone());
     }
 
     /// Waits until the packets of a network that this host is attached to leave it encrypted.

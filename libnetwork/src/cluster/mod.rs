@@ -7,49 +7,31 @@
 mod backends;
 mod balancer;
 mod changes;
-mod decoded;
 mod encryption;
 mod encryption_default;
-mod hosts;
-#[doc(hidden)]
-pub mod keys;
 pub mod leases;
-#[doc(hidden)]
-pub mod life;
 mod networks;
 #[doc(hidden)]
 pub mod rotation;
 mod service_records;
 mod services;
-#[doc(hidden)]
-pub mod sites;
 mod underlay;
 mod upkeep;
 mod vips;
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{Answers, ConsentError, Decision};
-use networkdb::{
-    Closed, Db, Entry, Mirror, NetworkError, NetworkId, NodeId, Raw, Table, WriteError,
-};
+use networkdb::{Closed, Entry, Mirror, NetworkError, NetworkId, Raw, Table, WriteError};
 use overlay_sync::kernel::wireguard::WireGuard;
 use overlay_sync::network::NetworkConfigError;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 pub(crate) use self::backends::{Replica, Trouble, Troubles, obstacle};
-use self::decoded::Decoded;
 pub use self::encryption::EncryptionError;
-use self::encryption_default::Knowledge;
-pub use self::encryption_default::encrypts_new_networks;
-pub use self::hosts::hosts;
 pub(crate) use self::networks::routes;
 pub use self::networks::{NetworkSettings, NewNetwork};
 pub use self::service_records::ServiceRecord;
@@ -57,13 +39,16 @@ pub(crate) use self::service_records::services_of;
 pub use self::services::{NewService, ServiceSettings, VipRequest};
 use crate::definitions::{Conflict, InUse, Name, NetworkDefinition, Networks, OptionsError};
 use crate::fault::Registry;
-use crate::hosts::UpgradeNeeded;
+use crate::hosts::{Capability, Hosts, UpgradeNeeded};
+use crate::membership::Membership;
+#[doc(inline)]
+pub use crate::membership::{bootstrap::encrypts_new_networks, records::hosts};
 use crate::overlaps::REQUEST_TIME_MAX;
 use crate::pool::FixedAddressError;
 use crate::services::{ServiceConflict, ServiceDefinition};
 pub use crate::tables::CLUSTER;
 use crate::tables::{
-    NETWORKS, SECURITY, SERVICES, cluster, each_record, network_in, table, table_name,
+    Decoded, NETWORKS, SECURITY, SERVICES, cluster, each_record, network_in, table, table_name,
 };
 
 /// Table in which a network has its own definition.
@@ -86,28 +71,18 @@ pub struct Definitions {
     /// Held from the reading of a definition until its change is stored.
     changing: Arc<tokio::sync::Mutex<()>>,
     decoded: Decoded,
-    /// Version in the record of this host.
-    version: Arc<str>,
     /// Networks that this host was attached to when it started.
     resumed: Arc<[NetworkId]>,
     /// The network of this host, `None` without a data path.
     pub(crate) local: watch::Sender<Option<underlay::Local>>,
-    /// Live hosts without a record that this one has waited for.
-    awaited: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The device for encrypted networks, if this host has a data path.
     wireguard: Arc<OnceLock<WireGuard>>,
-    sites: Arc<sites::Sites>,
+    /// The hosts of the cluster.
+    #[doc(hidden)]
+    pub membership: Membership,
     /// The faults of this host.
     #[doc(hidden)]
     pub faults: Registry,
-    knowledge: Arc<Mutex<Knowledge>>,
-    /// Time down after which the others remove this host.
-    expiry: Option<Duration>,
-    is_leaving: Arc<AtomicBool>,
-    /// Another host has the gossip key of this one, and more keys than this one.
-    has_lagging_keys: Arc<AtomicBool>,
-    /// Address of the original, if this host was a copy. It is forgotten when a member has it.
-    original: Arc<Mutex<Option<SocketAddr>>>,
     /// The troubles that this host has found with the containers of hosts whose agents do not answer.
     pub(crate) observed: watch::Sender<Vec<Trouble>>,
 }
@@ -261,36 +236,42 @@ impl Definitions {
             }))
         };
         services.set_consent_rule(rule).await?;
+        let faults = Registry::default();
         Ok(Self {
             node: node.clone(),
             networks,
             services,
             changing: Arc::default(),
-            decoded,
             cluster: cluster(),
-            version: hosts::LIBRARY_VERSION.into(),
             resumed: node.networks().into(),
             local: watch::Sender::new(None),
-            awaited: Arc::default(),
             wireguard: Arc::default(),
-            sites: Arc::default(),
-            faults: Registry::default(),
-            knowledge: Arc::new(Mutex::new(Knowledge::resume(node))),
-            expiry: Some(node.protocol().node_reap_interval),
-            is_leaving: Arc::default(),
-            has_lagging_keys: Arc::default(),
-            original: Arc::default(),
+            membership: Membership::new(node, decoded.clone(), faults.clone()),
+            decoded,
+            faults,
             observed: watch::Sender::default(),
         })
     }
 
-    /// Attaches this host to [`CLUSTER`] if it is not, and waits until it has the definitions of the others.
-    async fn attach(&self) -> Result<(), NetworkError> {
-        match Db::from(self.node.clone()).network(CLUSTER).await {
-            // A host does not answer. Its definitions follow.
-            Ok(_) | Err(NetworkError::Incomplete { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
+    /// Sets the version that [`Definitions::maintain`] publishes for this host. Default: that of this crate.
+    #[must_use]
+    pub fn with_version(self, version: &str) -> Self {
+        self.membership.set_version(version);
+        self
+    }
+
+    /// Returns the hosts of the cluster.
+    pub async fn hosts(&self) -> Result<Hosts, Closed> {
+        self.membership.hosts().await
+    }
+
+    /// Refuses a feature unless all hosts have a capability. Waits up to 1.5 s for the records of hosts that are up, and
+    /// longer if one is far.
+    pub async fn require(
+        &self,
+        capability: Capability,
+    ) -> Result<Result<(), UpgradeNeeded>, Closed> {
+        self.membership.require(capability).await
     }
 
     /// Creates a definition with the consent of all live hosts. `propose` returns it from what this host knows, and

@@ -98,7 +98,7 @@ impl NewNetwork {
 impl Definitions {
     /// Returns all networks.
     pub async fn networks(&self) -> Result<Networks, NetworkError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         Ok(self.known_networks())
     }
 
@@ -115,7 +115,7 @@ impl Definitions {
 
     /// Returns a network, given by id or name.
     pub async fn network(&self, id_or_name: &str) -> Result<NetworkDefinition, ChangeError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         let (_, network) = self.network_record(id_or_name)?;
         Ok(network)
     }
@@ -163,8 +163,11 @@ impl Definitions {
         options: &NetworkOptions,
     ) -> Result<Created<NetworkDefinition>, CreateError> {
         let swarm = SwarmNetwork::new(new.name.to_string())?;
-        self.attach().await?;
-        self.settled_hosts().await?.require(Capability::Swarm)?;
+        self.membership.attach().await?;
+        self.membership
+            .settled_hosts()
+            .await?
+            .require(Capability::Swarm)?;
         let mut created = self
             .define_network(new, (options, Some(&swarm)), false)
             .await?;
@@ -231,7 +234,7 @@ impl Definitions {
         (options, swarm): (&NetworkOptions, Option<&SwarmNetwork>),
         is_from_engine: bool,
     ) -> Result<Created<NetworkDefinition>, CreateError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         let known = self.known_networks();
         let encrypted = match known.iter().find(|it| new.is_defined_by(it)) {
             // It is created again only if another host removes it at this moment.
@@ -243,7 +246,7 @@ impl Definitions {
                 self.encrypts(options.encrypted).await?
             }
         };
-        let hosts = self.settled_hosts().await?;
+        let hosts = self.membership.settled_hosts().await?;
         let occupied = self.occupied(&hosts).await?;
         let creation = Mutex::new(None);
         let propose = |_| {
@@ -288,7 +291,9 @@ impl Definitions {
 
     /// Returns a subnet that a new network can have, `None` if none is left.
     pub async fn free_subnet(&self, name: &Name) -> Result<Option<IpNet>, Closed> {
-        let occupied = self.occupied(&self.settled_hosts().await?).await?;
+        let occupied = self
+            .occupied(&self.membership.settled_hosts().await?)
+            .await?;
         let subnet = self.known_networks().default_subnet(name, &occupied);
         Ok(subnet.map(IpNet::V4))
     }
@@ -309,8 +314,8 @@ impl Definitions {
         id_or_name: &str,
         edit: impl Fn(&mut NetworkSettings),
     ) -> Result<NetworkDefinition, ChangeError> {
-        self.attach().await?;
-        let hosts = self.settled_hosts().await?;
+        self.membership.attach().await?;
+        let hosts = self.membership.settled_hosts().await?;
         let change = |definition: NetworkDefinition| {
             let mut settings = NetworkSettings {
                 mtu: definition.mtu,
@@ -360,7 +365,7 @@ impl Definitions {
 
     /// Removes a network, given by id or name, unless hosts are attached to it or services are defined in it.
     pub async fn remove_network(&self, id_or_name: &str) -> Result<(), ChangeError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         loop {
             let id = match self.network_record(id_or_name) {
                 Ok((_, definition)) => definition.id(),
@@ -400,7 +405,7 @@ impl Definitions {
         let unknown = hosts.iter().filter(|host| !known.contains(&host.id));
         let holders = unknown.filter(|host| leases.iter().any(|lease| lease.host == host.id));
         users.extend(holders.map(|host| host.id.clone()));
-        let lives = super::life::lives(&self.node).await?;
+        let lives = crate::membership::life::lives(&self.node).await?;
         users.retain(|host| !lives.has_ended(host));
         Ok(users)
     }

@@ -125,7 +125,7 @@ impl NewService {
 impl Definitions {
     /// Returns all services, by network and name.
     pub async fn services(&self) -> Result<Vec<ServiceDefinition>, NetworkError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         let mut services = self.known_services();
         services.sort_by_key(ServiceDefinition::key);
         Ok(services)
@@ -148,7 +148,7 @@ impl Definitions {
         new: &NewService,
         options: &ServiceOptions,
     ) -> Result<Created<ServiceDefinition>, CreateError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         let (_, network) = self.network_record(&new.network)?;
         let upgraded = self.require_vip(new, &network).await?;
         if !options.port_rules.is_empty() {
@@ -241,7 +241,7 @@ impl Definitions {
         network: &str,
         name: &str,
     ) -> Result<ServiceDefinition, ChangeError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         let record = self.services.get(&self.service_key(network, name));
         let service = record.ok().flatten().and_then(|record| service_in(&record));
         Ok(service.ok_or_else(|| undefined(name))?)
@@ -280,7 +280,7 @@ impl Definitions {
         name: &str,
         edit: impl Fn(&mut ServiceSettings, &mut ServiceOptions),
     ) -> Result<ServiceDefinition, ChangeError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         let key = self.service_key(network, name);
         let _changing = self.changing.lock().await;
         loop {
@@ -314,7 +314,7 @@ impl Definitions {
 
     /// Removes a service. Its network need not be defined.
     pub async fn remove_service(&self, network: &str, name: &str) -> Result<(), ChangeError> {
-        self.attach().await?;
+        self.membership.attach().await?;
         let key = self.service_key(network, name);
         let _changing = self.changing.lock().await;
         loop {

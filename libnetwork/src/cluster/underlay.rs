@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use super::Definitions;
-use super::hosts::known_records;
-use super::upkeep::report;
 use crate::definitions::{NetworkDefinition, Networks};
+use crate::fault::report;
 use crate::fault::{Fault, Subject, codes};
+use crate::membership::records::known_records;
 use crate::network::Network;
 use crate::underlay::{Underlay, hides};
 
@@ -146,8 +146,7 @@ impl Definitions {
                 }
                 passed = Some(layouts);
             }
-            self.local
-                .send_if_modified(|known| known.replace(local.clone()).as_ref() != Some(&local));
+            self.set_local(&local);
             let kernel = async {
                 sleep_until(earliest).await;
                 match &watch {
@@ -167,7 +166,12 @@ impl Definitions {
 
     /// Lowers the default MTUs that do not fit this host, if it has an inner address. Each such host needs the same, small one.
     pub(super) async fn fit_networks(&self) -> Result<(), WriteError> {
-        let Some(local) = self.local.borrow().clone().filter(|_| self.is_inner()) else {
+        let Some(local) = self
+            .local
+            .borrow()
+            .clone()
+            .filter(|_| self.membership.is_inner())
+        else {
             return Ok(());
         };
         for (record, network) in self
@@ -217,7 +221,13 @@ impl Definitions {
     pub fn simulate_mtu(&self, mtu: u32) {
         let mut local = Local::default();
         local.underlay.mtu = Some(mtu);
-        self.local.send_replace(Some(local));
+        self.set_local(&local);
+    }
+
+    fn set_local(&self, local: &Local) {
+        self.membership.set_underlay(local.underlay.clone());
+        self.local
+            .send_if_modified(|known| known.replace(local.clone()).as_ref() != Some(local));
     }
 
     /// Returns the MTU of this host's way to the outside, `None` if it is not known.
@@ -234,13 +244,8 @@ impl Definitions {
         networks: &Networks,
     ) -> Result<Local, KernelError> {
         let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();
-        let inner = self
-            .sites
-            .own
-            .borrow()
-            .as_ref()
-            .filter(|it| it.is_inner)
-            .map(|it| it.addresses.first().copied());
+        let site = self.membership.site().filter(|it| it.is_inner);
+        let inner = site.map(|it| it.addresses.first().copied());
         blocking(move || Local::read(tunnel, inner, &peers, &subnets)).await
     }
 

@@ -9,26 +9,23 @@
 //! * It merges concurrent changes of services and networks (`changes`).
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::time::Duration;
 
 use networkdb::internal::engine::{Lookup, Store};
-use networkdb::internal::node::NodeStatus;
-use networkdb::{Closed, Key, NetworkError, NetworkId, NodeId, Raw, Table, WriteError};
+use networkdb::{Closed, Key, NetworkError, NetworkId, Raw, Table, WriteError};
 use overlay_sync::pace::{calm_factor, until_beat};
 use tokio::time::{MissedTickBehavior, interval};
-use tracing::{debug, info};
+use tracing::info;
 
 use super::changes::CheckedChanges;
 use super::vips::CheckedVips;
-use super::{COPY_TABLE, ChangeError, Definitions, life, table_name};
+use super::{COPY_TABLE, ChangeError, Definitions, table_name};
 use crate::definitions::{NetworkDefinition, Networks};
-use crate::fault::{Registry, Subject, codes};
-use crate::hosts::HostRecord;
+use crate::fault::report;
 use crate::services::ServiceDefinition;
 
 /// Interval between two checks.
-pub(super) const PERIOD: Duration = Duration::from_secs(1);
+const PERIOD: Duration = Duration::from_secs(1);
 
 /// Number of checks between two searches for stale records of hosts, and for copies of definitions that have changed. The
 /// latter grows with the number of networks.
@@ -37,28 +34,19 @@ const STALE_CHECKS: u64 = 10;
 /// Time after its start in which a host leaves the networks that only its stored state says it uses.
 const RESUME_TIME: Duration = Duration::from_secs(20);
 
-/// Records the result of a task that a host repeats by itself. `task` completes the sentence "this host cannot".
-pub(super) fn report<T>(faults: &Registry, task: &str, done: &Result<T, impl Display>) {
-    let fault = done.as_ref().err().map(|error| {
-        debug!(%error, "could not {task}; trying again");
-        codes::upkeep_failed(task, error).of(Subject::Program("agent".to_owned()))
-    });
-    faults.set("upkeep", task, fault);
-}
-
 impl Definitions {
     /// Publishes the record of this host, and keeps the definitions that are in use. Ends when the node stops.
     pub async fn maintain(self) {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut checked, mut stale) = (CheckedVips::default(), Vec::new());
+        let mut checked = CheckedVips::default();
         let mut resumed: BTreeSet<NetworkId> = self.resumed.iter().cloned().collect();
         let (mut local, mut kept) = (self.local.subscribe(), None);
         let (mut plain, mut merged) = (
             BTreeSet::new(),
             <(CheckedChanges, CheckedChanges)>::default(),
         );
-        let mut lives = life::Upkeep::default();
+        let mut lives = crate::membership::Upkeep::default();
         for check in 1_u64.. {
             tokio::select! {
                 biased;
@@ -72,7 +60,7 @@ impl Definitions {
             };
             let uptime = status.uptime;
             resumed.retain(|network| uptime < RESUME_TIME && self.node.is_attached(network));
-            let attached = self.attach().await;
+            let attached = self.membership.attach().await;
             report(
                 &self.faults,
                 "get the definitions of the cluster",
@@ -83,10 +71,9 @@ impl Definitions {
                 Err(NetworkError::Closed) => return,
                 Err(_) => continue,
             }
-            self.keep_hosts(status, &mut lives).await;
-            if check.is_multiple_of(STALE_CHECKS) {
-                self.search_stale(check / STALE_CHECKS, &mut stale).await;
-            }
+            self.membership.keep_hosts(status, &mut lives).await;
+            let encrypted = self.write_setting().await;
+            report(&self.faults, "turn encryption on", &encrypted);
             let state = (
                 self.node.digest(&self.cluster),
                 self.node.networks(),
@@ -113,33 +100,6 @@ impl Definitions {
         }
     }
 
-    /// Deletes the records of hosts that were `stale` at the last search, too. While there are none, a large cluster skips searches.
-    async fn search_stale(&self, search: u64, stale: &mut Vec<(NodeId, HostRecord)>) {
-        let factor = calm_factor(self.node.cluster_peers().len());
-        if stale.is_empty() && !search.is_multiple_of(factor.into()) {
-            return;
-        }
-        let found = self.delete_stale_hosts(stale).await;
-        report(&self.faults, "delete an outdated record of a host", &found);
-        if let Ok(found) = found {
-            *stale = found;
-        }
-    }
-
-    /// Keeps the setting for encryption, the record of this host, and the states of the others.
-    async fn keep_hosts(&self, status: NodeStatus, lives: &mut life::Upkeep) {
-        let encrypted = self.keep_encryption_default().await;
-        report(&self.faults, "turn encryption on", &encrypted);
-        if !status.silent.is_empty() {
-            self.call_silent_hosts().await;
-        }
-        let uptime = status.uptime;
-        let published = self.publish_host(status).await;
-        report(&self.faults, "publish its own record", &published);
-        let stored = self.keep_lives(lives, uptime).await;
-        report(&self.faults, "store which hosts are members", &stored);
-    }
-
     /// Attaches this host to a network before it has an endpoint there. From now on the network stays defined, also if another
     /// host removes it at this moment.
     pub async fn join(&self, network: &NetworkDefinition) -> Result<(), ChangeError> {
@@ -150,7 +110,7 @@ impl Definitions {
             self.network_record(id.as_str())?;
         }
         self.correct_plain_network(&id).await?;
-        if self.is_inner()
+        if self.membership.is_inner()
             && !self
                 .network_record(id.as_str())
                 .map_or(network.is_encrypted(), |it| it.1.is_encrypted())

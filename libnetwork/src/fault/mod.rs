@@ -6,6 +6,7 @@ pub mod codes;
 mod registry;
 
 pub use self::coded::{Code, Coded, Role, shown};
+pub(crate) use self::registry::report;
 pub use self::registry::{Registry, Reporting};
 
 /// A lasting difference between what should be and what is.

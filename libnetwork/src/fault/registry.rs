@@ -1,13 +1,15 @@
 //! The faults of all parts of a host.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tracing::debug;
 
-use super::Fault;
+use super::{Fault, Subject, codes};
 
 /// The current faults, by the part that reports them and by a key that the part chooses. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -71,4 +73,13 @@ impl Drop for Reporting {
 #[expect(clippy::disallowed_methods, reason = "a fault can count after a delay")]
 fn now() -> Instant {
     Instant::now()
+}
+
+/// Records the result of a task that a host repeats by itself. `task` completes the sentence "this host cannot".
+pub(crate) fn report<T>(faults: &Registry, task: &str, done: &Result<T, impl Display>) {
+    let fault = done.as_ref().err().map(|error| {
+        debug!(%error, "could not {task}; trying again");
+        codes::upkeep_failed(task, error).of(Subject::Program("agent".to_owned()))
+    });
+    faults.set("upkeep", task, fault);
 }

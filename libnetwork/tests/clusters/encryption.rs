@@ -67,7 +67,7 @@ impl World {
     async fn run(&mut self, host: usize, node: &NetworkDb, has_lost_state: bool) {
         let definitions = Definitions::open(node).await.unwrap();
         if has_lost_state {
-            definitions.note_lost_state();
+            definitions.membership.note_lost_state();
         }
         tokio::spawn(definitions.clone().maintain());
         self.hosts.insert(host, definitions);
@@ -129,11 +129,12 @@ async fn new_hosts_that_reach_only_each_other_create_nothing() {
     world.separate(&[2, 3]);
     world.install(2, Some(0)).await;
     assert_eq!(world.create(2, "alone").await, Made::Refused);
-    assert!(!world.hosts[&2].has_cluster().await.unwrap());
+    assert!(!world.hosts[&2].membership.has_cluster().await.unwrap());
     world.install(3, Some(2)).await;
     sleep(SETTLED).await;
     assert_eq!(world.create(3, "pair").await, Made::Refused);
-    let reporting = |world: &World| [0, 1, 2, 3].map(|it| world.hosts[&it].has_only_new_members());
+    let reporting =
+        |world: &World| [0, 1, 2, 3].map(|it| world.hosts[&it].membership.has_only_new_members());
     assert_eq!(reporting(&world), [false, false, true, true]);
     world.plain_after_healing().await;
     assert_eq!(reporting(&world), [false; 4]);

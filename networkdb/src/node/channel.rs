@@ -96,7 +96,7 @@ impl NetworkDb {
             }
             #[cfg(feature = "test-util")]
             Host::Memory(host) => {
-                let opened = tcp::open(host.connect(addr), tag, &context).await;
+                let opened = tcp::open(host.connect(addr, with_tunnel), tag, &context).await;
                 opened.map(|(socket, seals)| (Box::new(socket) as _, seals))
             }
         }

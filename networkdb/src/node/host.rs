@@ -69,6 +69,15 @@ impl Host {
         }
     }
 
+    /// Resolves `HOST[:PORT]` to at least one address.
+    pub(crate) async fn resolve(&self, member: &str) -> io::Result<Vec<SocketAddr>> {
+        match self {
+            Self::System => super::resolve(member).await,
+            #[cfg(feature = "test-util")]
+            Self::Memory(host) => host.resolve(member).await,
+        }
+    }
+
     /// Binds both sockets to the same port.
     pub(crate) async fn bind(
         &self,
@@ -83,7 +92,7 @@ impl Host {
             Self::Memory(host) => {
                 let connections = host.listen()?;
                 let socket = DatagramSocket::Memory(Arc::clone(host));
-                Ok((socket, StreamListener::Memory(connections), host.addr()))
+                Ok((socket, StreamListener::Memory(connections), addr))
             }
         }
     }

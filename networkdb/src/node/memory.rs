@@ -1,13 +1,13 @@
 //! Hosts in memory, connected by a switch that delays, loses and blocks data.
 //!
 //! All times come from tokio's clock and all random numbers from one seed. Under a paused clock, two runs with the same seed
-//! are therefore equal.
+//! are therefore equal. With a [`Fabric`], that decides which host gets a packet, and from which address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
@@ -20,8 +20,11 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use super::BindError;
+use super::address::{resolve, split_host};
 use super::driver::{now, sleep_until};
+use super::fabric::{Arrival, Fabric, Packet};
 use super::host::{Listener, Stream};
+use super::source::SMALL_SEGMENT;
 use super::state_dir::State as NodeState;
 use crate::engine::TableRecord;
 use crate::identity::NodeKey;
@@ -36,6 +39,9 @@ const STREAM_WINDOW: usize = 64 << 10;
 /// Longest time after which a datagram arrives a second time.
 const REPEAT_MAX: Duration = Duration::from_secs(10);
 
+/// Source ports of streams, if the cluster has a fabric.
+const STREAM_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+
 /// Switch between the hosts of a test cluster.
 #[derive(Debug)]
 pub(crate) struct Switch {
@@ -43,6 +49,7 @@ pub(crate) struct Switch {
     state: Mutex<SwitchState>,
     /// Signals that the nodes at some address continue.
     resumed: Notify,
+    pub(super) fabric: OnceLock<Arc<dyn Fabric>>,
 }
 
 #[derive(Debug)]
@@ -85,6 +92,15 @@ struct Datagram {
     bytes: Vec<u8>,
 }
 
+/// One end of a stream, or the sender of a datagram.
+#[derive(Clone, Copy, Debug)]
+struct End {
+    /// Address of its node at the switch.
+    node: SocketAddr,
+    /// Its packets. Their size is the largest one.
+    packet: Packet,
+}
+
 impl SwitchState {
     /// Returns the time that data takes from one host to another, or `None` if it does not arrive.
     fn delay(&mut self, from: IpAddr, to: IpAddr) -> Option<Duration> {
@@ -112,6 +128,7 @@ impl Switch {
                 datagrams_sent: 0,
             }),
             resumed: Notify::new(),
+            fabric: OnceLock::new(),
         }
     }
 
@@ -180,17 +197,56 @@ impl Switch {
         });
     }
 
-    /// Waits until data of a stream has arrived. Repeats it while it is lost or blocked.
-    async fn transfer(&self, from: SocketAddr, to: SocketAddr) {
+    /// Returns where some bytes of a sender arrive, unless the switch loses them.
+    fn route(&self, from: &End, bytes: usize) -> Option<Arrival> {
+        let Some(fabric) = self.fabric.get() else {
+            let (at, from, delay) = (from.packet.to, from.node, Duration::ZERO);
+            return Some(Arrival { at, from, delay });
+        };
+        let bytes = bytes.min(from.packet.bytes);
+        fabric.send(&Packet {
+            bytes,
+            ..from.packet
+        })
+    }
+
+    /// Waits until the first packet of a stream has a way, and returns the other end.
+    async fn find_listener(&self, from: &End) -> End {
         loop {
+            if let Some(arrival) = self.route(from, 0) {
+                let packet = Packet {
+                    host: arrival.at.ip(),
+                    source_port: arrival.at.port(),
+                    to: arrival.from,
+                    ..from.packet
+                };
+                return End {
+                    node: arrival.at,
+                    packet,
+                };
+            }
+            sleep(RESEND_PERIOD).await;
+        }
+    }
+
+    /// Waits until data of a stream has arrived. Repeats it while it is lost or blocked.
+    async fn transfer(&self, from: &End, to: &End, bytes: usize) {
+        let way = |from: &End, to: &End, bytes| {
+            let arrival = self.route(from, bytes)?;
+            (arrival.at.ip() == to.node.ip() && arrival.from == to.packet.to)
+                .then_some(arrival.delay)
+        };
+        loop {
+            // Data without an acknowledgement is sent again.
+            let further = way(from, to, bytes).filter(|_| way(to, from, 0).is_some());
             let delay = {
-                let mut state = self.state.lock();
-                let delay = state.delay(from.ip(), to.ip());
-                // Data without an acknowledgement is sent again.
-                delay.filter(|_| !state.cuts.contains(&(to.ip(), from.ip())))
+                let (mut state, from, to) = (self.state.lock(), from.node.ip(), to.node.ip());
+                state
+                    .delay(from, to)
+                    .filter(|_| !state.cuts.contains(&(to, from)))
             };
-            match delay {
-                Some(delay) => return sleep(delay).await,
+            match delay.zip(further) {
+                Some((delay, further)) => return sleep(delay + further).await,
                 None => sleep(RESEND_PERIOD).await,
             }
         }
@@ -199,13 +255,13 @@ impl Switch {
     /// Carries one direction of a stream.
     async fn carry(
         &self,
-        (from, mut reader): (SocketAddr, impl AsyncRead + Unpin),
-        (to, mut writer): (SocketAddr, impl AsyncWrite + Unpin),
+        (from, mut reader): (End, impl AsyncRead + Unpin),
+        (to, mut writer): (End, impl AsyncWrite + Unpin),
     ) -> io::Result<()> {
         let mut buffer = vec![0; STREAM_WINDOW];
         loop {
             let bytes = reader.read(&mut buffer).await?;
-            self.transfer(from, to).await;
+            self.transfer(&from, &to, bytes).await;
             if bytes == 0 {
                 return writer.shutdown().await;
             }
@@ -248,10 +304,6 @@ impl MemoryHost {
         &self.records
     }
 
-    pub(super) fn addr(&self) -> SocketAddr {
-        self.addr
-    }
-
     pub(super) fn last_run(&self) -> (Option<NodeKey>, Option<NodeState>) {
         (Some(self.key.clone()), self.state.clone())
     }
@@ -288,7 +340,10 @@ impl MemoryHost {
         if self.switch.is_paused(self.addr) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let mut state = self.switch.state.lock();
+        let Some(routed) = self.switch.route(&self.end(to, true), datagram.len()) else {
+            return Ok(datagram.len());
+        };
+        let (mut state, to) = (self.switch.state.lock(), routed.at);
         let share = state.duplication;
         let is_repeated = share > 0.0 && state.rng.random_bool(share);
         let repeated = is_repeated.then(|| state.rng.random_range(Duration::ZERO..REPEAT_MAX));
@@ -300,9 +355,9 @@ impl MemoryHost {
                 && let Some(port) = state.ports.get(&to)
                 && !port.connections.is_closed()
             {
-                let arrival = (now() + delay + later, number);
+                let arrival = (now() + delay + routed.delay + later, number);
                 let datagram = Datagram {
-                    from: self.addr,
+                    from: routed.from,
                     bytes: datagram.to_vec(),
                 };
                 port.inbox.datagrams.lock().insert(arrival, datagram);
@@ -310,6 +365,44 @@ impl MemoryHost {
             }
         }
         Ok(datagram.len())
+    }
+
+    /// Returns the end from which this host sends datagrams to an address.
+    fn end(&self, to: SocketAddr, with_tunnel: bool) -> End {
+        let fabric = self.switch.fabric.get().filter(|_| with_tunnel);
+        let packet = Packet {
+            host: self.addr.ip(),
+            source_port: self.addr.port(),
+            to,
+            is_stream: false,
+            is_tunnelled: fabric.is_some_and(|it| it.is_tunnelled(self.addr.ip(), to.ip())),
+            bytes: if with_tunnel {
+                usize::MAX
+            } else {
+                SMALL_SEGMENT as usize
+            },
+        };
+        End {
+            node: self.addr,
+            packet,
+        }
+    }
+
+    pub(super) async fn resolve(&self, member: &str) -> io::Result<Vec<SocketAddr>> {
+        let (name, port) = split_host(member)?;
+        let Some(fabric) = self
+            .switch
+            .fabric
+            .get()
+            .filter(|_| name.parse::<IpAddr>().is_err())
+        else {
+            return resolve(member).await;
+        };
+        let answer = fabric.look_up(self.addr.ip(), name);
+        sleep(answer.delay).await;
+        Ok(vec![
+            (answer.address.ok_or(io::ErrorKind::NotFound)?, port).into(),
+        ])
     }
 
     /// Sends a datagram as soon as the node is not paused.
@@ -359,17 +452,31 @@ impl MemoryHost {
     }
 
     /// Opens a stream, which takes a round trip.
-    pub(super) async fn connect(&self, to: SocketAddr) -> io::Result<DuplexStream> {
-        self.switch.transfer(self.addr, to).await;
-        self.switch.transfer(to, self.addr).await;
+    pub(super) async fn connect(
+        &self,
+        to: SocketAddr,
+        with_tunnel: bool,
+    ) -> io::Result<DuplexStream> {
+        let mut from = self.end(to, with_tunnel);
+        from.packet.is_stream = true;
+        if self.switch.fabric.get().is_some() {
+            from.packet.source_port = self.switch.state.lock().rng.random_range(STREAM_PORTS);
+        }
+        let to = self.switch.find_listener(&from).await;
+        self.switch.transfer(&from, &to, 0).await;
+        self.switch.transfer(&to, &from, 0).await;
         let ((near, near_end), (far, far_end)) = (duplex(STREAM_WINDOW), duplex(STREAM_WINDOW));
         let mut state = self.switch.state.lock();
-        let port = state.ports.get(&to).filter(|_| self.is_plugged(&state));
-        let is_accepted = port.is_some_and(|port| port.connections.send((far, self.addr)).is_ok());
+        let port = state
+            .ports
+            .get(&to.node)
+            .filter(|_| self.is_plugged(&state));
+        let is_accepted =
+            port.is_some_and(|port| port.connections.send((far, to.packet.to)).is_ok());
         if !is_accepted {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        let (switch, from) = (Arc::clone(&self.switch), self.addr);
+        let switch = Arc::clone(&self.switch);
         let task = tokio::spawn(async move {
             let (near_reader, near_writer) = split(near_end);
             let (far_reader, far_writer) = split(far_end);
@@ -380,7 +487,9 @@ impl MemoryHost {
             ));
         });
         state.streams.retain(|(_, task)| !task.is_finished());
-        state.streams.push(([from, to], task.abort_handle()));
+        state
+            .streams
+            .push(([from.node, to.node], task.abort_handle()));
         Ok(near)
     }
 }

@@ -30,6 +30,8 @@ mod consent;
 mod copy;
 mod disk;
 mod driver;
+#[cfg(feature = "test-util")]
+mod fabric;
 mod history;
 mod host;
 mod hosts;
@@ -290,7 +292,7 @@ impl NetworkDb {
         let mut addrs = Vec::new();
         let mut failures = Vec::new();
         for (index, member) in members.iter().enumerate() {
-            match Seed::resolve(member, self.own_port).await {
+            match Seed::resolve(&self.host, member, self.own_port).await {
                 Ok(resolved) => {
                     addrs.extend(&resolved.first);
                     let (db, member) = (self.clone(), member.clone());
@@ -329,7 +331,9 @@ impl NetworkDb {
 
     /// Returns the addresses that [`Self::join`] tries first for a member.
     pub async fn resolve_member(&self, member: &str) -> io::Result<Vec<SocketAddr>> {
-        Ok(Seed::resolve(member, self.own_port).await?.first)
+        Ok(Seed::resolve(&self.host, member, self.own_port)
+            .await?
+            .first)
     }
 
     async fn join_one(&self, member: String, seed: Seed) -> Result<(), JoinFailure> {

@@ -15,8 +15,9 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::address::{GOSSIP_PORT, resolve, split_host};
+use super::address::{GOSSIP_PORT, split_host};
 use super::driver::Command;
+use super::host::Host;
 use super::start::StartError;
 use crate::engine::Roster;
 use crate::id::NodeId;
@@ -43,8 +44,8 @@ struct Ports {
 
 impl Seed {
     /// Resolves `HOST[:PORT]` for a node whose configured port is `own_port`.
-    pub(super) async fn resolve(member: &str, own_port: u16) -> io::Result<Self> {
-        let addrs = resolve(member).await?;
+    pub(super) async fn resolve(host: &Host, member: &str, own_port: u16) -> io::Result<Self> {
+        let addrs = host.resolve(member).await?;
         let has_port =
             member.parse::<IpAddr>().is_err() && member.contains(':') && !member.ends_with(']');
         if has_port || [0, GOSSIP_PORT].contains(&own_port) {
@@ -100,15 +101,16 @@ pub(super) fn check(seeds: &[String]) -> Result<(), StartError> {
 ///
 /// `period` is the interval between lookups while no other member is up.
 pub(super) async fn keep_resolved(
+    host: Host,
     seeds: watch::Receiver<Vec<String>>,
     commands: mpsc::WeakSender<Command>,
     roster: Arc<Roster>,
     (period, own_port, me): (Duration, u16, NodeId),
 ) {
     let ports = Mutex::new(Ports::default());
-    let (ports, roster, me) = (&ports, &roster, &me);
+    let (host, ports, roster, me) = (&host, &ports, &roster, &me);
     let lookup = |member: String| async move {
-        let seed = Seed::resolve(&member, own_port).await?;
+        let seed = Seed::resolve(host, &member, own_port).await?;
         let others = roster.members().into_iter().filter(|(id, _)| id != me);
         let others: Vec<SocketAddr> = others.map(|(_, addr)| addr).collect();
         Ok(ports.lock().select(member, seed, &others))
@@ -213,7 +215,7 @@ mod tests {
             ("127.0.0.1", 7_946, &[7_946]),
             ("127.0.0.1", 0, &[7_946]),
         ] {
-            let seed = Seed::resolve(member, own).await.unwrap();
+            let seed = Seed::resolve(&Host::System, member, own).await.unwrap();
             let ports = seed.first.iter().chain(&seed.second).map(SocketAddr::port);
             assert_eq!(ports.collect::<Vec<_>>(), expected, "{member}");
         }

@@ -24,7 +24,7 @@ const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 const FALLBACKS_MAX: usize = 1_024;
 
 /// Bytes of a TCP segment that fits the smallest MTU of IPv6.
-const SMALL_SEGMENT: u32 = 1_220;
+pub(super) const SMALL_SEGMENT: u32 = 1_220;
 
 /// The addresses from which a node sends.
 #[derive(Debug)]

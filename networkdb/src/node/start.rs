@@ -220,6 +220,7 @@ impl NetworkDb {
         let (seeds, seeds_receiver) = watch::channel(config.join.clone());
         let id = engine.lock().id().clone();
         let resolving = seeds::keep_resolved(
+            host.clone(),
             seeds_receiver,
             commands.downgrade(),
             Arc::clone(&roster),

@@ -54,6 +54,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::driver::now;
+#[doc(hidden)]
+pub use super::fabric::{Arrival, Fabric, NameAnswer, Packet};
 use super::host::Host;
 use super::memory::{MemoryHost, Switch};
 use super::shared::SharedEngine;
@@ -135,10 +137,11 @@ impl Disk {
         self
     }
 
-    /// Returns the disk with other gossip keys and seeds.
+    /// Returns the disk with other settings. The node keeps its id.
     #[must_use]
-    pub fn with_settings(mut self, keyring: Keyring, join: Vec<String>) -> Self {
-        (self.config.keyring, self.config.join) = (Some(keyring), join);
+    pub fn with_settings(mut self, config: NodeConfig) -> Self {
+        let node_id = self.config.node_id;
+        self.config = NodeConfig { node_id, ..config };
         self
     }
 }
@@ -194,6 +197,15 @@ impl Cluster {
             switch: Arc::new(Switch::new(seed)),
             machines: Mutex::default(),
         }
+    }
+
+    /// Creates a cluster whose packets take a fabric. Its nodes have the addresses and seeds of their settings, and join in the background.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_fabric(seed: u64, fabric: Arc<dyn Fabric>) -> Self {
+        let cluster = Self::new(seed);
+        cluster.switch.fabric.get_or_init(|| fabric);
+        cluster
     }
 
     /// Starts a new node with default settings and joins it to the others. Panics if a node with this name is running.
@@ -361,20 +373,19 @@ impl Cluster {
         last_run: Option<(State, Vec<TableRecord>)>,
     ) -> Result<NetworkDb, StartError> {
         let (addr, others) = self.place(name);
-        let seeds = match config.join.is_empty() {
+        let mut seeds = match config.join.is_empty() {
             true => others,
             false => config.join.clone(),
         };
         let default = || NodeName::new(name).unwrap_or_else(|error| panic!("{name}: {error}"));
         config.node_id.get_or_insert_with(default);
         config.insecure_gossip = true;
-        let on_host = NodeConfig {
-            bind: addr,
-            advertise: None,
-            join: Vec::new(),
-            state_dir: None,
-            ..config.clone()
-        };
+        let mut on_host = config.clone();
+        on_host.state_dir = None;
+        match self.switch.fabric.get() {
+            Some(_) => seeds.clear(),
+            None => (on_host.bind, on_host.advertise, on_host.join) = (addr, None, Vec::new()),
+        }
         let host = MemoryHost::new(Arc::clone(&self.switch), addr, key.clone(), last_run);
         let host = Host::Memory(Arc::new(host));
         let (db, driver) = NetworkDb::start_on(host, on_host).await?;

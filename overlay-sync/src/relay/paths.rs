@@ -319,6 +319,25 @@ impl Paths {
         self.links.get(&peer).map(Link::path)
     }
 
+    /// Returns true if the gossip for an address takes the tunnels.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn carries_gossip(&self, to: IpAddr) -> bool {
+        let is_relayed = |it: Path| it.route != Route::Direct && it.works != Some(false);
+        self.topology.own.is_inner || self.is_inner(to) || self.path(to).is_some_and(is_relayed)
+    }
+
+    /// Returns true if the endpoint of a peer is that of its router, which other hosts can try.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn observes(&self, peer: IpAddr) -> bool {
+        self.is_inner(peer) && self.path(peer).is_some_and(Path::is_direct)
+    }
+
+    fn is_inner(&self, peer: IpAddr) -> bool {
+        self.topology.peers.get(&peer).is_some_and(|it| it.is_inner)
+    }
+
     /// Returns the paths to all peers.
     pub fn iter(&self) -> impl Iterator<Item = (IpAddr, Path)> {
         self.links.iter().map(|(ip, link)| (*ip, link.path()))

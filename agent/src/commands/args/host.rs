@@ -9,8 +9,8 @@ use clap::{Subcommand, ValueEnum as _};
 use diagnostic::flags::ServerArgs;
 
 use super::OutputFormat;
-use crate::address::Wanted;
 use crate::settings::args::DiagnosticChanges;
+use libnetwork::membership::address::Wanted;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct UpArgs {

@@ -9,9 +9,9 @@ use std::thread;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{Home, check_membership, check_root, current_token, encryption, up};
-use crate::address::Wanted;
 use crate::commands::args::{AddArgs, UpArgs};
 use crate::process::{print_error, print_line};
+use libnetwork::membership::address::Wanted;
 
 /// Start of the line in which a host describes itself. Its login scripts may print others.
 const GREETING: &str = "networkdb-host ";

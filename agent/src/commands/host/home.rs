@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use super::prepared::PreparedKey;
 use super::service;
 use super::token::JoinToken;
-use crate::address::Stored;
+use crate::address::stored_path;
 use crate::datapath::WIREGUARD_PORT;
 use crate::keys::{self, fresh_key};
 use crate::private_file::{sync_parent, write_private};
@@ -231,7 +231,7 @@ impl Home {
         for file in [
             self.config(),
             self.own_keys(),
-            Stored::path(&self.0),
+            stored_path(&self.0),
             PreparedKey::mark(self),
             self.0.join("lock"),
             log.with_extension("log.old"),

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::home::Home;
 use super::token::JoinToken;
-use crate::address::Stored;
+use crate::address::read_stored;
 
 /// Interval between two requests for the members.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -38,7 +38,7 @@ impl Wait {
         });
         let has_joined = timeout(limit, &mut joined).await.is_ok();
         // The agent may have started again, with an inner address or as a copy. A member that it has heard may be far.
-        let is_inner = self.was_inner || Stored::read(home.dir()).inner.is_some();
+        let is_inner = self.was_inner || read_stored(home.dir()).inner.is_some();
         let others = super::members(home).await.unwrap_or_default().1;
         if !is_inner && (has_joined || others.iter().all(|it| it.state != StateName::Alive)) {
             return has_joined;
@@ -65,7 +65,7 @@ pub(super) async fn has_member(home: &Home, ignored: &[IpAddr]) -> bool {
 
 /// Refuses to call a server from a private address while this host has containers in a plain network. An inner address would cut them off.
 pub(super) async fn check_peers(home: &Home, peers: &[IpAddr]) -> Result<()> {
-    let own = Stored::read(home.dir()).address;
+    let own = read_stored(home.dir()).address;
     let Some(server) = peers
         .iter()
         .find(|it| is_public(**it) && own.as_ref().is_some_and(|it| !is_public(it.ip)))

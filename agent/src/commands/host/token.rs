@@ -10,7 +10,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::home::Config;
-use crate::address::HostView;
+use crate::address::read_host;
 
 /// Version of the format, the first character of a token.
 const VERSION: char = '1';
@@ -73,7 +73,7 @@ impl JoinToken {
             let addrs = members
                 .iter()
                 .filter_map(|it| it.parse::<SocketAddr>().ok());
-            HostView::read(addrs.map(|it| it.ip())).map(|it| !it.routes.is_empty())
+            read_host(addrs.map(|it| it.ip())).map(|it| !it.routes.is_empty())
         };
         if !has_route(&self.members)? && has_route(&self.others)? {
             std::mem::swap(&mut self.members, &mut self.others);

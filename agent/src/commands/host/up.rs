@@ -23,11 +23,12 @@ use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
 use super::{Name, encryption, has_finding, print_token, token_input};
-use crate::address::{Address, Choice, HostView, Stored, no_address};
+use crate::address::{read_host, read_stored, write_stored};
 use crate::commands::args::UpArgs;
 use crate::commands::report::print_json;
 use crate::engines::{links, podman};
 use crate::process::{print_error, print_line};
+use libnetwork::membership::address::{Address, Choice, HostView, Stored, no_address};
 
 /// Longest wait for the agent to start, and then for another member.
 const START_MAX: Duration = Duration::from_secs(20);
@@ -67,7 +68,7 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     }
     let peers = prepared::addresses(&args.peers).await;
     let mut wait = Wait {
-        was_inner: Stored::read(home.dir()).inner.is_some(),
+        was_inner: read_stored(home.dir()).inner.is_some(),
         ignored: Vec::new(),
     };
     let calls_server = !args.peers.is_empty() && args.key_file.is_none();
@@ -246,7 +247,7 @@ pub(super) async fn start(
     home.provide_keys(with_keys)?;
     key.map_or(Ok(()), |key| key.remember(home))?;
     let is_changed = before.as_ref() != Some(&config);
-    let last = Stored::read(home.dir()).address;
+    let last = read_stored(home.dir()).address;
     let address = address.filter(|it| last.as_ref() != Some(it));
     let earlier = before.filter(|_| is_running && is_changed);
     if is_running && (is_changed || is_left_out || address.is_some()) {
@@ -254,8 +255,8 @@ pub(super) async fn start(
         is_running = false;
     }
     if address.is_some() {
-        let stored = Stored::read(home.dir());
-        Stored { address, ..stored }.write(home.dir())?;
+        let stored = read_stored(home.dir());
+        write_stored(home.dir(), &Stored { address, ..stored })?;
     }
     // The last file, so that an interrupted command starts again from the beginning.
     if is_changed {
@@ -282,12 +283,14 @@ async fn go_back(
     error: anyhow::Error,
 ) -> Result<anyhow::Error> {
     service::stop(home)?;
-    let stored = Stored::read(home.dir());
-    Stored {
-        address: last,
-        ..stored
-    }
-    .write(home.dir())?;
+    let stored = read_stored(home.dir());
+    write_stored(
+        home.dir(),
+        &Stored {
+            address: last,
+            ..stored
+        },
+    )?;
     home.write_config(earlier)?;
     Ok(match start_agent(home).await {
         Ok(()) => error.context("the settings are unchanged, and the agent runs again"),
@@ -356,7 +359,7 @@ async fn select_address(
     future: &[IpAddr],
     is_new: bool,
 ) -> Result<Option<Address>> {
-    let (settings, last) = (home.settings(), Stored::read(home.dir()).address);
+    let (settings, last) = (home.settings(), read_stored(home.dir()).address);
     let is_set_up = !is_new || last.is_some();
     if args.advertise_addr.is_none()
         && (settings.bind_addr.is_some() || (is_set_up && token.is_none()))
@@ -368,14 +371,14 @@ async fn select_address(
         Some(token) => token.addrs().map(|addr| addr.ip()).collect(),
         None => [future, &other_members(home).await].concat(),
     };
-    let host = HostView::read(members.iter().copied())?;
+    let host = read_host(members.iter().copied())?;
     // A member that restarts with its token keeps its address. The token can name it.
     let last = last.filter(|last| host.find(last.ip).is_some());
     if token.is_some() && is_new && last.is_none() {
         check_routes(&host, &members)?;
     }
     let Some(Choice::Usable(address)) = host.choose(wanted.as_ref(), last.as_ref(), true) else {
-        return Err(no_address(&host, wanted.as_ref()));
+        return Err(no_address(&host, wanted.as_ref()).into());
     };
     let has_family = members
         .iter()
@@ -424,7 +427,7 @@ pub(super) async fn describe_address(home: &Home) -> Result<String> {
             "The members cannot connect to it, because it is behind a NAT or has another IP version. They reach it through WireGuard, at {ip}."
         ));
     }
-    let host = HostView::read([])?;
+    let host = read_host([])?;
     let Some(own) = host.find(ip) else {
         return Ok(format!(
             "Its address is {ip}. No interface has that, so a router must forward it to this host (1:1 NAT)."

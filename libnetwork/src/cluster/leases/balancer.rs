@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::known::definition;
 use super::{Addresses, AssignError, Host, Place};
-use crate::cluster::upkeep::report;
+use crate::fault::report;
 
 /// Interval between two checks while the balancer has or needs an address.
 const PERIOD: Duration = Duration::from_secs(2);

@@ -21,6 +21,7 @@ use crate::definitions::NetworkDefinition;
 use crate::hosts::Capability;
 use crate::layout::Layout;
 use crate::leases::{Lease, answer_with_vips, silent_holder, vip_answer, vip_holder};
+use crate::membership::life::failed_owners;
 use crate::pool::{FixedAddressError, Grant, Pool};
 use crate::services::ServiceDefinition;
 
@@ -182,18 +183,6 @@ pub fn held_by_down_hosts(db: &NetworkDb, network: &NetworkId) -> Held {
         }
     }
     held
-}
-
-/// Returns the failed hosts that have leases.
-pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
-    let mut owners = BTreeSet::new();
-    each_record(store, &table(), "", |record, _| {
-        let owner = &record.owner().node;
-        if record.hidden_value().is_some() && !owners.contains(owner) {
-            owners.insert(owner.clone());
-        }
-    });
-    owners
 }
 
 /// Returns the answer with which this host accepts the VIP of a new service, or why an endpoint can have the address.

@@ -29,10 +29,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
-use networkdb::{
-    Closed, Key, NetworkError, NetworkId, NodeId, NodeName, Raw, Table, TableName, TableOptions,
-    Watch, WriteError,
-};
+use networkdb::{Closed, Key, NetworkError, NetworkId, NodeName, Raw, Table, Watch, WriteError};
 use overlay_sync::service::source::is_balancer;
 use tokio::sync::{Mutex, mpsc};
 
@@ -41,16 +38,15 @@ pub use self::disk::{Assigned, Disconnected};
 use self::known::consent_rule;
 pub use self::known::{Held, held_by_down_hosts, unprotected};
 pub(super) use self::known::{
-    Known, accept_vip, container_addresses, failed_owners, leases_in, reach, unasked_owner,
+    Known, accept_vip, container_addresses, leases_in, reach, unasked_owner,
 };
 pub use self::requests::AssignError;
 use self::upkeep::Upkeep;
-use super::{cluster, each_record, hosts};
+use super::{cluster, each_record};
 use crate::addresses::Subnets;
 use crate::fault::Registry;
-
-/// Table of the leases. Every host writes its own ones.
-const TABLE: &str = "leases";
+use crate::membership::life::{delete_profiles, end_leases_of};
+use crate::tables::lease_table as table;
 
 /// Networks that can wait for the upkeep. Further ones wait for its next round.
 const CHANGED_MAX: usize = 64;
@@ -183,45 +179,8 @@ pub fn disconnected(db: &NetworkDb) -> Vec<Disconnected> {
 ///
 /// Otherwise they end a day after the failure. Does nothing if this node is not attached to [`CLUSTER`](super::CLUSTER).
 pub async fn end_leases(db: &NetworkDb, host: &NodeName) -> Result<usize, WriteError> {
-    super::life::delete_profiles(db, host).await?;
+    delete_profiles(db, host).await?;
     end_leases_of(db, |owner| owner.name() == host).await
-}
-
-/// Ends the leases of some failed hosts, and their records. Returns the number of leases.
-pub(super) async fn end_leases_of(
-    db: &NetworkDb,
-    is_selected: impl Fn(&NodeId) -> bool,
-) -> Result<usize, WriteError> {
-    delete_hidden(db, &hosts::table(), &is_selected).await?;
-    delete_hidden(db, &table(), &is_selected).await
-}
-
-/// Deletes the entries that some failed hosts have in a table. Returns their number.
-async fn delete_hidden(
-    db: &NetworkDb,
-    table: &TableName,
-    is_selected: impl Fn(&NodeId) -> bool,
-) -> Result<usize, WriteError> {
-    let mut hidden = Vec::new();
-    each_record(db.store(), table, "", |record, _| {
-        let owner = &record.owner().node;
-        if record.hidden_value().is_some() && is_selected(owner) && owner != db.id() {
-            hidden.push(record.key().to_owned());
-        }
-    });
-    let entries = db.typed_table::<Raw>(&cluster(), table);
-    let mut deleted = 0;
-    for key in hidden {
-        // Only a visible entry can be deleted, so this node becomes the owner first.
-        match entries.unsynced().create(&key, &Vec::new()).await {
-            Ok(_) => {}
-            Err(WriteError::Exists { .. }) => continue,
-            Err(error) => return Err(error),
-        }
-        entries.delete(&key).await?;
-        deleted += 1;
-    }
-    Ok(deleted)
 }
 
 /// A network with its subnets.
@@ -272,10 +231,4 @@ impl Host {
     fn is_balancer(&self, endpoint: &Key) -> bool {
         is_balancer(self.db.id().name(), endpoint.as_str())
     }
-}
-
-/// Returns the name of the table of all leases.
-fn table() -> TableName {
-    let options = TableOptions::default().stored();
-    TableName::with_options(TABLE, options).expect("a short name")
 }

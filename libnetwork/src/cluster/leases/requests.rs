@@ -13,12 +13,13 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::known::{Known, held_by_down_hosts, leases_in, reach};
-use super::{Host, Place, end_leases_of, hosts};
+use super::{Host, Place, end_leases_of};
 use crate::addresses::Block;
 use crate::allocation::{Allocation, Reach};
-use crate::cluster::{life, vips};
+use crate::cluster::vips;
 use crate::hosts::{Capability, UpgradeNeeded};
 use crate::leases::{Lease, check_grant};
+use crate::membership::{life, records};
 use crate::pool::{FixedAddress, FixedAddressError, Grant};
 
 /// Number of leases that the host requests in a row while others reject them.
@@ -241,7 +242,7 @@ impl Host {
                     let (disk, offset) = (&self.disk, single.offsets().start);
                     // The balancer requests only the address that it uses already.
                     if known.layout.needs_upgrade(offset) && !self.is_balancer(endpoint) {
-                        hosts::require(&self.db, Capability::Addresses).await??;
+                        records::require(&self.db, Capability::Addresses).await??;
                     }
                     let _requests = self.requests.lock().await;
                     self.hold_lease(place, single).await?;
@@ -336,7 +337,7 @@ impl Host {
                     (hosts, addresses) => AssignError::Held { hosts, addresses },
                 });
             }
-            hosts::require(&self.db, Capability::Addresses).await??;
+            records::require(&self.db, Capability::Addresses).await??;
         }
     }
 

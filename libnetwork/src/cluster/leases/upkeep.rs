@@ -20,7 +20,7 @@ use super::{
     AssignError, Disconnected, Host, Place, StartError, cluster, each_record, end_leases, table,
 };
 use crate::addresses::Block;
-use crate::cluster::upkeep::report;
+use crate::fault::report;
 use crate::leases::Lease;
 use crate::overlaps::{Changes, REQUEST_TIME_MAX};
 use crate::pool::Grant;

@@ -4,7 +4,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -18,6 +17,7 @@ use tracing::info;
 
 use super::ring::{Rank, Ring};
 use crate::cluster::Definitions;
+use crate::membership::Membership;
 
 /// Pause between two looks for the proofs of the other hosts, and their number.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -63,7 +63,7 @@ pub trait KeyFile: fmt::Debug + Send + Sync {
 #[derive(Clone, Debug)]
 pub struct Keys {
     pub(super) db: NetworkDb,
-    pub(super) definitions: Definitions,
+    pub(super) membership: Membership,
     /// `None` without keys. Locked during a change.
     file: Arc<Mutex<Option<Arc<dyn KeyFile>>>>,
     /// The keys that the node uses.
@@ -77,7 +77,7 @@ impl Keys {
         let ring = file.as_ref().and_then(|file| file.read().ok());
         Self {
             db: definitions.node.clone(),
-            definitions: definitions.clone(),
+            membership: definitions.membership.clone(),
             file: Arc::new(Mutex::new(file)),
             active: Arc::new(ring.into()),
         }
@@ -86,7 +86,7 @@ impl Keys {
     /// Returns true from the first step of a rotation until this host and all others have made the last step of one.
     #[must_use]
     pub fn is_unfinished(&self) -> bool {
-        let lags = self.definitions.has_lagging_keys.load(Ordering::Relaxed);
+        let lags = self.membership.has_lagging_keys();
         self.active
             .lock()
             .as_ref()
@@ -154,7 +154,7 @@ impl Keys {
     async fn await_proofs(&self, key: &GossipKey, mut tags: Vec<u64>) -> Result<(), String> {
         for _ in 0..LOOKS {
             tags.retain(|tag| {
-                self.definitions
+                self.membership
                     .attestation(NodeTag(*tag))
                     .is_none_or(|it| !it.proves(key))
             });

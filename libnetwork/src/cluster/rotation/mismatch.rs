@@ -7,8 +7,8 @@ use std::time::Duration;
 use networkdb::internal::node::RefusedNode;
 
 use super::Keys;
-use crate::cluster::keys::Revocations;
 use crate::life::Lives;
+use crate::membership::Revocations;
 
 /// Time since the last refusal after which it no longer counts.
 const REFUSED_TIME: Duration = Duration::from_secs(15);
@@ -74,7 +74,7 @@ impl Keys {
                 own_key: ring.ranks()[0].id,
                 has_rotated: !ring.former.is_empty(),
                 key: key.map(|key| (key, ring.former.contains(&key))),
-                had_own_key: host.and_then(|(id, _)| self.definitions.had_own_key(id)),
+                had_own_key: host.and_then(|(id, _)| self.membership.had_own_key(id)),
             };
             Some((node.addr, evidence.judge()?))
         });

@@ -21,8 +21,8 @@ use tracing::info;
 pub use self::keys::{KeyFile, Keys, Step};
 pub use self::mismatch::Mismatch;
 pub use self::ring::{Rank, Ring, TokenFit};
-use super::keys::Revocations;
 use crate::hosts::Capability;
+use crate::membership::Revocations;
 
 /// Number of times that a rotation begins again, because hosts have joined.
 const RESTARTS_MAX: u32 = 2;
@@ -92,7 +92,7 @@ impl Keys {
         removed: &Members,
         is_forced: bool,
     ) -> Result<Rotated, RotationError> {
-        if self.definitions.has_never_joined().await? || self.definitions.misses_lost_tables() {
+        if self.membership.has_never_joined().await? || self.membership.misses_lost_tables() {
             return Err(RotationError::NotJoined);
         }
         let (mut restarts, first) = (0, self.db.cluster_peers());
@@ -103,7 +103,7 @@ impl Keys {
                 .keys()
                 .filter(|it| !removed.contains_key(it) && !unfit.contains_key(it));
             let attested =
-                asked.filter_map(|it| Some((it.clone(), self.definitions.attestation(it.tag())?)));
+                asked.filter_map(|it| Some((it.clone(), self.membership.attestation(it.tag())?)));
             let attestations = attested.collect();
             let mut recipients = Recipients {
                 caller,
@@ -164,17 +164,17 @@ impl Keys {
 
     async fn revoke(&self, removed: &Members) -> Result<(), WriteError> {
         for (node, address) in removed {
-            self.definitions.revoke(node, *address).await?;
+            self.membership.revoke(node, *address).await?;
         }
         Ok(())
     }
 
     /// Returns all members, and the reasons why some cannot get a key.
     pub async fn members(&self) -> Result<(Members, Reasons), Closed> {
-        let (db, definitions) = (&self.db, &self.definitions);
+        let (db, membership) = (&self.db, &self.membership);
         // Waits for the records of hosts that have just started.
-        drop(definitions.require(Capability::Encryption).await?);
-        let (hosts, revoked) = (definitions.hosts().await?, Revocations::read(db));
+        drop(membership.require(Capability::Encryption).await?);
+        let (hosts, revoked) = (membership.hosts().await?, Revocations::read(db));
         let (mut members, mut unfit) = (Members::new(), Reasons::new());
         for member in db.members().await? {
             if matches!(member.state, MemberState::Alive | MemberState::Suspect)
@@ -189,7 +189,7 @@ impl Keys {
                 match found.map(|it| it.capabilities.contains(Capability::Encryption.name())) {
                     None => "it is no agent",
                     Some(false) => "its version is old",
-                    Some(true) if definitions.attestation(node.tag()).is_none() => {
+                    Some(true) if membership.attestation(node.tag()).is_none() => {
                         "its key is not known yet"
                     }
                     Some(true) => continue,

@@ -19,7 +19,7 @@ use super::relay::{self, Rules};
 use super::{Config, PERIOD, PeerState, WireGuard};
 use crate::kernel::sys::netns::{self, NamespaceId};
 use crate::relay::Topology;
-use crate::relay::paths::{Path, Paths, Route};
+use crate::relay::paths::{Path, Paths};
 
 /// The namespace of the device, as a tunnel of the node.
 #[derive(Debug)]
@@ -147,11 +147,9 @@ impl WireGuard {
     ) {
         let paths = self.0.paths.lock();
         let chosen: BTreeMap<IpAddr, Path> = paths.iter().flat_map(Paths::iter).collect();
-        let is_observed = |ip: &IpAddr| {
-            let site = paths.as_ref().and_then(|it| it.topology().peers.get(ip));
-            site.is_some_and(|it| it.is_inner) && chosen[ip].is_direct()
-        };
-        let observed = peers.iter().filter(|(ip, _)| is_observed(ip));
+        let observed = peers
+            .iter()
+            .filter(|(ip, _)| paths.as_ref().is_some_and(|it| it.observes(**ip)));
         replace(
             &self.0.observed,
             observed
@@ -176,14 +174,12 @@ impl WireGuard {
 
 impl Tunnel for Inside {
     fn carries(&self, to: IpAddr) -> bool {
-        self.wireguard.0.paths.lock().as_ref().is_some_and(|paths| {
-            let topology = paths.topology();
-            topology.own.is_inner
-                || topology.peers.get(&to).is_some_and(|it| it.is_inner)
-                || paths
-                    .path(to)
-                    .is_some_and(|it| it.route != Route::Direct && it.works != Some(false))
-        })
+        self.wireguard
+            .0
+            .paths
+            .lock()
+            .as_ref()
+            .is_some_and(|it| it.carries_gossip(to))
     }
 
     fn socket(&self, domain: Domain, kind: Type) -> io::Result<Socket> {

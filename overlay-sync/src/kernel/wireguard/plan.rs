@@ -61,6 +61,19 @@ pub(super) struct Settings {
     pub(super) allowed: Vec<IpNet>,
 }
 
+impl Config {
+    /// Returns the endpoint for the peer with a tunnel address and a port. One behind a NAT stays where it was `last` tried or heard.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn endpoint(&self, tunnel: SocketAddr, last: Option<SocketAddr>) -> Option<SocketAddr> {
+        let site = self.topology.as_ref().and_then(|topology| {
+            let site = topology.peers.get(&tunnel.ip());
+            site.filter(|it| it.is_inner || topology.own.is_inner)
+        });
+        site.map_or(Some(tunnel), |it| last.or(it.endpoints.first().copied()))
+    }
+}
+
 impl Changes {
     pub(super) fn is_empty(&self) -> bool {
         self.secret.is_none() && self.port.is_none() && self.peers.is_empty()
@@ -101,14 +114,7 @@ fn settings(
         topology.and_then(|it| it.peers.get(&ip)),
     );
     let is_inner = own.is_some_and(|it| it.is_inner);
-    let endpoint = match site.filter(|it| it.is_inner || is_inner) {
-        Some(site) => tries
-            .get(&ip)
-            .or(actual.endpoint.as_ref())
-            .or(site.endpoints.first())
-            .copied(),
-        None => Some(tunnel),
-    };
+    let endpoint = config.endpoint(tunnel, tries.get(&ip).copied().or(actual.endpoint));
     let relay = own
         .and_then(|it| it.number)
         .and(site.and_then(|it| it.number));

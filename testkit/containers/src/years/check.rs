@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::life::lives;
+use futures_util::FutureExt as _;
 use libnetwork::cluster::rotation::{Mismatch, TokenFit};
+use libnetwork::membership::life::lives;
 use networkdb::NodeId;
 
 use super::World;
 use super::commands::Change;
 use super::machine::{Agent, EPHEMERAL};
+use super::net::Resolver;
 use crate::agent::entries;
 use crate::check::check_upkeep;
 
@@ -29,6 +31,8 @@ enum Finding {
     Refused(IpAddr),
     /// It has seeds or has lost its tables, and knows no other host or only new ones.
     Alone,
+    /// It has no path to another host.
+    NoPath,
     Down(NodeId),
     Unfinished,
 }
@@ -57,8 +61,10 @@ async fn findings(agent: &Agent) -> Result<Vec<Finding>, String> {
         .chain(refused.map(|it| Finding::Refused(it.addr)))
         .collect();
     found.extend(lives.down().map(|(id, _)| Finding::Down(id.clone())));
-    let is_alone = lives.hosts().iter().count() == 1 || agent.definitions.has_only_new_members();
+    let is_alone =
+        lives.hosts().iter().count() == 1 || agent.definitions.membership.has_only_new_members();
     found.extend(is_alone.then_some(Finding::Alone));
+    found.extend((!agent.path_faults().is_empty()).then_some(Finding::NoPath));
     found.extend(agent.keys.is_unfinished().then_some(Finding::Unfinished));
     Ok(found)
 }
@@ -71,17 +77,15 @@ impl World {
                 self.boot(&place, None).await?;
             }
             self.make_room(&place);
+            self.net.set_resolver(self.host(&place), Resolver::Prompt);
         }
+        self.has_mistaken = false;
         self.wait(SETTLE + EPHEMERAL).await?;
         for _ in 0..REMEDIES_MAX {
-            let mut all = BTreeSet::new();
-            for (place, agent) in self.running() {
-                all.extend(
-                    findings(agent)
-                        .await?
-                        .into_iter()
-                        .map(|it| (it, place.clone())),
-                );
+            let mut all = self.findings().await?;
+            if all.first().is_none_or(|it| it.0 > Finding::Alone) {
+                self.check_paths().await?;
+                all = self.findings().await?;
             }
             if self
                 .running()
@@ -106,14 +110,52 @@ impl World {
         Err("Y1: the remedies do not lead to good".to_owned())
     }
 
+    /// Returns the findings of all hosts, each with its place.
+    async fn findings(&mut self) -> Result<BTreeSet<(Finding, String)>, String> {
+        while self
+            .running()
+            .any(|(_, it)| it.db.stopped().now_or_never().is_some())
+        {
+            self.wait(SETTLE).await?;
+        }
+        let mut all = BTreeSet::new();
+        for (place, agent) in self.running() {
+            all.extend(
+                findings(agent)
+                    .await?
+                    .into_iter()
+                    .map(|it| (it, place.clone())),
+            );
+        }
+        Ok(all)
+    }
+
     async fn mend(&mut self, place: &str, finding: Finding) -> Result<(), String> {
+        let own = &self.machines[place];
+        // Several machines can be behind one router. The operator finds the one with other keys.
         let at = |ip| {
-            let found = self
-                .running()
-                .find(|(_, it)| it.db.advertised_addr().ip() == ip);
+            let is_there = |place: &str| {
+                let host = self.host(place);
+                [
+                    self.machines[place].agent.db.advertised_addr().ip(),
+                    self.net.address(host),
+                    self.net.outer_address(host),
+                ]
+                .contains(&ip)
+            };
+            let keys = own.file.ring.lock().lines();
+            let there = self.machines.iter().filter(|(it, _)| is_there(it));
+            let found = there.max_by_key(|(_, it)| it.file.ring.lock().lines() != keys);
             found
                 .map(|(place, _)| place.clone())
                 .ok_or(format!("Y1: no machine has {ip}"))
+        };
+        let at = |ip| {
+            if ip == own.agent.db.advertised_addr().ip() {
+                Ok(place.to_owned())
+            } else {
+                at(ip)
+            }
         };
         let issuers = self.token_issuers().await;
         let largest = self.running().filter(|(it, _)| *it != place);
@@ -135,6 +177,18 @@ impl World {
             // These remedies leave it to the operator which host needs the token.
             Finding::Refused(other) => self.join_either(place, &at(other)?).await?,
             Finding::Alone => self.join_either(place, &largest).await?,
+            Finding::NoPath => {
+                let refusing = self
+                    .machines
+                    .iter_mut()
+                    .find(|(_, it)| it.settings.relay == Some(false));
+                let (other, machine) =
+                    refusing.ok_or(format!("Y9: {place} has no path, although all hosts relay"))?;
+                machine.settings.relay = Some(true);
+                let other = other.clone();
+                self.note(format_args!("{other} turns relays on"));
+                self.restart_agent(&other, None).await?;
+            }
             Finding::Down(id) => {
                 let running = self.running().find(|(_, it)| *it.db.id() == id);
                 if let Some((other, _)) = running {
@@ -175,9 +229,9 @@ impl World {
             TokenFit::Current => {}
             TokenFit::Ended | TokenFit::Foreign => return Ok(false),
         }
-        machine.seeds = seeds;
+        machine.settings.seeds = seeds;
         self.note(format_args!("{place} joins {member} again: {fit:?}"));
-        self.boot(place, None).await.map(|()| true)
+        self.restart_agent(place, None).await.map(|()| true)
     }
 
     async fn check_changes(&self) -> Result<(), String> {
@@ -191,8 +245,7 @@ impl World {
                 };
                 let is_excused = match change {
                     Change::Port(service, ..) => is_named(service),
-                    // A snapshot of it has been booted since.
-                    Change::Died(id, _) | Change::Removed(id) => self.revived.contains(id.name()),
+                    Change::Died(id, ..) | Change::Removed(id) => self.excused.contains(id.name()),
                     Change::Network(_) | Change::Label(_) => false,
                 };
                 if !is_excused && !change.is_in_effect(agent).await {

@@ -1,10 +1,11 @@
 //! The commands of operators, and the ledger of those that were acknowledged.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::life::lives;
 use libnetwork::cluster::{NetworkSettings, NewNetwork, NewService, ServiceSettings, VipRequest};
 use libnetwork::life::Life;
+use libnetwork::membership::life::lives;
 use libnetwork::services::ServiceOptions;
 use libnetwork::{Name, Subnets};
 use networkdb::{Key, NodeId};
@@ -28,8 +29,8 @@ pub(super) enum Change {
     Label(String),
     /// A service has a port that no other command names, or no longer has it.
     Port(String, u16, bool),
-    /// The machine at a place has died, so its host is down.
-    Died(NodeId, String),
+    /// The machine at a place has died, so its host is down at an address.
+    Died(NodeId, String, SocketAddr),
     Removed(NodeId),
 }
 
@@ -51,7 +52,7 @@ impl Change {
                     it.ports.iter().any(|it| it.published_port == *port) == *is_open
                 })
             }
-            Self::Died(id, _) => life(id).await == Some(Some(Life::Down)),
+            Self::Died(id, ..) => life(id).await == Some(Some(Life::Down)),
             Self::Removed(id) => life(id)
                 .await
                 .is_some_and(|it| it.is_none_or(Life::has_ended)),
@@ -68,7 +69,7 @@ impl Change {
                 .any(|(key, value)| *key == tag && value.is_some())
         };
         match self {
-            Self::Died(id, _) => has("members", id) && !has("former-members", id),
+            Self::Died(id, ..) => has("members", id) && !has("former-members", id),
             Self::Removed(id) => has("former-members", id),
             // A host that has never heard of the port also lacks it.
             Self::Port(_, _, false) => false,
@@ -120,16 +121,21 @@ impl World {
     }
 
     /// A new machine has the address of a dead one. If it has joined, the host of that one has ended on every member.
-    pub(super) async fn note_replacement(&mut self, place: &str) {
-        let is_there = |it: &mut Change| matches!(it, Change::Died(_, at) if at == place);
+    pub(super) async fn note_replacement(&mut self, place: &str) -> Result<(), String> {
+        let is_there = |it: &mut Change| matches!(it, Change::Died(_, at, _) if at == place);
         let dead: Vec<Change> = self.changes.extract_if(.., is_there).collect();
-        if let [Change::Died(id, _)] = &dead[..] {
-            tokio::time::sleep(Duration::from_secs(25)).await;
+        if let [Change::Died(id, _, address)] = &dead[..] {
+            self.wait(Duration::from_secs(25)).await?;
             let agent = &self.machines[place].agent;
-            if agent.db.cluster_peers().len() == self.machines.len() && self.side.is_empty() {
+            let has_address = *address == agent.db.advertised_addr();
+            if has_address
+                && agent.db.cluster_peers().len() == self.machines.len()
+                && self.side.is_empty()
+            {
                 self.changes.push(Change::Removed(id.clone()));
             }
         }
+        Ok(())
     }
 
     pub(super) async fn create_first_network(&mut self, place: &str) -> Result<(), String> {
@@ -280,10 +286,10 @@ impl World {
 
     pub(super) async fn remove(&mut self, place: &str, id: &NodeId) -> Result<(), String> {
         let definitions = self.machines[place].agent.definitions.clone();
-        let removed = definitions.remove_host(id.name(), false).await;
+        let removed = definitions.membership.remove_host(id.name(), false).await;
         self.note(format_args!("{place}: node rm {id}: {removed:?}"));
         self.changes
-            .retain(|it| !matches!(it, Change::Died(dead, _) if dead.name() == id.name()));
+            .retain(|it| !matches!(it, Change::Died(dead, ..) if dead.name() == id.name()));
         self.changes
             .extend(removed.is_ok().then(|| Change::Removed(id.clone())));
         Ok(())
@@ -338,7 +344,7 @@ impl World {
             let mut group = Vec::new();
             for _ in 0..4 {
                 let place = self.new_place();
-                self.install(&place, self.token(&first), true).await?;
+                self.install_with_token(&place, &first, true).await?;
                 group.push(place);
             }
             self.wait(Duration::from_secs(3)).await?;

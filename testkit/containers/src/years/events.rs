@@ -8,8 +8,8 @@ use rand::seq::IndexedRandom as _;
 use tokio::time::sleep;
 
 use super::commands::Change;
-use super::machine::{Image, Machine};
-use super::{DAY, World};
+use super::machine::{File, Image, Machine};
+use super::{DAY, Hazard, World};
 
 /// Largest number of machines at a time.
 const MACHINES_MAX: usize = 5;
@@ -19,16 +19,17 @@ impl World {
     pub(super) async fn event(&mut self) -> Result<(), String> {
         let place = self.pick(|_| true).expect("the last machines do not die");
         let (has_room, has_spare) = (self.machines.len() < MACHINES_MAX, self.machines.len() > 2);
-        match self.rng.random_range(0..24) {
+        let is_spared = self.is_spared(&place, Hazard::LostServer);
+        match self.rng.random_range(0..29) {
             0 | 1 if has_room => self.join(None).await?,
-            2 if has_spare => self.kill(&place).await,
+            2 if has_spare && !is_spared => self.kill(&place).await,
             3 if has_room => {
                 let vacant = self.vacant.pop();
                 self.join(vacant).await?;
             }
             4 if has_room => self.copy(&place).await?,
             5 => self.use_snapshot(&place).await?,
-            6 => self.lose_file(&place).await?,
+            6 if !is_spared => self.lose_file(&place).await?,
             7 => self.fill_disk(&place),
             8 => self.cut_power().await?,
             9 | 10 => self.partition(),
@@ -40,6 +41,10 @@ impl World {
                 self.note(format_args!("{place} boots"));
                 self.boot(&place, None).await?;
             }
+            14 => self.move_machine(&place),
+            15 | 16 => self.restart_router(),
+            17 => self.disturb_names(&place),
+            18 if !self.has_mistaken => self.remove_by_mistake(&place).await?,
             _ => self.command().await?,
         }
         let pauses = [0, 0, 1, 1, 2, 6, 6, 6, 12, DAY.as_secs() + 10];
@@ -64,9 +69,9 @@ impl World {
         self.note(format_args!(
             "{place} joins {member}; ephemeral: {is_ephemeral}"
         ));
-        self.install(&place, self.token(&member), is_ephemeral)
+        self.install_with_token(&place, &member, is_ephemeral)
             .await?;
-        self.note_replacement(&place).await;
+        self.note_replacement(&place).await?;
         // Its operator may not wait for it.
         match self.rng.random_bool(0.5) {
             true => self.create_network(&place).await,
@@ -83,8 +88,12 @@ impl World {
             .machines
             .iter()
             .any(|(other, it)| other != place && *it.agent.db.id() == id);
-        if !has_twin && !machine.is_ephemeral && !machine.is_copy {
-            self.changes.push(Change::Died(id, place.to_owned()));
+        if !has_twin && !machine.settings.is_ephemeral && !machine.is_copy {
+            self.changes.push(Change::Died(
+                id,
+                place.to_owned(),
+                machine.agent.db.advertised_addr(),
+            ));
         }
         self.forget_changes_of(place).await;
         self.machines.remove(place);
@@ -100,14 +109,14 @@ impl World {
                 .unwrap_or_else(|| self.cluster.disk(place)),
             ring: machine.file.ring.lock().clone(),
             id: machine.agent.db.id().clone(),
-            is_ephemeral: machine.is_ephemeral,
+            address: machine.file.address.lock().clone(),
+            settings: machine.settings.clone(),
         }
     }
 
     /// Boots a new machine from the present state of another one, or from its snapshot.
     async fn copy(&mut self, original: &str) -> Result<(), String> {
-        let machine = &self.machines[original];
-        let (snapshot, seeds) = (machine.snapshot.clone(), machine.seeds.clone());
+        let snapshot = self.machines[original].snapshot.clone();
         let image = snapshot.unwrap_or_else(|| self.image(original));
         let place = self.new_place();
         self.note(format_args!(
@@ -115,14 +124,27 @@ impl World {
             image.id
         ));
         self.revived.push(image.id.name().clone());
-        let disk = image
-            .disk
-            .with_settings(image.ring.keyring(), seeds.clone());
-        let db = self.cluster.restore(&place, disk).await.into_node();
-        self.add_machine(&place, db, (image.ring, seeds), image.is_ephemeral)
-            .await?;
-        let machine = self.machines.get_mut(&place).expect("it has just started");
-        machine.is_copy = *machine.agent.db.id() == image.id;
+        self.excused.push(image.id.name().clone());
+        let file = File::new(image.ring, image.address);
+        self.add_machine(&place, Some(image.disk), file, image.settings)
+            .await
+    }
+
+    /// Cuts a machine off until another host sees it as down, and runs `node rm` for it there.
+    async fn remove_by_mistake(&mut self, place: &str) -> Result<(), String> {
+        self.heal();
+        self.side.push(place.to_owned());
+        self.net.set_cut_off(self.host(place), true);
+        self.note(format_args!("{place} is cut off, and taken for dead"));
+        self.wait(Duration::from_secs(12)).await?;
+        let id = self.machines[place].agent.db.id().clone();
+        if let Some(other) =
+            self.pick(|it| it.is_on && it.frozen.is_none() && *it.agent.db.id() != id)
+        {
+            self.has_mistaken = true;
+            self.excused.push(id.name().clone());
+            self.remove(&other, &id).await?;
+        }
         Ok(())
     }
 
@@ -136,6 +158,7 @@ impl World {
             return Ok(());
         };
         *machine.file.ring.lock() = old.ring;
+        *machine.file.address.lock() = old.address;
         self.note(format_args!("{place} returns to its snapshot"));
         self.make_room(place);
         self.forget_changes_of(place).await;
@@ -164,7 +187,6 @@ impl World {
         }
         self.boot(place, Some(disk.without_database())).await?;
         let machine = self.machines.get_mut(place).expect("it has just started");
-        machine.agent.definitions.note_lost_state();
         // It no longer knows since when it has had its address.
         machine.is_copy = true;
         Ok(())
@@ -204,29 +226,5 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    /// Splits the network in two, or ends that.
-    fn partition(&mut self) {
-        if !self.side.is_empty() {
-            return self.heal();
-        }
-        let places = self.places.iter().filter(|_| self.rng.random_bool(0.4));
-        self.side = places.cloned().collect();
-        for one in &self.side {
-            for other in self.places.iter().filter(|it| !self.side.contains(it)) {
-                self.cluster.cut(one, other);
-            }
-        }
-        self.note(format!("{:?} are cut off", self.side));
-    }
-
-    pub(super) fn heal(&mut self) {
-        self.note("all links heal");
-        for one in std::mem::take(&mut self.side) {
-            for other in &self.places {
-                self.cluster.heal(&one, other);
-            }
-        }
     }
 }

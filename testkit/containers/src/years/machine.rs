@@ -1,21 +1,28 @@
 //! A machine with its disk, and the agent that runs on it.
 
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use libnetwork::Fault;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::rotation::{Caller, KeyFile, Keys, Rank, Ring, Step};
+use libnetwork::membership::Tunnels;
+use libnetwork::membership::address::{AddressFile, OwnAddress, Restart, Stored};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Peer;
 use networkdb::test::Disk;
-use networkdb::{GossipKey, NodeId, StopReason};
+use networkdb::{BoxError, GossipKey, NodeId, StopReason};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+
+use super::net::{WIREGUARD_PORT, WireGuard};
 
 /// Time down after which an ephemeral host is removed. Agents have ten minutes.
 pub(super) const EPHEMERAL: Duration = Duration::from_secs(20);
@@ -23,12 +30,16 @@ pub(super) const EPHEMERAL: Duration = Duration::from_secs(20);
 /// Time for a step of a rotation, as in the agent.
 const STEP_MAX: Duration = Duration::from_secs(12);
 
+/// Longest wait for a member before the cluster is attached, as in the agent.
+const JOIN_WAIT: Duration = Duration::from_secs(1);
+
 type Answer = Result<Vec<Rank>, String>;
 
-/// The key file of a machine.
+/// The files of a machine beside its database: the gossip keys and the address.
 #[derive(Debug)]
 pub(super) struct File {
     pub ring: Mutex<Ring>,
+    pub address: Mutex<Stored>,
     pub is_full: AtomicBool,
 }
 
@@ -37,8 +48,30 @@ pub(super) struct File {
 pub(super) struct Image {
     pub disk: Disk,
     pub ring: Ring,
+    pub address: Stored,
     pub id: NodeId,
+    pub settings: Settings,
+}
+
+/// The arguments of `networkdb up` on a machine.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Settings {
+    pub seeds: Vec<String>,
     pub is_ephemeral: bool,
+    pub relay: Option<bool>,
+    /// The address of a router that forwards ports to the machine.
+    pub advertise: Option<IpAddr>,
+}
+
+/// The parts of a machine that an agent starts with.
+pub(super) struct Start<'a> {
+    pub db: NetworkDb,
+    pub address: OwnAddress,
+    pub device: Arc<WireGuard>,
+    pub file: &'a Arc<File>,
+    pub settings: &'a Settings,
+    /// Gets a signal when the agent has ended.
+    pub ended: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -47,8 +80,7 @@ pub(super) struct Machine {
     /// Its last agent, whose tables stay readable.
     pub agent: Agent,
     pub file: Arc<File>,
-    pub seeds: Vec<String>,
-    pub is_ephemeral: bool,
+    pub settings: Settings,
     /// It has started from the image of another machine, and still has that identity.
     pub is_copy: bool,
     /// The disk as it was when it filled.
@@ -63,6 +95,8 @@ pub(super) struct Agent {
     pub definitions: Definitions,
     pub keys: Keys,
     pub addresses: Arc<Mutex<Option<Addresses>>>,
+    /// Why it has ended, if it must start again.
+    pub restart: Arc<Mutex<Option<Restart>>>,
 }
 
 /// Carries the steps of a rotation over channels, as the agent does.
@@ -72,9 +106,10 @@ pub(super) struct Channels {
 }
 
 impl File {
-    pub(super) fn new(ring: Ring) -> Arc<Self> {
+    pub(super) fn new(ring: Ring, address: Stored) -> Arc<Self> {
         Arc::new(Self {
             ring: Mutex::new(ring),
+            address: Mutex::new(address),
             is_full: AtomicBool::new(false),
         })
     }
@@ -95,42 +130,132 @@ impl KeyFile for File {
     }
 }
 
+impl AddressFile for File {
+    fn read(&self) -> Stored {
+        self.address.lock().clone()
+    }
+
+    fn write(&self, stored: &Stored) -> Result<(), BoxError> {
+        if self.is_full.load(Ordering::Relaxed) {
+            return Err("no space left".into());
+        }
+        self.address.lock().clone_from(stored);
+        Ok(())
+    }
+
+    fn remove(&self) {
+        *self.address.lock() = Stored::default();
+    }
+}
+
 impl Agent {
-    /// Starts the tasks of an agent. Returns `None` if the node has stopped already.
-    pub(super) async fn start(db: NetworkDb, file: &Arc<File>, is_ephemeral: bool) -> Option<Self> {
-        let definitions = Definitions::open(&db).await.ok()?;
-        let definitions = definitions.with_expiry(is_ephemeral.then_some(EPHEMERAL));
+    /// Starts the tasks of an agent, in its order. They end with the node.
+    pub(super) async fn start(start: Start<'_>) -> Result<Self, BoxError> {
+        let Start {
+            db,
+            mut address,
+            device,
+            file,
+            settings,
+            ended,
+        } = start;
+        let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
+        let endpoint = SocketAddr::new(db.advertised_addr().ip(), WIREGUARD_PORT);
+        address.move_records(&db, Some(endpoint.ip())).await?;
+        let definitions = Definitions::open(&db).await?;
+        let membership = definitions.membership.clone();
+        if has_lost_state {
+            membership.note_lost_state();
+        }
+        membership.set_expiry(settings.is_ephemeral.then_some(EPHEMERAL));
+        let tunnels = Tunnels {
+            device: Arc::clone(&device) as _,
+            endpoint,
+        };
+        let hosts = membership.start(
+            Some(tunnels),
+            address.for_paths(settings.relay, settings.seeds.clone()),
+        );
         let agent = Self {
             keys: Keys::new(&definitions, Some(Arc::clone(file) as _)),
             addresses: Arc::default(),
+            restart: Arc::default(),
             definitions,
             db,
         };
-        tokio::spawn(agent.definitions.clone().maintain());
-        tokio::spawn(agent.definitions.clone().serve_keys(None));
-        tokio::spawn(agent.clone().serve());
-        Some(agent)
+        let this = agent.clone();
+        tokio::spawn(async move {
+            let mut tasks = JoinSet::new();
+            tasks.spawn(hosts);
+            tasks.spawn(async move { device.keep_paths().await });
+            tasks.spawn(this.clone().join_and_serve());
+            tasks.spawn(this.clone().serve_requests());
+            let restart = tokio::select! {
+                biased;
+                reason = this.db.stopped() => match reason {
+                    Some(StopReason::DuplicateNodeId { addr }) => Restart::Copy(addr),
+                    Some(_) | None => return,
+                },
+                restart = address.outdated(&this.db) => restart,
+            };
+            drop(tasks);
+            this.db.close().await;
+            *this.restart.lock() = Some(restart);
+            ended.notify_one();
+        });
+        Ok(agent)
     }
 
-    /// Passes on where the original of a node runs that has stopped as a copy.
-    pub(super) async fn follow_original(&self, copy: &NetworkDb) {
-        if let Some(StopReason::DuplicateNodeId { addr }) = copy.stopped().await {
-            self.definitions.note_original(addr);
+    /// Returns the faults that name a missing path.
+    pub(super) fn path_faults(&self) -> Vec<Fault> {
+        let mut faults = self.definitions.faults.list(|_| true);
+        faults.retain(|it| it.code().starts_with("path-"));
+        faults
+    }
+
+    async fn join_and_serve(self) {
+        let (db, seeds) = (self.db.clone(), self.db.seeds());
+        if !seeds.is_empty() {
+            // The node keeps trying.
+            drop(
+                timeout(
+                    JOIN_WAIT,
+                    tokio::spawn(async move { db.join(&seeds).await }),
+                )
+                .await,
+            );
         }
+        let addresses = async {
+            let started = Addresses::start_in(&self.db, self.definitions.faults.clone()).await;
+            *self.addresses.lock() = started.ok();
+        };
+        tokio::join!(biased; self.definitions.clone().maintain(), addresses);
     }
 
-    async fn serve(self) -> Option<()> {
-        let mut requests = self.db.accept_requests().await.ok()?;
-        let addresses = Addresses::start_in(&self.db, self.definitions.faults.clone())
-            .await
-            .ok();
-        *self.addresses.lock() = addresses;
+    async fn serve_requests(self) {
+        let Ok(mut requests) = self.db.accept_requests().await else {
+            return;
+        };
         while let Some(request) = requests.recv().await {
-            let step = serde_json::from_slice(&request.body).expect("written by an agent");
-            let answer = self.keys.apply(step, request.key).await;
-            request.respond(serde_json::to_vec(&answer).expect("plain data").into());
+            let this = self.clone();
+            tokio::spawn(async move {
+                let answer = match serde_json::from_slice(&request.body) {
+                    Ok(asked) => {
+                        this.definitions
+                            .membership
+                            .answer(asked, request.from.ip())
+                            .await
+                    }
+                    Err(_) => {
+                        let step =
+                            serde_json::from_slice(&request.body).expect("written by an agent");
+                        serde_json::to_vec(&this.keys.apply(step, request.key).await)
+                            .expect("plain data")
+                    }
+                };
+                request.respond(answer.into());
+            });
         }
-        None
     }
 
     async fn ask(self, node: &NodeId, step: Step) -> Answer {

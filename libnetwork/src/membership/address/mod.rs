@@ -4,28 +4,26 @@
 //! new address, the data path creates its tunnels again, and [`OwnAddress::move_records`] moves the records of the containers.
 
 mod choice;
-mod paths;
+mod handle;
 mod stored;
-mod view;
 
+use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use async_trait::async_trait;
 use networkdb::internal::node::{MemberState, NetworkDb, NodeConfig};
-use networkdb::{Raw, StopReason, TableName};
-use overlay_sync::kernel::host_addresses::AddressWatch;
+use networkdb::{BoxError, Raw, TableName, WriteError};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-#[cfg(test)]
-pub(crate) use self::choice::Local;
-pub(crate) use self::choice::{Address, Choice, HostView, Wanted};
-pub(crate) use self::paths::{Move, PathSettings};
-pub(crate) use self::stored::{Inner, Stored};
+pub use self::choice::{Address, Choice, HostView, Local, Wanted};
+pub(super) use self::handle::Move;
+pub use self::handle::PathSettings;
+pub use self::stored::{AddressFile, Inner, Stored};
 
 /// Pause after a change of the addresses, in which their routes follow. Also the interval between checks while the address is
 /// lost, because routes are not watched.
@@ -38,43 +36,95 @@ const OVERDUE: Duration = Duration::from_secs(3);
 const LOST_PERIOD: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_secs(60);
 
+/// The network interfaces of a host.
+#[async_trait]
+pub trait Interfaces: fmt::Debug + Send + Sync {
+    /// Reads the addresses, and the routes to some members.
+    fn read(&self, members: &[IpAddr]) -> Result<HostView, BoxError>;
+
+    /// Waits until the addresses may have changed.
+    async fn changed(&self);
+}
+
+/// The machine that an agent runs on.
+#[derive(Clone, Debug)]
+pub struct Machine {
+    pub interfaces: Arc<dyn Interfaces>,
+    /// `None` without a state directory.
+    pub file: Option<Arc<dyn AddressFile>>,
+    /// An agent has run with the state directory before.
+    pub has_run: bool,
+}
+
+/// Why a host has no address, or cannot use it.
+#[derive(Debug, thiserror::Error)]
+pub enum AddressError {
+    /// No address fits the settings.
+    #[error("--advertise-addr: {0}")]
+    NoneFits(String),
+    /// The interfaces cannot be read.
+    #[error(transparent)]
+    Unreadable(#[from] BoxError),
+    /// A record cannot be written. Others may have been.
+    #[error("cannot give a container the new address of this host")]
+    Record(#[from] WriteError),
+}
+
+/// Why an agent must start again.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Restart {
+    /// The host has another address.
+    Moved,
+    /// Another process has its key, and this inner address.
+    Copy(SocketAddr),
+}
+
+/// Result of a comparison of the address with the host.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum AddressCheck {
+    Valid,
+    Lost,
+    Changed,
+}
+
 /// Settings that select the address.
 #[derive(Clone, Debug)]
-pub(crate) struct AddressSettings {
-    pub(crate) wanted: Option<Wanted>,
+pub struct AddressSettings {
+    pub wanted: Option<Wanted>,
     /// `--bind-addr`, if it was given.
-    pub(crate) bind: Option<IpAddr>,
+    pub bind: Option<IpAddr>,
 }
 
 /// The address of this run.
 #[derive(Debug)]
-pub(crate) struct OwnAddress {
+pub struct OwnAddress {
     settings: AddressSettings,
-    state_dir: Option<PathBuf>,
+    machine: Machine,
     stored: Stored,
     /// `None` if the node listens on one address only, which it also advertises, or has an inner one.
     address: Option<Address>,
     inner: Option<Inner>,
-    has_run: bool,
     is_upgraded: bool,
     state: watch::Sender<AddressState>,
-    /// Carries the requests of the task for the paths. The receiver is taken while it waits.
-    moves: (mpsc::Sender<Move>, Option<mpsc::Receiver<Move>>),
+    /// Carries the requests of the task for the hosts.
+    moves: mpsc::Sender<Move>,
+    /// Taken by [`Self::outdated`].
+    requested: Option<mpsc::Receiver<Move>>,
 }
 
 /// State of the address, for findings.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AddressState {
-    pub(crate) trouble: Option<Trouble>,
+pub struct AddressState {
+    pub trouble: Option<Trouble>,
     /// The addresses of the host when they last changed.
-    pub(crate) host: HostView,
+    pub host: HostView,
     /// The address exists only inside the tunnels.
-    pub(crate) is_inner: bool,
+    pub is_inner: bool,
 }
 
 /// Why the address of this run is not right.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) enum Trouble {
+pub enum Trouble {
     /// The host has lost it, and no other one can replace it.
     Lost(Address),
     /// The host has lost the address of its settings, and uses this one.
@@ -85,23 +135,30 @@ pub(crate) enum Trouble {
 
 impl OwnAddress {
     /// Selects the address, and completes the settings of the node with it.
-    pub(crate) fn select(settings: AddressSettings, node: &mut NodeConfig) -> Result<Self> {
-        let state_dir = node.state_dir.clone();
-        let stored = state_dir.as_deref().map(Stored::read).unwrap_or_default();
-        let has_run = state_dir
+    pub fn select(
+        settings: AddressSettings,
+        machine: Machine,
+        node: &mut NodeConfig,
+    ) -> Result<Self, AddressError> {
+        let stored = machine
+            .file
             .as_ref()
-            .is_some_and(|dir| dir.join("node.json").exists());
-        let (moves, moved) = mpsc::channel(1);
+            .map(|it| it.read())
+            .unwrap_or_default();
+        let has_run = machine.has_run;
+        let (moves, requested) = mpsc::channel(1);
         let mut own = Self {
             inner: stored
                 .inner
                 .clone()
                 .filter(|it| it.wanted == settings.wanted),
-            has_run,
-            is_upgraded: stored.is_upgraded.unwrap_or(has_run || state_dir.is_none()),
-            moves: (moves, Some(moved)),
+            is_upgraded: stored
+                .is_upgraded
+                .unwrap_or(has_run || machine.file.is_none()),
+            moves,
+            requested: Some(requested),
             settings,
-            state_dir,
+            machine,
             stored,
             address: None,
             state: watch::Sender::default(),
@@ -131,45 +188,45 @@ impl OwnAddress {
     }
 
     /// Returns true if a router translates an address to one of this host. A lost address may return.
-    pub(crate) fn is_translated(&self, ip: IpAddr) -> Result<bool> {
+    pub fn is_translated(&self, ip: IpAddr) -> Result<bool, AddressError> {
         Ok(match self.address.as_ref().filter(|own| own.ip == ip) {
             Some(own) => own.interface.is_none(),
-            None => HostView::read([])?.find(ip).is_none(),
+            None => self.machine.interfaces.read(&[])?.find(ip).is_none(),
         })
     }
 
     /// Returns what the paths need. `relay` is the value of `--relay`, and `seeds` are those of `--join`.
-    pub(crate) fn for_paths(&self, relay: Option<bool>, seeds: Vec<String>) -> PathSettings {
+    pub fn for_paths(&self, relay: Option<bool>, seeds: Vec<String>) -> PathSettings {
         let is_fixed =
             self.settings.bind.is_some() || matches!(self.settings.wanted, Some(Wanted::Ip(_)));
         PathSettings {
             inner: self.inner.as_ref().map(|it| it.number),
-            may_move: self.state_dir.is_some() && !is_fixed,
-            is_new: !self.has_run,
+            may_move: self.machine.file.is_some() && !is_fixed,
+            is_new: !self.machine.has_run,
             is_upgraded: self.is_upgraded,
             relay,
             seeds,
             state: self.state(),
-            moves: self.moves.0.clone(),
+            moves: self.moves.clone(),
         }
     }
 
     /// Returns true if an agent with a data path has used the state directory before. Call it before [`Self::move_records`].
-    pub(crate) fn has_earlier_run(&self) -> bool {
+    pub fn has_earlier_run(&self) -> bool {
         self.stored.tunnel.is_some()
     }
 
     /// Returns the state of the address, now and after each change.
-    pub(crate) fn state(&self) -> watch::Receiver<AddressState> {
+    pub fn state(&self) -> watch::Receiver<AddressState> {
         self.state.subscribe()
     }
 
     /// Gives the records of this host's containers the tunnel address of this run, and stores the addresses.
-    pub(crate) async fn move_records(
+    pub async fn move_records(
         &mut self,
         db: &NetworkDb,
         tunnel: Option<IpAddr>,
-    ) -> Result<()> {
+    ) -> Result<(), AddressError> {
         if let (Some(old), Some(new)) = (self.stored.tunnel, tunnel)
             && old != new
         {
@@ -184,8 +241,7 @@ impl OwnAddress {
                             vtep: new,
                             ..record
                         };
-                        let written = peers.put(entry.key.as_str(), &moved.encode()).await;
-                        written.context("cannot give a container the new address of this host")?;
+                        peers.put(entry.key.as_str(), &moved.encode()).await?;
                     }
                 }
             }
@@ -203,22 +259,18 @@ impl OwnAddress {
         Ok(())
     }
 
-    /// Watches the host. Returns when the agent must start again with another address.
-    pub(crate) async fn outdated(&mut self, db: &NetworkDb) -> Result<()> {
-        let mut changes =
-            AddressWatch::open().context("cannot watch the addresses of this host")?;
+    /// Watches the host. Returns when the agent must start again.
+    pub async fn outdated(mut self, db: &NetworkDb) -> Restart {
+        let mut requested = self.requested.take().expect("only this method takes it");
         let mut lost_for = Duration::ZERO;
         loop {
-            let is_lost = match self.check(db, lost_for >= OVERDUE).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(is_lost)) => is_lost,
-                Err(error) => {
-                    warn!(
-                        error = format!("{error:#}"),
-                        "cannot check the address of this host"
-                    );
-                    true
-                }
+            let checked = self.check(db, lost_for >= OVERDUE).await;
+            let checked =
+                checked.inspect_err(|error| warn!(%error, "cannot check the address of this host"));
+            let is_lost = match checked {
+                Ok(AddressCheck::Changed) => return Restart::Moved,
+                Ok(AddressCheck::Valid) => false,
+                Ok(AddressCheck::Lost) | Err(_) => true,
             };
             lost_for = if is_lost {
                 lost_for + SETTLE
@@ -227,18 +279,17 @@ impl OwnAddress {
             };
             if !is_lost || lost_for > OVERDUE {
                 let period = if is_lost { LOST_PERIOD } else { PERIOD };
-                let mut moves = self.moves.1.take().expect("it is put back");
                 let asked = tokio::select! {
-                    _ = timeout(period, changes.changed()) => None,
+                    biased;
+                    asked = requested.recv() => asked,
+                    _ = timeout(period, self.machine.interfaces.changed()) => None,
                     () = self.await_translation(db) => None,
-                    asked = moves.recv() => asked,
                 };
-                self.moves.1 = Some(moves);
                 match asked {
-                    Some(Move::To(inner)) if self.store_inner(inner.clone()) => return Ok(()),
-                    Some(Move::Copy(addr)) => {
-                        return Err(StopReason::DuplicateNodeId { addr }.into());
+                    Some(Move::To(inner)) if self.store_inner(inner.clone()) => {
+                        return Restart::Moved;
                     }
+                    Some(Move::Copy(addr)) => return Restart::Copy(addr),
                     Some(Move::To(_)) | None => {}
                 }
             }
@@ -246,8 +297,12 @@ impl OwnAddress {
         }
     }
 
-    /// Compares the address with the host. Returns true if it is lost, and `None` if the agent must start again.
-    async fn check(&mut self, db: &NetworkDb, is_overdue: bool) -> Result<Option<bool>> {
+    /// Compares the address with the host.
+    async fn check(
+        &mut self,
+        db: &NetworkDb,
+        is_overdue: bool,
+    ) -> Result<AddressCheck, AddressError> {
         let members = db.members().await.unwrap_or_default().into_iter();
         let others = members.filter(|it| it.id != *db.id() && it.state != MemberState::Left);
         let host = self.view(others.filter_map(|it| Some(it.addr?.ip())))?;
@@ -260,7 +315,7 @@ impl OwnAddress {
         let trouble = match choice.zip(self.address.clone()) {
             None => None,
             Some((Choice::Lost(lost), _)) => Some(Trouble::Lost(lost)),
-            Some((Choice::Usable(new), old)) if new.ip != old.ip && self.state_dir.is_none() => {
+            Some((Choice::Usable(new), old)) if new.ip != old.ip && self.machine.file.is_none() => {
                 Some(Trouble::NeedsRestart(new.ip))
             }
             Some((Choice::Usable(mut new), old)) => {
@@ -274,12 +329,12 @@ impl OwnAddress {
                     address,
                     ..self.stored.clone()
                 });
-                if !is_moved || self.state_dir.is_none() {
+                if !is_moved || self.machine.file.is_none() {
                     self.address = Some(new.clone());
                     is_replaced.then_some(Trouble::Replaced(new))
                 } else if self.starts_with(new.ip)? {
                     info!(old = %old.ip, new = %new.ip, "the address of this host has changed; starting again");
-                    return Ok(None);
+                    return Ok(AddressCheck::Changed);
                 } else {
                     Some(Trouble::Lost(old))
                 }
@@ -287,7 +342,11 @@ impl OwnAddress {
         };
         let is_lost = matches!(trouble, Some(Trouble::Lost(_)));
         self.publish(trouble, host);
-        Ok(Some(is_lost))
+        Ok(if is_lost {
+            AddressCheck::Lost
+        } else {
+            AddressCheck::Valid
+        })
     }
 
     fn publish(&self, trouble: Option<Trouble>, host: HostView) {
@@ -343,20 +402,20 @@ impl OwnAddress {
     }
 
     /// Returns true if the next run selects an address. That may fail on a full disk.
-    fn starts_with(&self, ip: IpAddr) -> Result<bool> {
+    fn starts_with(&self, ip: IpAddr) -> Result<bool, AddressError> {
         let (wanted, last) = (self.settings.wanted.as_ref(), self.stored.address.as_ref());
         let choice = self.view([])?.choose(wanted, last, false);
         Ok(matches!(choice, Some(Choice::Usable(address)) if address.ip == ip))
     }
 
     /// Returns the file with the stored address.
-    pub(crate) fn file(&self) -> Option<PathBuf> {
-        self.state_dir.as_deref().map(Stored::path)
+    pub fn file(&self) -> Option<Arc<dyn AddressFile>> {
+        self.machine.file.clone()
     }
 
     /// Reads the host, without the addresses that the node cannot listen on.
-    fn view(&self, members: impl IntoIterator<Item = IpAddr>) -> Result<HostView> {
-        let mut host = HostView::read(members)?;
+    fn view(&self, members: impl IntoIterator<Item = IpAddr>) -> Result<HostView, AddressError> {
+        let mut host = self.machine.interfaces.read(&Vec::from_iter(members))?;
         let is_pinned = matches!(self.settings.wanted, Some(Wanted::Ip(_)));
         if let Some(bind) = self.settings.bind.filter(|_| !is_pinned) {
             host.addresses
@@ -366,13 +425,13 @@ impl OwnAddress {
     }
 
     fn store(&mut self, stored: Stored) {
-        let Some(dir) = self.state_dir.as_ref().filter(|_| stored != self.stored) else {
+        let Some(file) = self.machine.file.as_ref().filter(|_| stored != self.stored) else {
             return;
         };
-        match stored.write(dir) {
+        match file.write(&stored) {
             Ok(()) => self.stored = stored,
             Err(error) => warn!(
-                error = format!("{error:#}"),
+                %error,
                 "cannot store the address of this host"
             ),
         }
@@ -395,16 +454,16 @@ fn use_inner(inner: &Inner, node: &mut NodeConfig) {
 }
 
 /// Returns the error for a host without a suitable address.
-pub(crate) fn no_address(host: &HostView, wanted: Option<&Wanted>) -> anyhow::Error {
+pub fn no_address(host: &HostView, wanted: Option<&Wanted>) -> AddressError {
     let has = match host.list(|_| true) {
         list if list.is_empty() => "it has no address that other hosts could reach".to_owned(),
         list => format!("it has {list}"),
     };
-    match wanted {
+    AddressError::NoneFits(match wanted {
         Some(Wanted::Interface(name)) => {
-            anyhow!("--advertise-addr: this host has no interface {name:?} with an address; {has}")
+            format!("this host has no interface {name:?} with an address; {has}")
         }
-        Some(wanted) => anyhow!("--advertise-addr: this host has no address in {wanted}; {has}"),
-        None => anyhow!("--advertise-addr: cannot select an address of this host; {has}"),
-    }
+        Some(wanted) => format!("this host has no address in {wanted}; {has}"),
+        None => format!("cannot select an address of this host; {has}"),
+    })
 }

@@ -5,20 +5,19 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use networkdb::internal::engine::{Digest, Lookup, MemberState, MemberStatus, RemovalError};
+use networkdb::internal::engine::{Digest, Lookup, MemberState, MemberStatus, RemovalError, Store};
 use networkdb::internal::{Epoch, NetworkDb, NodeTag, tasks};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, TableName, WriteError};
 use overlay_sync::pace::calm_factor;
 use overlay_sync::record::PEER_TABLE;
 use tracing::info;
 
-use super::hosts::known_records;
 use super::keys::{KEYS, Revocations};
-use super::leases::{end_leases_of, failed_owners};
-use super::upkeep::PERIOD;
-use super::{Definitions, cluster, table, table_name};
+use super::records::{self, known_records};
+use super::{Membership, PERIOD};
 use crate::hosts::HostRecord;
 use crate::life::{End, Facts, Life, Lives, Planner, Profile, Step};
+use crate::tables::{cluster, delete_hidden, each_record, lease_table, table, table_name};
 
 /// Tables of the profiles and of the ends. Their keys are the tags of the nodes.
 const PROFILES: &str = "members";
@@ -141,7 +140,7 @@ pub(super) async fn read(
 }
 
 /// Deletes the profiles of the hosts with an id that are not up.
-pub(super) async fn delete_profiles(db: &NetworkDb, name: &NodeName) -> Result<(), WriteError> {
+pub(crate) async fn delete_profiles(db: &NetworkDb, name: &NodeName) -> Result<(), WriteError> {
     let (profiles, live) = (table(db, PROFILES).unsynced(), db.cluster_peers());
     let is_dead = |key: &Key| live.iter().all(|it| Some(it.id.tag()) != tag_in(key));
     let dead: Vec<_> = profiles.iter().filter(|it| is_dead(&it.key)).collect();
@@ -151,6 +150,27 @@ pub(super) async fn delete_profiles(db: &NetworkDb, name: &NodeName) -> Result<(
         }
     }
     Ok(())
+}
+
+/// Ends the leases of some failed hosts, and their records. Returns the number of leases.
+pub(crate) async fn end_leases_of(
+    db: &NetworkDb,
+    is_selected: impl Fn(&NodeId) -> bool,
+) -> Result<usize, WriteError> {
+    delete_hidden(db, &records::table(), &is_selected).await?;
+    delete_hidden(db, &lease_table(), &is_selected).await
+}
+
+/// Returns the failed hosts that have leases.
+pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
+    let mut owners = BTreeSet::new();
+    each_record(store, &lease_table(), "", |record, _| {
+        let owner = &record.owner().node;
+        if record.hidden_value().is_some() && !owners.contains(owner) {
+            owners.insert(owner.clone());
+        }
+    });
+    owners
 }
 
 fn tag_in(key: &Key) -> Option<NodeTag> {
@@ -176,25 +196,15 @@ fn forwarding(db: &NetworkDb, lives: &Lives) -> BTreeMap<NodeId, NetworkId> {
     found
 }
 
-impl Definitions {
-    /// Sets the time down after which the others remove this host; with `None` only an operator does. Default: a day.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_expiry(mut self, expiry: Option<Duration>) -> Self {
-        self.expiry = expiry;
-        self
-    }
-
+impl Membership {
     /// Declares that this host was a copy of the one at an address. It calls that one, because its own members may be copies, too.
-    #[doc(hidden)]
     pub fn note_original(&self, addr: SocketAddr) {
-        *self.original.lock() = Some(addr);
+        *self.0.original.lock() = Some(addr);
     }
 
     /// Removes the nodes with an id that are not up, and frees their addresses. `is_forced` includes hosts whose containers answer.
-    #[doc(hidden)]
     pub async fn remove_host(&self, name: &NodeName, is_forced: bool) -> Result<(), RemoveError> {
-        let (db, lives) = (&self.node, lives(&self.node).await?);
+        let (db, lives) = (&self.0.node, lives(&self.0.node).await?);
         let named = lives.iter().filter(|(id, _)| id.name() == name);
         let dead: Vec<&NodeId> = named
             .filter(|it| it.1 != Life::Member)
@@ -221,10 +231,10 @@ impl Definitions {
     }
 
     /// Stores that this host leaves for good. Hosts that are down now would otherwise wait for it.
-    #[doc(hidden)]
     pub async fn end_own_life(&self) -> Result<(), WriteError> {
-        self.is_leaving.store(true, Ordering::Relaxed);
-        self.end_host(self.node.id(), End::Removed, SEEN_MAX).await
+        self.0.is_leaving.store(true, Ordering::Relaxed);
+        self.end_host(self.0.node.id(), End::Removed, SEEN_MAX)
+            .await
     }
 
     /// Makes the steps that are due, and calls the hosts that may be waiting for that.
@@ -233,8 +243,8 @@ impl Definitions {
         upkeep: &mut Upkeep,
         uptime: Duration,
     ) -> Result<(), WriteError> {
-        let (db, closed) = (&self.node, |Closed| WriteError::Closed);
-        if self.is_leaving.load(Ordering::Relaxed) || uptime < upkeep.calm_until {
+        let (db, closed) = (&self.0.node, |Closed| WriteError::Closed);
+        if self.0.is_leaving.load(Ordering::Relaxed) || uptime < upkeep.calm_until {
             return Ok(());
         }
         let members = db.members().await.map_err(closed)?;
@@ -265,8 +275,8 @@ impl Definitions {
         let is_due = |id: &NodeId| lives.is_forgotten(id) || self.had_own_key(id) == Some(false);
         let down = lives.down().filter(|(id, _)| is_due(id));
         let mut all: Vec<SocketAddr> = down.filter_map(|(_, addr)| addr).collect();
-        if self.expiry.is_some() && lives.may_be_expired() {
-            let ends = table(&self.node, ENDS).iter();
+        if self.0.settings.lock().expiry.is_some() && lives.may_be_expired() {
+            let ends = table(&self.0.node, ENDS).iter();
             all.extend(
                 ends.filter_map(|it| match serde_json::from_slice(&it.value) {
                     Ok(End::Expired { address }) => address,
@@ -274,7 +284,7 @@ impl Definitions {
                 }),
             );
         }
-        let (live, mut original) = (self.node.cluster_peers(), self.original.lock());
+        let (live, mut original) = (self.0.node.cluster_peers(), self.0.original.lock());
         original.take_if(|addr| live.iter().any(|it| it.addr == *addr));
         all.extend(original.or_else(|| lives.origin_to_call()));
         all.retain(|addr| live.iter().all(|it| it.addr != *addr));
@@ -285,7 +295,7 @@ impl Definitions {
         match step {
             Step::Describe(id, profile, _) => {
                 let value = serde_json::to_vec(&profile).expect("texts and numbers are JSON");
-                let profiles = table(&self.node, PROFILES).unsynced();
+                let profiles = table(&self.0.node, PROFILES).unsynced();
                 profiles.put(&id.tag().to_string(), &value).await.map(drop)
             }
             Step::End(id, end, _) => self.end_host(&id, end, Duration::ZERO).await,
@@ -296,7 +306,7 @@ impl Definitions {
             Step::Forget(id) => {
                 // The database removes all failed nodes with the id. An error means that the node has just returned.
                 if lives.down().all(|(other, _)| other.name() != id.name()) {
-                    drop(self.node.remove_failed(id.name(), true).await);
+                    drop(self.0.node.remove_failed(id.name(), true).await);
                 }
                 Ok(())
             }
@@ -309,8 +319,8 @@ impl Definitions {
     async fn end_host(&self, id: &NodeId, end: End, wait: Duration) -> Result<(), WriteError> {
         let value = serde_json::to_vec(&end).expect("a text and an address are JSON");
         let (ends, keep) = (
-            table(&self.node, ENDS),
-            self.node.protocol().stored_reap_interval,
+            table(&self.0.node, ENDS),
+            self.0.node.protocol().stored_reap_interval,
         );
         let written = ends.put_for(&id.tag().to_string(), &value, keep).await?;
         info!(node = %id, ?end, "host is no longer a member");
@@ -322,13 +332,13 @@ impl Definitions {
     }
 
     async fn sweep(&self, id: &NodeId) -> Result<(), WriteError> {
-        end_leases_of(&self.node, |owner| owner == id).await?;
+        end_leases_of(&self.0.node, |owner| owner == id).await?;
         self.delete_entry(KEYS, id.tag()).await?;
         self.delete_entry(PROFILES, id.tag()).await
     }
 
     async fn delete_entry(&self, of: &str, tag: NodeTag) -> Result<(), WriteError> {
-        match table(&self.node, of)
+        match table(&self.0.node, of)
             .unsynced()
             .delete(&tag.to_string())
             .await

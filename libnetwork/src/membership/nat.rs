@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use libnetwork::cluster::sites::Welcome;
-use libnetwork::fault::{Coded, codes};
-use libnetwork::sites::{ADDRESSES_MAX, Neighbour, Site, is_public, usual_subnet};
+use super::join::JoinResponse;
+use crate::fault::{Coded, codes};
+use crate::sites::{ADDRESSES_MAX, Neighbour, Site, is_public, usual_subnet};
 use overlay_sync::relay::paths::Path;
 
-use crate::address::HostView;
+use super::address::HostView;
 
 /// First pause between two attempts at an address, and the longest ones while this host is alone and while it is not.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -130,9 +130,13 @@ pub(super) fn doors(
     let is_asked = |door: &SocketAddr| own.is_alone || !is_found(door);
     let mut doors: BTreeSet<SocketAddr> = seeds.iter().copied().filter(is_asked).collect();
     if own.site.is_inner {
-        doors.extend(sites().flat_map(|(_, it)| it.doors()).filter(is_asked));
+        doors.extend(
+            sites()
+                .flat_map(|(_, it)| it.join_addresses())
+                .filter(is_asked),
+        );
     } else {
-        doors.extend(sites().filter_map(|(_, it)| it.doors().next()));
+        doors.extend(sites().filter_map(|(_, it)| it.join_addresses().next()));
         let may_be_hidden = |door: &SocketAddr| {
             !is_public(*address) && !usual_subnet(*address).contains(&door.ip())
         };
@@ -171,7 +175,7 @@ pub(super) fn to_call(
 /// Judges the answer to a knock. `plain` is a plain network of this host, which an inner address would cut off.
 pub(super) fn verdict(
     (own, host): (IpAddr, &HostView),
-    welcome: &Welcome,
+    welcome: &JoinResponse,
     plain: Option<&str>,
 ) -> Verdict {
     // A host that a firewall hides keeps its address, because a rule mends that.
@@ -207,7 +211,7 @@ pub(super) fn troubles(
         .filter_map(|it| Some((it, it.site.as_ref()?)));
     if is_welcome && paths.values().all(|it| it.works != Some(true)) {
         let ports = sites.flat_map(|(peer, site)| {
-            site.doors()
+            site.join_addresses()
                 .map(|it| SocketAddr::new(it.ip(), peer.tunnel.port()))
         });
         let ports = ports
@@ -241,7 +245,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::address::Local;
+    use crate::membership::address::Local;
 
     fn host(address: &str, is_inner: bool, is_up: bool) -> Neighbour {
         let (ip, number) = (address.parse().unwrap(), Number::wrapping(1));

@@ -1,33 +1,28 @@
 //! Connects a host that the members do not reach at its own address: one behind a NAT, or with another IP version.
 //!
-//! Such a host starts like any other. It [knocks](libnetwork::cluster::sites), and learns that the members do not reach it. It then starts
+//! Such a host starts like any other. It [knocks](super::join), and learns that the members do not reach it. It then starts
 //! again with an inner address, and from then on gossips through WireGuard. `decide` has the decisions.
 
-mod decide;
-
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use super::join::{self, JoinResponse, Request};
+use crate::Subject;
+use crate::fault::{Coded, codes};
+use crate::sites::{self, Site};
 use futures_util::future::{join_all, select_ok};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use libnetwork::Subject;
-use libnetwork::cluster::sites::Welcome;
-use libnetwork::fault::{Coded, codes};
-use libnetwork::sites::{self, Site};
 use networkdb::internal::node::MemberState;
 use networkdb::internal::{NetworkDb, tasks};
 use overlay_sync::relay;
 use overlay_sync::relay::paths::Path;
-use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use self::decide::{Own, Turns, Verdict};
-use crate::address::{Inner, Move, PathSettings};
-use crate::parts::{DataPathParts, Parts};
-use crate::rpc::{self, Request};
+use super::address::{Inner, Move, PathSettings};
+use super::nat::{self as decide, Own, Turns, Verdict};
+use super::{Device, Membership};
 
 /// Interval between two looks at the members, while some do not answer and while all do.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -47,8 +42,8 @@ const LOOKUP_MAX: Duration = Duration::from_secs(2);
 
 /// State of the task.
 struct Keeper<'a> {
-    parts: &'a Parts,
-    path: &'a DataPathParts,
+    parts: &'a Membership,
+    path: &'a dyn Device,
     settings: &'a PathSettings,
     knocks: Turns,
     calls: Turns,
@@ -62,30 +57,31 @@ struct Keeper<'a> {
 }
 
 /// Returns the task. Call it before the other parts start, because they depend on the site of this host.
-pub(crate) fn start(parts: Parts, settings: PathSettings) -> impl Future<Output = ()> {
+pub(super) fn start(parts: Membership, settings: PathSettings) -> impl Future<Output = ()> {
     // Relays could make a new host a member that half works, before it knows that it needs an inner address.
     let is_held = settings.inner.is_some()
         || (settings.is_new && settings.may_move && !settings.seeds.is_empty());
     if publish(&parts, &settings) {
-        parts.definitions.hold_device(is_held);
+        parts.hold_device(is_held);
     }
     run(parts, settings)
 }
 
 /// Publishes the site of this host. Returns false if it can have none.
-fn publish(parts: &Parts, settings: &PathSettings) -> bool {
-    let (db, state) = (&parts.db, settings.state.borrow());
+fn publish(parts: &Membership, settings: &PathSettings) -> bool {
+    let (db, state) = (&parts.0.node, settings.state.borrow());
     let own = db.advertised_addr();
     // Inside the tunnels a host has one address, for containers and for gossip.
     let is_able = parts
-        .data_path
-        .as_ref()
-        .is_some_and(|it| it.path.local() == own.ip());
+        .0
+        .tunnels
+        .get()
+        .is_some_and(|it| it.endpoint.ip() == own.ip());
     if !is_able || (settings.inner.is_none() && relay::is_reserved(own.ip())) {
         return false;
     }
     let listens_on_all = db.gossip_addr().ip().is_unspecified();
-    parts.definitions.set_site(Site {
+    parts.set_site(Site {
         number: settings
             .inner
             .unwrap_or_else(|| sites::free_number(db.id().tag(), [].into_iter())),
@@ -104,8 +100,8 @@ fn publish(parts: &Parts, settings: &PathSettings) -> bool {
 }
 
 /// Keeps the site and the paths of this host, until the node stops.
-async fn run(parts: Parts, settings: PathSettings) {
-    let Some(path) = &parts.data_path else {
+async fn run(parts: Membership, settings: PathSettings) {
+    let Some(path) = parts.device() else {
         return;
     };
     if settings.inner.is_some() && timeout(COPY_MAX, is_copy(&parts, &settings)).await == Ok(true) {
@@ -113,12 +109,12 @@ async fn run(parts: Parts, settings: PathSettings) {
         return drop(
             settings
                 .moves
-                .send(Move::Copy(parts.db.advertised_addr()))
+                .send(Move::Copy(parts.0.node.advertised_addr()))
                 .await,
         );
     }
     if settings.inner.is_some() {
-        parts.definitions.hold_device(false);
+        parts.hold_device(false);
     }
     let keeper = Keeper {
         parts: &parts,
@@ -131,28 +127,13 @@ async fn run(parts: Parts, settings: PathSettings) {
         cleared: BTreeSet::new(),
         refusal: None,
     };
-    let doubt = async {
-        let mut losses = path.path.lost_probes();
-        loop {
-            match losses.recv().await {
-                Ok(host) => path.wireguard.doubt(host),
-                Err(RecvError::Lagged(_)) => {}
-                Err(RecvError::Closed) => return,
-            }
-        }
-    };
-    tokio::select! {
-        () = path.wireguard.keep_paths(&parts.db) => {}
-        () = serve_ipv6(&parts, &settings) => {}
-        () = keeper.run() => {}
-        () = doubt => {}
-    }
+    keeper.run().await;
 }
 
 /// Returns true if a member reaches a process with the key of this one, which has no sockets inside the tunnels yet. The node cannot notice that,
 /// because a copy has the same inner address.
-async fn is_copy(parts: &Parts, settings: &PathSettings) -> bool {
-    let (db, mut view) = (&parts.db, parts.definitions.sites());
+async fn is_copy(parts: &Membership, settings: &PathSettings) -> bool {
+    let (db, mut view) = (&parts.0.node, parts.sites());
     let peers = view
         .wait_for(|it| it.own.is_some())
         .await
@@ -161,7 +142,7 @@ async fn is_copy(parts: &Parts, settings: &PathSettings) -> bool {
         .iter()
         .flatten()
         .filter_map(|it| it.site.as_ref())
-        .flat_map(Site::doors);
+        .flat_map(Site::join_addresses);
     let doors: Vec<SocketAddr> = doors.take(ASKED_MAX).collect();
     let (doors, request) = (
         [doors, seeds(db, &settings.seeds).await].concat(),
@@ -169,39 +150,13 @@ async fn is_copy(parts: &Parts, settings: &PathSettings) -> bool {
     );
     let asked = doors
         .iter()
-        .map(|door| Box::pin(rpc::request_outside(db, *door, &request)));
+        .map(|door| Box::pin(join::send(db, *door, &request)));
     !doors.is_empty() && select_ok(asked).await.is_ok_and(|(answers, _)| answers)
-}
-
-/// Takes knocks over IPv6 as soon as a host of an IPv4 cluster has such an address.
-async fn serve_ipv6(parts: &Parts, settings: &PathSettings) {
-    let mut view = parts.definitions.sites();
-    let has_door = |site: &Site| site.doors().any(|it| it.is_ipv6());
-    let is_needed = parts.db.gossip_addr().is_ipv4() && settings.inner.is_none();
-    if is_needed
-        && view
-            .wait_for(|it| it.own.as_ref().is_some_and(has_door))
-            .await
-            .is_ok()
-    {
-        let faults = &parts.definitions.faults;
-        while let Err(error) = parts.db.serve_ipv6().await {
-            let cause = codes::ipv6_port_unavailable(parts.db.gossip_addr().port(), error);
-            faults.set(
-                "ipv6",
-                "port",
-                Some(cause.of(Subject::Program("agent".to_owned()))),
-            );
-            sleep(CALM_PERIOD).await;
-            faults.set("ipv6", "port", None);
-        }
-    }
-    pending().await
 }
 
 impl Keeper<'_> {
     async fn run(mut self) {
-        let (mut view, mut paths) = (self.parts.definitions.sites(), self.path.wireguard.paths());
+        let (mut view, mut paths) = (self.parts.sites(), self.path.paths());
         let mut state = self.settings.state.clone();
         loop {
             publish(self.parts, self.settings);
@@ -211,6 +166,7 @@ impl Keeper<'_> {
                 return;
             };
             tokio::select! {
+                biased;
                 _ = view.changed() => {}
                 _ = paths.changed() => {}
                 Ok(()) = state.changed() => {}
@@ -221,10 +177,7 @@ impl Keeper<'_> {
 
     /// Knocks and calls where that is due. Returns true if there is nothing to wait for, and `None` if the node has stopped.
     async fn check(&mut self, paths: &BTreeMap<IpAddr, Path>) -> Option<bool> {
-        let (db, view) = (
-            &self.parts.db,
-            self.parts.definitions.sites().borrow().clone(),
-        );
+        let (db, view) = (&self.parts.0.node, self.parts.sites().borrow().clone());
         let (uptime, members) = (db.status().await.ok()?.uptime, db.members().await.ok()?);
         let Some(site) = &view.own else {
             return Some(true);
@@ -263,12 +216,7 @@ impl Keeper<'_> {
         let due = self.knocks.take(&doors, uptime, own.is_alone);
         self.knock_at(site, due).await;
         self.refusal = self.refusal.take().filter(|_| !doors.is_empty());
-        let state = self.path.wireguard.state();
-        let errors = state
-            .relay_error
-            .iter()
-            .chain(&state.socket_error)
-            .map(codes::relay_failed);
+        let errors = self.path.errors().into_iter().map(codes::relay_failed);
         let troubles = decide::troubles(&own, &view.peers, paths, !self.welcomed.is_empty());
         let faults = errors.chain(troubles).chain(self.refusal.clone());
         let faults = faults.map(|it| {
@@ -277,7 +225,7 @@ impl Keeper<'_> {
                 Duration::ZERO,
             )
         });
-        self.parts.definitions.faults.replace("paths", faults);
+        self.parts.0.faults.replace("paths", faults);
         let is_settled = !own.is_alone || (self.settings.seeds.is_empty() && view.peers.is_empty());
         Some(is_settled && doors.is_empty() && to_call.is_empty())
     }
@@ -296,12 +244,12 @@ impl Keeper<'_> {
                 }
             }
         }
-        self.parts.definitions.hold_device(false);
+        self.parts.hold_device(false);
     }
 
     /// Acts on the answer of a member.
-    async fn follow(&mut self, site: &Site, door: SocketAddr, welcome: &Welcome) {
-        let (db, definitions) = (&self.parts.db, &self.parts.definitions);
+    async fn follow(&mut self, site: &Site, door: SocketAddr, welcome: &JoinResponse) {
+        let (db, definitions) = (&self.parts.0.node, &self.parts);
         if site.is_inner {
             definitions.accept_welcome(welcome);
             self.welcomed.insert(door, welcome.address);
@@ -344,15 +292,15 @@ impl Keeper<'_> {
     }
 }
 
-async fn knock(parts: &Parts, door: SocketAddr) -> (SocketAddr, Result<Welcome, String>) {
+async fn knock(parts: &Membership, door: SocketAddr) -> (SocketAddr, Result<JoinResponse, String>) {
     let knock = async {
-        let request = Request::Knock(parts.definitions.knock().ok_or("this host has no site")?);
-        rpc::request_outside(&parts.db, door, &request).await
+        let request = Request::Join(parts.knock().ok_or("this host has no site")?);
+        join::send(&parts.0.node, door, &request).await
     };
     let answer = timeout(KNOCK_MAX, knock).await;
     (
         door,
-        answer.unwrap_or_else(|_| Err(rpc::no_answer(KNOCK_MAX))),
+        answer.unwrap_or_else(|_| Err(format!("no answer within {KNOCK_MAX:?}"))),
     )
 }
 

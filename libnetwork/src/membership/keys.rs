@@ -11,21 +11,23 @@ use networkdb::internal::identity::Attestation;
 use networkdb::internal::node::{MemberState, MemberStatus, WatchFilter};
 use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
 use networkdb::{Closed, GossipKey, Key, Keyring, NodeId, TableName, WriteError};
-use overlay_sync::kernel::wireguard::{Config, WireGuard, WireGuardError};
+use overlay_sync::kernel::wireguard::{Config, WireGuardError};
 use overlay_sync::pace::calm_factor;
 use overlay_sync::relay::Topology;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tracing::error;
 
+use super::Membership;
+use super::bootstrap::encrypts_new_networks;
+use super::join::View;
 use super::life::lives;
-use super::sites::View;
-use super::upkeep::report;
-use super::{Definitions, SECURITY, each_record, table, table_name};
 use crate::definitions::NetworkDefinition;
+use crate::fault::report;
 use crate::fault::{Fault, Subject, codes};
 use crate::peers::{self, Candidate, Selection, Statement, Tunnel};
 use crate::sites::{self, Neighbour, Site};
+use crate::tables::{NETWORKS, SECURITY, each_record, table, table_name};
 
 /// Table of the attestations, by the tags of their nodes.
 pub(super) const KEYS: &str = "keys";
@@ -52,7 +54,7 @@ struct Revoked {
 
 /// State of the task.
 struct Keeper {
-    definitions: Definitions,
+    membership: Membership,
     tunnel: Option<Tunnel>,
     selection: Selection,
     view: View,
@@ -98,43 +100,33 @@ impl Revocations {
     }
 }
 
-impl Definitions {
-    /// Returns the WireGuard device of this host, `None` without a data path.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn wireguard(&self) -> Option<&WireGuard> {
-        self.wireguard.get()
-    }
-
+impl Membership {
     /// Returns what a node has signed about its keys.
-    #[doc(hidden)]
     #[must_use]
     pub fn attestation(&self, node: NodeTag) -> Option<Attestation> {
-        let entry = table(&self.node, KEYS).get(&node.to_string()).ok()??;
-        decode(&self.node, &entry.key, &entry.value)
+        let entry = table(&self.0.node, KEYS).get(&node.to_string()).ok()??;
+        decode(&self.0.node, &entry.key, &entry.value)
     }
 
     /// Returns whether a host had the primary gossip key of this one when it last published its keys; `None` if that is not known.
-    pub(super) fn had_own_key(&self, host: &NodeId) -> Option<bool> {
-        let keyring = self.node.keyring().borrow().clone()?;
+    pub(crate) fn had_own_key(&self, host: &NodeId) -> Option<bool> {
+        let keyring = self.0.node.keyring().borrow().clone()?;
         Some(self.attestation(host.tag())?.proves(keyring.primary()))
     }
 
     /// Returns the addresses that the revoked hosts had.
-    #[doc(hidden)]
     pub fn revoked_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        Revocations::read(&self.node)
+        Revocations::read(&self.0.node)
             .0
             .into_values()
             .filter_map(|it| it.address)
     }
 
     /// Revokes the key of a host's node. The host still has the gossip key, with which it can become another node.
-    #[doc(hidden)]
     pub async fn revoke(&self, node: &NodeId, address: Option<IpAddr>) -> Result<(), WriteError> {
         let key = format!("{REVOKED}{}", node.tag());
         let value = serde_json::to_vec(&Revoked { address }).expect("an address is JSON");
-        table(&self.node, SECURITY)
+        table(&self.0.node, SECURITY)
             .put(&key, &value)
             .await
             .map(drop)
@@ -142,27 +134,26 @@ impl Definitions {
 
     /// Publishes the keys of this host, and configures its WireGuard device, which listens at the given address. Ends when the node
     /// stops.
-    #[doc(hidden)]
-    pub async fn serve_keys(self, device: Option<(WireGuard, SocketAddr)>) -> Result<(), Closed> {
-        let db = self.node.clone();
+    pub(super) async fn serve_keys(self) -> Result<(), Closed> {
+        let db = self.0.node.clone();
         let (mut keys, mut keyring) = (table(&db, KEYS).mirror("").await?, db.keyring());
         let mut security = table(&db, SECURITY).mirror("").await?;
-        let mut networks = self.watch_networks().await?;
+        let mut networks = table(&db, NETWORKS).mirror("").await?;
         let only_members = WatchFilter {
             network: None,
             table: TableName::new("_no-table").ok(),
             members: true,
         };
         let mut members = db.watch(only_members).await?;
-        let mut site = self.sites.own.subscribe();
-        let mut observed = device.as_ref().map(|(wireguard, _)| wireguard.observed());
-        let tunnel = device.map(|(wireguard, endpoint)| {
-            self.wireguard.get_or_init(|| wireguard);
+        let mut site = self.0.sites.own.subscribe();
+        let mut observed = self.0.tunnels.get().map(|it| it.device.observed());
+        let tunnel = self.0.tunnels.get().map(|it| {
+            let endpoint = it.endpoint;
             let key = db.key().exchange_key(WIREGUARD).public();
             Tunnel { key, endpoint }
         });
         let mut keeper = Keeper {
-            definitions: self,
+            membership: self,
             tunnel,
             selection: Selection::default(),
             view: View::default(),
@@ -173,7 +164,7 @@ impl Definitions {
         loop {
             let ring = keyring.borrow_and_update().clone();
             let checked = keeper.check(ring).await;
-            report(&keeper.definitions.faults, "publish its key", &checked);
+            report(&keeper.membership.0.faults, "publish its key", &checked);
             let pause = match checked {
                 // Introductions end by time.
                 Ok(()) if keeper.has_introductions => PERIOD,
@@ -198,7 +189,7 @@ impl Definitions {
 
 impl Keeper {
     async fn check(&mut self, keyring: Option<Keyring>) -> Result<(), WriteError> {
-        let db = self.definitions.node.clone();
+        let db = self.membership.0.node.clone();
         let (records, own) = (table(&db, KEYS), db.id().tag().to_string());
         // Without the table, all peers would seem to have left.
         let published = records.get(&own).map_err(|_| WriteError::Closed)?;
@@ -206,7 +197,7 @@ impl Keeper {
         let revoked = Revocations::read(&db);
         let lives = lives(&db).await.map_err(|_| WriteError::Closed)?;
         let uptime = db.status().await.map_err(|_| WriteError::Closed)?.uptime;
-        let introduced = self.definitions.introductions(uptime);
+        let introduced = self.membership.introductions(uptime);
         let times = self.read(&introduced);
         self.has_introductions = !introduced.is_empty();
         let is_introduced = |tag| introduced.iter().any(|it| it.0 == tag);
@@ -224,7 +215,8 @@ impl Keeper {
         let lags = others
             .filter(|it| !is_out(it.tag()))
             .any(|it| keyring.as_ref().is_some_and(|own| has_more(it, own)));
-        self.definitions
+        self.membership
+            .0
             .has_lagging_keys
             .store(lags, Ordering::Relaxed);
         if revoked.contains(db.id()) {
@@ -239,7 +231,7 @@ impl Keeper {
             .key()
             .attest(&db.protocol().cluster, keyring.as_ref(), &statement);
         self.view.attestation.clone_from(&value);
-        let view = &self.definitions.sites.view;
+        let view = &self.membership.0.sites.view;
         view.send_if_modified(|held| std::mem::replace(held, self.view.clone()) != *held);
         if published.is_none_or(|it| it.value != value) {
             records.unsynced().put(&own, &value).await?;
@@ -249,7 +241,7 @@ impl Keeper {
 
     /// Checks the records, and the attestations that are `introduced` in their place. Returns their times.
     fn read(&mut self, introduced: &[(NodeTag, Vec<u8>)]) -> BTreeMap<Key, LamportTime> {
-        let db = &self.definitions.node;
+        let db = &self.membership.0.node;
         let (mut values, mut times) = (BTreeMap::new(), BTreeMap::new());
         for entry in table(db, KEYS).iter() {
             times.insert(entry.key.clone(), entry.full_version().time);
@@ -284,11 +276,11 @@ impl Keeper {
         (members, times): (&[MemberStatus], &BTreeMap<Key, LamportTime>),
         is_out: impl Fn(NodeTag) -> bool,
     ) {
-        let definitions = self.definitions.clone();
-        let Some((wireguard, own)) = definitions.wireguard().zip(self.tunnel) else {
+        let membership = self.membership.clone();
+        let Some((wireguard, own)) = membership.device().zip(self.tunnel) else {
             return;
         };
-        let db = &definitions.node;
+        let db = &membership.0.node;
         let members: BTreeMap<_, _> = members.iter().map(|it| (it.id.tag(), it)).collect();
         let is_up = |tag| {
             matches!(
@@ -315,21 +307,22 @@ impl Keeper {
         }
         let has_inner = topology.as_ref().is_some_and(Topology::has_inner);
         let has_networks = || {
-            definitions
+            membership
                 .known_networks()
                 .iter()
                 .any(NetworkDefinition::is_encrypted)
         };
-        let is_needed = has_inner || definitions.encrypts_new_networks() || has_networks();
+        let is_needed = has_inner || encrypts_new_networks(db) || has_networks();
         let conflicts = self.selection.conflicts.iter().filter(|_| is_needed);
-        let unable = has_inner.then(|| definitions.unable(members.values().copied(), &self.view));
+        let unable = has_inner.then(|| membership.unable(members.values().copied(), &self.view));
         let unable = unable
             .flatten()
             .map(|it| codes::inner_address_unreachable(it).of(subject()));
         let faults = conflicts
             .map(|it| conflict_fault(it, &members))
             .chain(unable);
-        definitions
+        membership
+            .0
             .faults
             .replace("wireguard", faults.map(|it| (it, Duration::ZERO)));
         let peers = self.selection.peers.values();
@@ -340,7 +333,7 @@ impl Keeper {
             is_needed,
             topology,
         });
-        if config.is_none() || !definitions.sites.is_held.load(Ordering::Relaxed) {
+        if config.is_none() || !membership.0.sites.is_held.load(Ordering::Relaxed) {
             wireguard.configure(config.ok_or(WireGuardError::NoGossipKey));
         }
     }
@@ -351,7 +344,7 @@ impl Keeper {
         tunnel: SocketAddr,
         is_up: impl Fn(NodeTag) -> bool,
     ) -> Option<Topology> {
-        let (me, known) = (self.definitions.node.id().tag(), &self.selection.sites);
+        let (me, known) = (self.membership.0.node.id().tag(), &self.selection.sites);
         let peers = self.selection.peers.iter().map(|(tag, it)| Neighbour {
             tag: *tag,
             tunnel: it.endpoint,
@@ -359,7 +352,7 @@ impl Keeper {
             site: known.get(tag).cloned(),
         });
         self.view.peers = peers.collect();
-        let mut own: Site = self.definitions.sites.own.borrow().clone()?;
+        let mut own: Site = self.membership.0.sites.own.borrow().clone()?;
         // The record of the last run has the number, and the endpoints at which hosts wait after a reboot of this one.
         if let Some(last) = self.view.own.take().or_else(|| known.get(&me).cloned()) {
             own.number = if own.is_inner {
@@ -370,7 +363,7 @@ impl Keeper {
             own.observed = last.observed;
         }
         own.observed
-            .extend(self.definitions.wireguard()?.observed().borrow().clone());
+            .extend(self.membership.device()?.observed().borrow().clone());
         let peers = &self.view.peers;
         let is_kept = |ip: &IpAddr, at: &SocketAddr| {
             peers.iter().any(|it| it.tunnel.ip() == *ip)
@@ -399,7 +392,7 @@ impl Keeper {
         if keyring.is_some() && keyring != self.isolation {
             error!("this host was removed from the cluster for good");
             let own = self.isolation.insert(Keyring::new(GossipKey::generate()));
-            let replaced = self.definitions.node.set_keyring(own.clone()).await;
+            let replaced = self.membership.0.node.set_keyring(own.clone()).await;
             replaced.map_err(|Closed| WriteError::Closed)?;
         }
         Ok(())

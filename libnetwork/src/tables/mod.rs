@@ -1,9 +1,12 @@
 //! The tables that all hosts of a cluster store, and the ways to read them.
 
+mod decoded;
+
 use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{RecordRef, Store};
-use networkdb::{Codec, Entry, NetworkId, Raw, Table, TableName, TableOptions, WriteError};
+use networkdb::{Codec, Entry, NetworkId, NodeId, Raw, Table, TableName, TableOptions, WriteError};
 
+pub(crate) use self::decoded::Decoded;
 use crate::definitions::NetworkDefinition;
 
 /// Network that all hosts are attached to. It has no containers.
@@ -61,4 +64,38 @@ pub(crate) async fn delete<C: Codec>(table: &Table<C>, key: &str) -> Result<(), 
         Ok(_) | Err(WriteError::Missing { .. }) => Ok(()),
         Err(error) => Err(error),
     }
+}
+
+/// Deletes the entries that some failed hosts have in a table. Returns their number.
+pub(crate) async fn delete_hidden(
+    db: &NetworkDb,
+    table: &TableName,
+    is_selected: impl Fn(&NodeId) -> bool,
+) -> Result<usize, WriteError> {
+    let mut hidden = Vec::new();
+    each_record(db.store(), table, "", |record, _| {
+        let owner = &record.owner().node;
+        if record.hidden_value().is_some() && is_selected(owner) && owner != db.id() {
+            hidden.push(record.key().to_owned());
+        }
+    });
+    let entries = db.typed_table::<Raw>(&cluster(), table);
+    let mut deleted = 0;
+    for key in hidden {
+        // Only a visible entry can be deleted, so this node becomes the owner first.
+        match entries.unsynced().create(&key, &Vec::new()).await {
+            Ok(_) => {}
+            Err(WriteError::Exists { .. }) => continue,
+            Err(error) => return Err(error),
+        }
+        entries.delete(&key).await?;
+        deleted += 1;
+    }
+    Ok(deleted)
+}
+
+/// Returns the name of the table of all leases.
+pub(crate) fn lease_table() -> TableName {
+    let options = TableOptions::default().stored();
+    TableName::with_options("leases", options).expect("a short name")
 }

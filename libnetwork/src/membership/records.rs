@@ -8,8 +8,9 @@ use networkdb::internal::{NetworkDb, node::NodeStatus};
 use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError};
 use tokio::time::sleep;
 
-use super::{Definitions, cluster, each_record, life};
+use super::{Membership, life};
 use crate::hosts::{Capability, Host, HostRecord, Hosts, UpgradeNeeded};
+use crate::tables::{cluster, each_record};
 
 /// Version in the record of a program that sets none.
 pub(super) const LIBRARY_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -21,17 +22,11 @@ const PUBLISH_TRIPS: u32 = 12;
 /// Pause between two looks at the records.
 const PAUSE: Duration = Duration::from_millis(100);
 
-impl Definitions {
-    /// Sets the version that [`Definitions::maintain`] publishes for this host. Default: that of this crate.
-    #[must_use]
-    pub fn with_version(mut self, version: &str) -> Self {
-        self.version = version.into();
-        self
-    }
-
+impl Membership {
     /// Returns the hosts of the cluster.
     pub async fn hosts(&self) -> Result<Hosts, Closed> {
-        read(&self.node, &self.version).await
+        let version = self.0.settings.lock().version.clone();
+        read(&self.0.node, &version).await
     }
 
     /// Refuses a feature unless all hosts have a capability. Waits up to 1.5 s for the records of hosts that are up, and
@@ -40,26 +35,26 @@ impl Definitions {
         &self,
         capability: Capability,
     ) -> Result<Result<(), UpgradeNeeded>, Closed> {
-        require(&self.node, capability).await
+        require(&self.0.node, capability).await
     }
 
     /// Returns the hosts, for a decision that depends on their underlays. Waits like [`Self::require`] for the records of hosts that
     /// have just joined, but only once for each, because an old one never publishes any.
-    pub(super) async fn settled_hosts(&self) -> Result<Hosts, Closed> {
-        let (me, mut pauses) = (self.node.id(), 0);
+    pub(crate) async fn settled_hosts(&self) -> Result<Hosts, Closed> {
+        let (me, mut pauses) = (self.0.node.id(), 0);
         loop {
             let mut hosts: Vec<Host> = self.hosts().await?.iter().cloned().collect();
-            let Some(own) = self.local.borrow().as_ref().map(|it| it.underlay.clone()) else {
+            let Some(own) = self.0.settings.lock().underlay.clone() else {
                 return Ok(hosts.into_iter().collect());
             };
             let with_record = hosts.iter().filter(|host| host.name.is_some());
             let with_record: BTreeSet<&NodeId> = with_record.map(|host| &host.id).collect();
             // A new member is attached a moment after it has joined.
-            let live = self.node.cluster_peers().into_iter().map(|peer| peer.id);
+            let live = self.0.node.cluster_peers().into_iter().map(|peer| peer.id);
             let missing: BTreeSet<NodeId> = live.filter(|id| !with_record.contains(id)).collect();
-            let is_awaited = missing.is_subset(&self.awaited.lock());
-            if is_awaited || has_waited(&self.node, pauses).await? {
-                *self.awaited.lock() = missing;
+            let is_awaited = missing.is_subset(&self.0.awaited.lock());
+            if is_awaited || has_waited(&self.0.node, pauses).await? {
+                *self.0.awaited.lock() = missing;
                 if let Some(host) = hosts.iter_mut().find(|host| host.id == *me) {
                     host.underlay = Some(own);
                 }
@@ -71,17 +66,18 @@ impl Definitions {
     }
 
     /// Writes the record of this host, unless the table has it.
-    pub(super) async fn publish_host(&self, status: NodeStatus) -> Result<(), WriteError> {
-        let mut record = HostRecord::new(status.hostname, self.version.to_string(), status.epoch);
-        record.underlay = self.local.borrow().as_ref().map(|it| it.underlay.clone());
-        record.expires_after = self.expiry.map(|it| it.as_secs());
+    pub(crate) async fn publish_host(&self, status: NodeStatus) -> Result<(), WriteError> {
+        let settings = self.0.settings.lock().clone();
+        let mut record = HostRecord::new(status.hostname, settings.version, status.epoch);
+        record.underlay = settings.underlay;
+        record.expires_after = settings.expiry.map(|it| it.as_secs());
         {
-            let known = self.knowledge.lock();
+            let known = self.0.knowledge.lock();
             (record.bootstrap, record.wants_encryption) =
                 (Some(known.bootstrap), known.wants_encryption);
         }
         let value = serde_json::to_vec(&record).expect("texts and numbers are JSON");
-        let (me, records) = (self.node.id(), records(&self.node));
+        let (me, records) = (self.0.node.id(), records(&self.0.node));
         let stored = records.get(&key(me)).ok().flatten();
         if stored.is_none_or(|stored| stored.value != value || stored.owner != *me) {
             let records = match record.wants_encryption {
@@ -95,7 +91,7 @@ impl Definitions {
 
     /// Sends a request to all hosts. One that has held up a change counts as silent until it replies to another request.
     pub(super) async fn call_silent_hosts(&self) {
-        let (records, own) = (records(&self.node), key(self.node.id()));
+        let (records, own) = (records(&self.0.node), key(self.0.node.id()));
         drop(
             records
                 .await_creation(&own, Duration::from_millis(500))
@@ -109,8 +105,13 @@ impl Definitions {
         &self,
         before: &[(NodeId, HostRecord)],
     ) -> Result<Vec<(NodeId, HostRecord)>, WriteError> {
-        let mut known = known_records(&self.node);
-        let members = self.node.members().await.map_err(|_| WriteError::Closed)?;
+        let mut known = known_records(&self.0.node);
+        let members = self
+            .0
+            .node
+            .members()
+            .await
+            .map_err(|_| WriteError::Closed)?;
         let live = members.iter().filter(|it| it.state == MemberState::Alive);
         let stale = live.filter_map(|member| {
             let record = known.remove(&member.id).filter(|it| it.is_stale(member))?;
@@ -118,7 +119,7 @@ impl Definitions {
         });
         let stale: Vec<(NodeId, HostRecord)> = stale.collect();
         for (host, _) in stale.iter().filter(|stale| before.contains(stale)) {
-            records(&self.node).delete(&key(host)).await?;
+            records(&self.0.node).delete(&key(host)).await?;
         }
         Ok(stale)
     }
@@ -129,8 +130,8 @@ pub async fn hosts(db: &NetworkDb) -> Result<Hosts, Closed> {
     read(db, LIBRARY_VERSION).await
 }
 
-/// Same as [`Definitions::require`].
-pub(super) async fn require(
+/// Same as [`Membership::require`].
+pub(crate) async fn require(
     db: &NetworkDb,
     capability: Capability,
 ) -> Result<Result<(), UpgradeNeeded>, Closed> {
@@ -157,7 +158,7 @@ async fn has_waited(db: &NetworkDb, pauses: u32) -> Result<bool, Closed> {
 }
 
 /// Returns the name of the table of all records. Every host writes its own one.
-pub(super) fn table() -> TableName {
+pub(crate) fn table() -> TableName {
     let options = TableOptions::default().stored();
     TableName::with_options("hosts", options).expect("a short name")
 }
@@ -184,7 +185,7 @@ fn key(host: &NodeId) -> String {
 }
 
 /// Returns the records, those of failed hosts included. Ignores invalid ones, and those that another host has written.
-pub(super) fn known_records(db: &NetworkDb) -> BTreeMap<NodeId, HostRecord> {
+pub(crate) fn known_records(db: &NetworkDb) -> BTreeMap<NodeId, HostRecord> {
     let mut records = BTreeMap::new();
     each_record(db.store(), &table(), "", |record, value| {
         let owner = &record.owner().node;

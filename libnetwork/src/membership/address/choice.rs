@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 /// Longest name of an interface (`IFNAMSIZ` without its zero).
 const NAME_MAX: usize = 15;
 
+/// Addresses in a list for the operator.
+const LISTED_MAX: usize = 6;
+
 /// Prefixes of the bridges that lead to the containers and virtual machines of a host. Other hosts do not reach them.
 const GUEST_BRIDGES: [&str; 10] = [
     "docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr", "flannel", "ndb-",
@@ -21,7 +24,7 @@ const GUEST_BRIDGES: [&str; 10] = [
 /// Value of `--advertise-addr`.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) enum Wanted {
+pub enum Wanted {
     /// This address, also if the host does not have it (1:1 NAT).
     Ip(IpAddr),
     Interface(String),
@@ -30,40 +33,40 @@ pub(crate) enum Wanted {
 
 /// An address that this host has.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Local {
-    pub(crate) net: IpNet,
-    pub(crate) interface: String,
+pub struct Local {
+    pub net: IpNet,
+    pub interface: String,
     /// False for secondary, temporary and deprecated addresses.
-    pub(crate) is_primary: bool,
-    pub(crate) has_default_route: bool,
+    pub is_primary: bool,
+    pub has_default_route: bool,
 }
 
 /// The addresses of this host, and its routes to the cluster.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HostView {
-    pub(crate) addresses: Vec<Local>,
+pub struct HostView {
+    pub addresses: Vec<Local>,
     /// Members to which there is a route, each with the source address of the route.
-    pub(crate) routes: Vec<(IpAddr, IpAddr)>,
+    pub routes: Vec<(IpAddr, IpAddr)>,
     /// Source addresses that the kernel selects for the outside.
-    pub(crate) default_sources: Vec<IpAddr>,
+    pub default_sources: Vec<IpAddr>,
 }
 
 /// The address of this host in its cluster.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub(crate) struct Address {
+pub struct Address {
     /// Address at which the other hosts reach this one.
-    pub(crate) ip: IpAddr,
+    pub ip: IpAddr,
     /// `None` if a router translates the address.
-    pub(crate) interface: Option<String>,
+    pub interface: Option<String>,
     /// The interface had the default route.
-    pub(crate) has_default_route: bool,
+    pub has_default_route: bool,
     /// Setting that it was selected by.
-    pub(crate) wanted: Option<Wanted>,
+    pub wanted: Option<Wanted>,
 }
 
 /// Result of a selection.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) enum Choice {
+pub enum Choice {
     Usable(Address),
     /// The host has lost this address, and no other one can replace it.
     Lost(Address),
@@ -131,7 +134,7 @@ impl fmt::Display for Local {
 
 impl Local {
     /// Returns true if its interface only leads to the containers or virtual machines of this host.
-    pub(crate) fn is_for_guests(&self) -> bool {
+    pub fn is_for_guests(&self) -> bool {
         let mut prefixes = GUEST_BRIDGES.iter();
         !self.has_default_route && prefixes.any(|prefix| self.interface.starts_with(prefix))
     }
@@ -153,13 +156,21 @@ impl Local {
 
 impl HostView {
     /// Returns the interface and the subnet of an address, if this host has it.
-    pub(crate) fn find(&self, ip: IpAddr) -> Option<&Local> {
+    pub fn find(&self, ip: IpAddr) -> Option<&Local> {
         self.addresses.iter().find(|it| it.net.addr() == ip)
+    }
+
+    /// Returns the addresses that other hosts may reach, as a list for the operator.
+    pub fn list(&self, is_wanted: impl Fn(&Local) -> bool) -> String {
+        let all = self.addresses.iter();
+        let wanted = all.filter(|it| !it.is_for_guests() && is_wanted(it));
+        let listed: Vec<String> = wanted.take(LISTED_MAX).map(Local::to_string).collect();
+        listed.join(", ")
     }
 
     /// Selects the address. `last` is the one that the host had. With `is_overdue` it was lost some time ago, so it is unlikely
     /// to return. Returns `None` if the host never had a suitable one.
-    pub(crate) fn choose(
+    pub fn choose(
         &self,
         wanted: Option<&Wanted>,
         last: Option<&Address>,

@@ -21,11 +21,11 @@ struct Record {
 
 /// The records that were read last.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Decoded(Arc<Mutex<BTreeMap<Key, Record>>>);
+pub(crate) struct Decoded(Arc<Mutex<BTreeMap<Key, Record>>>);
 
 impl Decoded {
     /// Returns the networks in these records. Ignores invalid ones.
-    pub(super) fn networks(&self, records: impl IntoIterator<Item = Entry<Vec<u8>>>) -> Networks {
+    pub(crate) fn networks(&self, records: impl IntoIterator<Item = Entry<Vec<u8>>>) -> Networks {
         let mut last = self.0.lock();
         let mut before = std::mem::take(&mut *last);
         for entry in records {

@@ -1,0 +1,78 @@
+//! Connects the [task for the hosts](libnetwork::membership) with the data path and the sockets of this machine.
+
+use std::future::pending;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use libnetwork::Subject;
+use libnetwork::fault::codes;
+use libnetwork::membership::Tunnels;
+use libnetwork::membership::address::PathSettings;
+use libnetwork::sites::Site;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::sleep;
+
+use crate::parts::{DataPathParts, Parts};
+
+/// Pause before the port for IPv6 is opened again.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// Returns the task. Call it before the other parts start, because they depend on the site of this host.
+pub(crate) fn start(parts: Parts, address: PathSettings) -> impl Future<Output = ()> {
+    let tunnels = parts.data_path.as_ref().map(|it| {
+        parts.definitions.set_wireguard(&it.wireguard);
+        Tunnels {
+            device: Arc::new(it.wireguard.clone()),
+            endpoint: SocketAddr::new(it.path.local(), it.wireguard_port),
+        }
+    });
+    let hosts = parts.definitions.membership.start(tunnels, address);
+    async move {
+        let device = async {
+            if let Some(data_path) = &parts.data_path {
+                let paths = data_path.wireguard.keep_paths(&parts.db);
+                tokio::join!(paths, serve_ipv6(&parts), pass_losses(data_path));
+            }
+        };
+        tokio::join!(hosts, device);
+    }
+}
+
+/// Tests the path to each host that has lost a probe of the data path.
+async fn pass_losses(data_path: &DataPathParts) {
+    let mut losses = data_path.path.lost_probes();
+    loop {
+        match losses.recv().await {
+            Ok(host) => data_path.wireguard.doubt(host),
+            Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+/// Accepts join requests over IPv6 as soon as a host of an IPv4 cluster has such an address.
+async fn serve_ipv6(parts: &Parts) {
+    let mut view = parts.definitions.membership.sites();
+    let has_ipv6 = |site: &Site| site.join_addresses().any(|it| it.is_ipv6());
+    let is_needed = parts.db.gossip_addr().is_ipv4() && !parts.definitions.membership.is_inner();
+    if is_needed
+        && view
+            .wait_for(|it| it.own.as_ref().is_some_and(has_ipv6))
+            .await
+            .is_ok()
+    {
+        let faults = &parts.definitions.faults;
+        while let Err(error) = parts.db.serve_ipv6().await {
+            let cause = codes::ipv6_port_unavailable(parts.db.gossip_addr().port(), error);
+            faults.set(
+                "ipv6",
+                "port",
+                Some(cause.of(Subject::Program("agent".to_owned()))),
+            );
+            sleep(RETRY_PAUSE).await;
+            faults.set("ipv6", "port", None);
+        }
+    }
+    pending().await
+}

@@ -1,0 +1,230 @@
+//! Follows whether this host has the tables of its cluster. The rules are in [`encryption_default`](crate::encryption_default).
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::Store;
+use networkdb::{Closed, NodeId};
+use tokio::time::{sleep, timeout};
+
+use super::Membership;
+use super::records::known_records;
+use crate::encryption_default::{Bootstrap, View};
+use crate::hosts::HostRecord;
+use crate::tables::{SECURITY, cluster, each_record, table_name};
+
+/// Key of the entry that exists while new networks are encrypted.
+pub(crate) const DEFAULT: &str = "encrypted";
+
+/// Time after which a live host without a record is one of release 0.1.1.
+const RECORD_TIME: Duration = Duration::from_secs(2);
+
+/// Longest wait for the address of a seed.
+const LOOKUP_MAX: Duration = Duration::from_secs(1);
+
+/// Pause between two looks while the tables arrive, and their number.
+const PAUSE: Duration = Duration::from_millis(50);
+const LOOKS: u32 = 100;
+
+/// This host's knowledge of its cluster.
+#[derive(Debug)]
+pub(super) struct Knowledge {
+    pub(super) bootstrap: Bootstrap,
+    /// The operator has turned encryption on, and the entry is not written yet.
+    pub(super) wants_encryption: bool,
+    /// The host has had the tables of the cluster in this run.
+    pub(super) has_tables: bool,
+    /// It is new, and reaches only hosts without the tables.
+    is_among_new: bool,
+    /// Live hosts without a record, and the uptime at which each was first seen.
+    unpublished: BTreeMap<NodeId, Duration>,
+}
+
+impl Knowledge {
+    /// Continues from the stored record of this host.
+    pub(super) fn resume(node: &NetworkDb) -> Self {
+        let own = known_records(node).remove(node.id());
+        Self {
+            wants_encryption: own.as_ref().is_some_and(|it| it.wants_encryption),
+            bootstrap: own
+                .and_then(|it| it.bootstrap)
+                .unwrap_or(Bootstrap::Searching),
+            has_tables: false,
+            is_among_new: false,
+            unpublished: BTreeMap::new(),
+        }
+    }
+
+    fn learn(&mut self) {
+        (self.has_tables, self.bootstrap) = (true, Bootstrap::Done);
+        self.is_among_new = false;
+    }
+}
+
+impl Membership {
+    /// Declares that this host has lost its state. So it does not take its empty tables for those of a new cluster.
+    pub fn note_lost_state(&self) {
+        self.0.knowledge.lock().bootstrap = Bootstrap::Lost;
+    }
+
+    /// Returns true if this host has lost its state, no member has sent the tables, and its operator has not chosen to go on.
+    #[must_use]
+    pub fn misses_lost_tables(&self) -> bool {
+        let known = self.0.knowledge.lock();
+        known.bootstrap == Bootstrap::Lost && !known.wants_encryption
+    }
+
+    /// Returns true if this host is new and has members, none of them has the tables of a cluster, and no operator has chosen to go on.
+    #[must_use]
+    pub fn has_only_new_members(&self) -> bool {
+        let is_among_new = self.0.knowledge.lock().is_among_new;
+        // Without a gossip key it does not wait for the setting.
+        is_among_new
+            && self.0.node.keyring().borrow().is_some()
+            && !encrypts_new_networks(&self.0.node)
+    }
+
+    /// Returns false if a host that joins this one would be in no cluster, and the two could found one by mistake.
+    pub async fn has_cluster(&self) -> Result<bool, Closed> {
+        // The last host of a cluster looks new after an upgrade.
+        Ok(!self.has_never_joined().await? || self.known_networks().iter().next().is_some())
+    }
+
+    /// Returns true if this host is new, and has reached none of its seeds.
+    pub(crate) async fn has_never_joined(&self) -> Result<bool, Closed> {
+        self.check_tables().await?;
+        Ok(self.0.knowledge.lock().bootstrap == Bootstrap::Searching
+            && self.0.node.cluster_peers().len() <= 1)
+    }
+
+    /// Returns true as soon as this host has the tables of its cluster. Does not wait while it is alone.
+    pub(crate) async fn await_tables(&self) -> Result<bool, Closed> {
+        for _ in 0..LOOKS {
+            let has_tables = self.check_tables().await?;
+            if has_tables || self.0.node.cluster_peers().len() <= 1 {
+                return Ok(has_tables);
+            }
+            sleep(PAUSE).await;
+        }
+        Ok(false)
+    }
+
+    pub(super) async fn check_tables(&self) -> Result<bool, Closed> {
+        if self.0.knowledge.lock().has_tables {
+            return Ok(true);
+        }
+        let node = &self.0.node;
+        let is_new = matches!(
+            self.0.knowledge.lock().bootstrap,
+            Bootstrap::Found | Bootstrap::Searching
+        );
+        let seeds = match is_new {
+            true => self.other_seeds().await,
+            false => Vec::new(),
+        };
+        let members = node.cluster_peers();
+        let is_up = |addr: &SocketAddr| members.iter().any(|it| it.addr == *addr);
+        let has_found_seeds = seeds.iter().all(|addrs| addrs.iter().any(is_up));
+        let (hosts, uptime) = (self.hosts().await?, node.status().await?.uptime);
+        let records = known_records(node);
+        let sync = node.join_progress(&cluster()).await;
+        let mut known = self.0.knowledge.lock();
+        known.bootstrap = match known.bootstrap {
+            Bootstrap::Found | Bootstrap::Searching if has_found_seeds => Bootstrap::Found,
+            Bootstrap::Found | Bootstrap::Searching => Bootstrap::Searching,
+            kept @ (Bootstrap::Done | Bootstrap::Lost) => kept,
+        };
+        let attached = node.peers(&cluster());
+        let others = members.iter().filter(|peer| peer.id != *node.id());
+        let live = others.map(|peer| {
+            let since = *known.unpublished.entry(peer.id.clone()).or_insert(uptime);
+            let is_old = uptime >= since + RECORD_TIME;
+            let is_attached = attached.iter().any(|it| it.id == peer.id);
+            match (is_attached, records.get(&peer.id)) {
+                (true, Some(record)) => record.bootstrap.unwrap_or(Bootstrap::Done),
+                (true, None) if is_old => Bootstrap::Done,
+                // Its agent may still be starting.
+                (_, _) => Bootstrap::Searching,
+            }
+        });
+        let view = View {
+            live: live.collect(),
+            own: known.bootstrap,
+            has_seeds: !seeds.is_empty(),
+            has_absent_hosts: hosts.iter().any(|host| !host.is_up),
+            is_synced: sync.is_some_and(|sync| sync.is_done),
+        };
+        known.is_among_new = view.is_among_new();
+        if view.has_tables() {
+            known.learn();
+        }
+        Ok(known.has_tables)
+    }
+
+    /// Returns the addresses of each seed other than this host. One that does not resolve has none.
+    async fn other_seeds(&self) -> Vec<Vec<SocketAddr>> {
+        let (node, bound) = (&self.0.node, self.0.node.gossip_addr());
+        // The name of a host often resolves to a loopback address there.
+        let is_own = |addr: &SocketAddr| {
+            let is_local = bound.ip().is_unspecified() && addr.ip().is_loopback();
+            [bound, node.advertised_addr()].contains(addr)
+                || is_local && addr.port() == bound.port()
+        };
+        let mut seeds = Vec::new();
+        for seed in node.seeds() {
+            let addrs = timeout(LOOKUP_MAX, node.resolve_member(&seed)).await;
+            let mut addrs = addrs.ok().and_then(Result::ok).unwrap_or_default();
+            let names_this_host = addrs.iter().any(is_own);
+            if names_this_host {
+                // One name can stand for all hosts. Those have the IP version of this one.
+                let is_v4 = node.advertised_addr().is_ipv4();
+                addrs.retain(|addr| !is_own(addr) && addr.is_ipv4() == is_v4);
+            }
+            seeds.extend((!names_this_host || !addrs.is_empty()).then_some(addrs));
+        }
+        seeds
+    }
+
+    /// Stores the operator's choice for new networks. With `false`, this host goes on with the tables that it has.
+    pub(crate) fn choose_encryption(&self, is_on: bool) {
+        let mut known = self.0.knowledge.lock();
+        if !is_on {
+            known.learn();
+        }
+        known.wants_encryption = is_on;
+    }
+
+    /// Returns true if the operator has turned encryption on, and this host can write that into the tables of its cluster.
+    pub(crate) fn is_encryption_due(&self) -> bool {
+        let known = self.0.knowledge.lock();
+        known.wants_encryption && known.has_tables
+    }
+
+    /// Notes that the tables have the operator's choice.
+    pub(crate) fn note_encryption_stored(&self) {
+        self.0.knowledge.lock().wants_encryption = false;
+    }
+}
+
+/// Returns true if a node knows that every new network of the cluster is encrypted.
+#[must_use]
+pub fn encrypts_new_networks(node: &NetworkDb) -> bool {
+    // A host that has the tables writes the entry itself.
+    let counts = |(host, record): (NodeId, HostRecord)| {
+        record.wants_encryption && (host == *node.id() || record.bootstrap != Some(Bootstrap::Done))
+    };
+    setting(node.store()).is_some() || known_records(node).into_iter().any(counts)
+}
+
+/// Returns the value of the entry.
+pub(crate) fn setting(store: &Store) -> Option<Vec<u8>> {
+    let mut found = None;
+    each_record(store, &table_name(SECURITY), DEFAULT, |record, value| {
+        if record.key() == DEFAULT {
+            found = Some(value.to_vec());
+        }
+    });
+    found
+}

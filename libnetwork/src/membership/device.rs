@@ -1,0 +1,63 @@
+//! The WireGuard device, as far as the decisions about hosts need it. A simulator has its own.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use overlay_sync::kernel::wireguard::{Config, WireGuard, WireGuardError};
+use overlay_sync::relay::paths::Path;
+use tokio::sync::watch;
+
+/// A WireGuard device. Its peers are named by their tunnel addresses.
+pub trait Device: fmt::Debug + Send + Sync {
+    /// Sets the desired state, or the reason why there is none. Until the first call the device stays as it is.
+    fn configure(&self, config: Result<Config, WireGuardError>);
+
+    /// Returns the paths to the peers, now and after each change. A peer that is missing has only the direct one.
+    fn paths(&self) -> watch::Receiver<BTreeMap<IpAddr, Path>>;
+
+    /// Returns the endpoints from which the peers with inner addresses reach this host directly, now and after each change.
+    fn observed(&self) -> watch::Receiver<BTreeMap<IpAddr, SocketAddr>>;
+
+    /// Returns true once the device accepts the handshake of a peer.
+    fn has_peer(&self, peer: IpAddr) -> bool;
+
+    /// Returns the reasons why relays or gossip do not work inside the tunnels.
+    fn errors(&self) -> Vec<String>;
+}
+
+/// The tunnels of a host with a data path.
+#[derive(Clone, Debug)]
+pub struct Tunnels {
+    pub device: Arc<dyn Device>,
+    /// The tunnel address of the host, and the port of WireGuard.
+    pub endpoint: SocketAddr,
+}
+
+impl Device for WireGuard {
+    fn configure(&self, config: Result<Config, WireGuardError>) {
+        Self::configure(self, config);
+    }
+
+    fn paths(&self) -> watch::Receiver<BTreeMap<IpAddr, Path>> {
+        Self::paths(self)
+    }
+
+    fn observed(&self) -> watch::Receiver<BTreeMap<IpAddr, SocketAddr>> {
+        Self::observed(self)
+    }
+
+    fn has_peer(&self, peer: IpAddr) -> bool {
+        self.state().peers.contains_key(&peer)
+    }
+
+    fn errors(&self) -> Vec<String> {
+        let state = self.state();
+        state
+            .relay_error
+            .into_iter()
+            .chain(state.socket_error)
+            .collect()
+    }
+}

@@ -1,0 +1,352 @@
+//! The network between the machines: servers with public addresses, homes behind routers, and name servers.
+
+mod router;
+mod wireguard;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use ipnet::IpNet;
+use libnetwork::membership::address::{HostView, Interfaces, Local};
+use networkdb::BoxError;
+use networkdb::test::{Arrival, Fabric, NameAnswer, Packet};
+use parking_lot::Mutex;
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use tokio::sync::Notify;
+
+use self::router::{Flow, Router};
+pub(super) use self::router::{Model, Translation};
+pub(super) use self::wireguard::WireGuard;
+
+/// Name of the first server.
+pub(super) const SERVER_NAME: &str = "server.example";
+
+/// The ports of an agent.
+pub(super) const GOSSIP_PORT: u16 = 7_946;
+pub(super) const WIREGUARD_PORT: u16 = 4_788;
+
+/// MTU of all interfaces.
+const MTU: usize = 1_500;
+
+/// Time that the line of a home takes.
+const LINE_DELAY: Duration = Duration::from_millis(8);
+
+/// The behaviour of a machine's name server.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Resolver {
+    Prompt,
+    Late,
+    /// It answers with an address that no machine has.
+    Outdated,
+    Silent,
+}
+
+/// The network. Each machine is named by its address in the [`Cluster`](networkdb::test::Cluster).
+#[derive(Debug)]
+pub(super) struct Net(Mutex<State>);
+
+#[derive(Debug)]
+struct State {
+    rng: StdRng,
+    hosts: BTreeMap<IpAddr, Host>,
+    routers: Vec<Router>,
+    /// Number of the addresses that were given out.
+    addresses: u32,
+}
+
+#[derive(Debug)]
+struct Host {
+    address: IpAddr,
+    /// Position of its router; `None` for a server.
+    home: Option<usize>,
+    /// Its router forwards ports to it.
+    is_forwarded: bool,
+    is_on: bool,
+    /// It is on the smaller side of the partition.
+    is_cut_off: bool,
+    resolver: Resolver,
+    device: wireguard::Kernel,
+    moved: Arc<Notify>,
+}
+
+/// The interface of a machine.
+#[derive(Debug)]
+pub(super) struct Interface {
+    pub net: Arc<Net>,
+    pub host: IpAddr,
+}
+
+impl Net {
+    pub(super) fn new(seed: u64, homes: &[Model]) -> Self {
+        let mut state = State {
+            rng: StdRng::seed_from_u64(seed),
+            hosts: BTreeMap::new(),
+            routers: Vec::new(),
+            addresses: 0,
+        };
+        for model in homes {
+            let router = Router::new(*model, state.public_address());
+            state.routers.push(router);
+        }
+        Self(Mutex::new(state))
+    }
+
+    /// Adds a machine that is off.
+    pub(super) fn add(&self, host: IpAddr, home: Option<usize>, is_cut_off: bool) {
+        let mut state = self.0.lock();
+        let is_first = state.hosts.values().all(|it| it.home != home);
+        let new = Host {
+            address: state.new_address(home),
+            is_forwarded: is_first && home.is_some_and(|it| state.routers[it].model.forwards),
+            home,
+            is_on: false,
+            is_cut_off,
+            resolver: Resolver::Prompt,
+            device: wireguard::Kernel::default(),
+            moved: Arc::default(),
+        };
+        state.hosts.insert(host, new);
+    }
+
+    /// Turns a machine on, or off. Its kernel then loses the WireGuard device.
+    pub(super) fn set_power(&self, host: IpAddr, is_on: bool) {
+        let mut state = self.0.lock();
+        let host = state.host(host);
+        host.is_on = is_on;
+        if !is_on {
+            host.device = wireguard::Kernel::default();
+        }
+    }
+
+    pub(super) fn set_cut_off(&self, host: IpAddr, is_cut_off: bool) {
+        self.0.lock().host(host).is_cut_off = is_cut_off;
+    }
+
+    pub(super) fn set_resolver(&self, host: IpAddr, resolver: Resolver) {
+        self.0.lock().host(host).resolver = resolver;
+    }
+
+    /// Gives a machine another address, and returns it.
+    pub(super) fn move_host(&self, host: IpAddr) -> IpAddr {
+        let mut state = self.0.lock();
+        let home = state.host(host).home;
+        let address = state.new_address(home);
+        state.host(host).address = address;
+        state.host(host).moved.notify_one();
+        address
+    }
+
+    /// Restarts a router, which forgets its flows. Returns its public address.
+    pub(super) fn restart_router(&self, home: usize, with_new_address: bool) -> IpAddr {
+        let mut state = self.0.lock();
+        let public = match with_new_address {
+            true => state.public_address(),
+            false => state.routers[home].public,
+        };
+        state.routers[home] = Router::new(state.routers[home].model, public);
+        public
+    }
+
+    pub(super) fn address(&self, host: IpAddr) -> IpAddr {
+        self.0.lock().host(host).address
+    }
+
+    /// Returns the source that the packets of a machine have outside of its LAN.
+    pub(super) fn outer_address(&self, host: IpAddr) -> IpAddr {
+        let state = self.0.lock();
+        let host = &state.hosts[&host];
+        let router = host.home.map(|it| &state.routers[it]);
+        router
+            .filter(|it| it.model.translation != Translation::None)
+            .map_or(host.address, |it| it.public)
+    }
+
+    pub(super) fn is_forwarded(&self, host: IpAddr) -> bool {
+        self.0.lock().host(host).is_forwarded
+    }
+
+    pub(super) fn is_server(&self, host: IpAddr) -> bool {
+        self.0.lock().host(host).home.is_none()
+    }
+
+    /// Returns true if one of two machines can begin a flow to the other. Two routers that keep ports may let more pass.
+    pub(super) fn has_direct_path(&self, one: IpAddr, other: IpAddr) -> bool {
+        let state = self.0.lock();
+        let both = [one, other].map(|it| &state.hosts[&it]);
+        both[0].home == both[1].home || both.iter().any(|it| it.home.is_none() || it.is_forwarded)
+    }
+}
+
+impl State {
+    fn host(&mut self, host: IpAddr) -> &mut Host {
+        self.hosts.get_mut(&host).expect("the machine was added")
+    }
+
+    fn public_address(&mut self) -> IpAddr {
+        self.addresses += 1;
+        // The range for benchmarks (RFC 2544), with a /24 for each.
+        Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 1).to_bits() + (self.addresses << 8)).into()
+    }
+
+    /// Returns an address that the machines of a home, or the servers, have never had. All homes have the same subnet.
+    fn new_address(&mut self, home: Option<usize>) -> IpAddr {
+        match home.map(|it| &mut self.routers[it]) {
+            Some(router) if router.model.translation != Translation::None => {
+                let hosts = self.hosts.values().filter(|it| it.home == home);
+                let highest = hosts.map(|it| it.address).max();
+                let mut lan = "192.168.1.0/24"
+                    .parse::<IpNet>()
+                    .expect("a subnet")
+                    .hosts()
+                    .skip(9);
+                lan.find(|it| Some(*it) > highest)
+                    .expect("a home has few machines")
+            }
+            Some(_) | None => self.public_address(),
+        }
+    }
+
+    fn find(&self, is_wanted: impl Fn(&Host) -> bool) -> Option<IpAddr> {
+        self.hosts
+            .iter()
+            .find(|(_, it)| is_wanted(it))
+            .map(|(id, _)| *id)
+    }
+
+    /// Carries a packet outside of the tunnels.
+    fn deliver(&mut self, packet: &Packet) -> Option<Arrival> {
+        let sender = self.hosts.get(&packet.host).filter(|it| it.is_on)?;
+        let (home, is_cut_off) = (sender.home, sender.is_cut_off);
+        let mut arrival = Arrival {
+            at: packet.to,
+            from: (sender.address, packet.source_port).into(),
+            delay: Duration::ZERO,
+        };
+        let neighbour = self.find(|it| it.home == home && it.address == packet.to.ip());
+        let receiver = neighbour.or_else(|| self.cross_routers(packet, home, &mut arrival))?;
+        arrival.at.set_ip(receiver);
+        let receiver = &self.hosts[&receiver];
+        (receiver.is_on && receiver.is_cut_off == is_cut_off).then_some(arrival)
+    }
+
+    /// Takes a packet out of its sender's home and into another one, as far as there are any. Returns its receiver.
+    fn cross_routers(
+        &mut self,
+        packet: &Packet,
+        home: Option<usize>,
+        arrival: &mut Arrival,
+    ) -> Option<IpAddr> {
+        let (is_tcp, to, size) = (packet.is_stream, packet.to, size(packet, MTU));
+        if let Some(router) = home.map(|it| &mut self.routers[it]) {
+            let is_hairpin = to.ip() == router.public;
+            if size > router.model.mtu || is_hairpin && !router.model.has_hairpin {
+                return None;
+            }
+            let flow = Flow {
+                is_tcp,
+                local: arrival.from,
+                remote: to,
+            };
+            arrival.from = router.leave(flow, &mut self.rng, now());
+            arrival.delay += LINE_DELAY;
+        }
+        let is_public = |it: &Host| {
+            it.home
+                .is_none_or(|it| self.routers[it].model.translation == Translation::None)
+        };
+        let direct = self.find(|it| it.address == to.ip() && is_public(it));
+        let home = match direct.map(|it| self.hosts[&it].home) {
+            Some(None) => return direct,
+            Some(Some(home)) => home,
+            None => self.routers.iter().position(|it| it.public == to.ip())?,
+        };
+        let server = self.find(|it| it.home == Some(home) && it.is_forwarded);
+        let server = server.filter(|_| [GOSSIP_PORT, WIREGUARD_PORT].contains(&to.port()));
+        let server = server.map(|it| self.hosts[&it].address);
+        let flow = Flow {
+            is_tcp,
+            local: to,
+            remote: arrival.from,
+        };
+        let router = Some(&mut self.routers[home]).filter(|it| size <= it.model.mtu)?;
+        arrival.at = router.enter(flow, server, now())?;
+        arrival.delay += LINE_DELAY;
+        self.find(|it| it.home == Some(home) && it.address == arrival.at.ip())
+    }
+}
+
+impl Fabric for Net {
+    fn is_tunnelled(&self, host: IpAddr, to: IpAddr) -> bool {
+        self.0.lock().host(host).device.carries_gossip(to)
+    }
+
+    fn send(&self, packet: &Packet) -> Option<Arrival> {
+        match packet.is_tunnelled {
+            true => self.0.lock().deliver_inside(packet),
+            false => self.0.lock().deliver(packet),
+        }
+    }
+
+    fn look_up(&self, host: IpAddr, name: &str) -> NameAnswer {
+        let state = self.0.lock();
+        let server = state.hosts.values().next().filter(|_| name == SERVER_NAME);
+        let right = server.map(|it| it.address);
+        let (millis, address) = match state.hosts[&host].resolver {
+            Resolver::Prompt => (5, right),
+            Resolver::Late => (3_000, right),
+            Resolver::Outdated => (5, Some([198, 18, 0, 1].into())),
+            Resolver::Silent => (10_000, None),
+        };
+        let delay = Duration::from_millis(millis);
+        NameAnswer { delay, address }
+    }
+}
+
+#[async_trait]
+impl Interfaces for Interface {
+    fn read(&self, members: &[IpAddr]) -> Result<HostView, BoxError> {
+        let own = self.net.address(self.host);
+        let local = Local {
+            net: IpNet::new(own, 24)?,
+            interface: "eth0".to_owned(),
+            is_primary: true,
+            has_default_route: true,
+        };
+        let others = members.iter().filter(|it| **it != own);
+        Ok(HostView {
+            addresses: vec![local],
+            routes: others.map(|it| (*it, own)).collect(),
+            default_sources: vec![own],
+        })
+    }
+
+    async fn changed(&self) {
+        let moved = Arc::clone(&self.net.0.lock().host(self.host).moved);
+        moved.notified().await;
+    }
+}
+
+/// Returns the bytes of a packet with its headers, at an interface with an MTU.
+fn size(packet: &Packet, mtu: usize) -> usize {
+    mtu.min(packet.bytes + if packet.is_stream { 52 } else { 28 })
+}
+
+fn now() -> Instant {
+    crate::agent::now().into_std()
+}
+
+/// Returns the packet in which a host sends some bytes of WireGuard.
+fn outer_packet(host: IpAddr, to: SocketAddr, bytes: usize) -> Packet {
+    Packet {
+        host,
+        source_port: WIREGUARD_PORT,
+        to,
+        is_stream: false,
+        is_tunnelled: false,
+        bytes,
+    }
+}
