@@ -1,30 +1,46 @@
 //! Passes the members to the firewall of this host, and keeps its rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use libnetwork::cluster::Definitions;
-use libnetwork::membership::life;
+use libnetwork::membership::{HostEntry, HostMap};
 use libnetwork::underlay::HIDES_ROUTES;
-use networkdb::TableName;
-use networkdb::internal::NetworkDb;
-use networkdb::internal::node::{Closed, MemberState, WatchFilter};
+use networkdb::Closed;
 use overlay_sync::kernel::firewall::Members;
-use overlay_sync::pace::calm_factor;
 use tokio::time::sleep;
 
 use crate::parts::{DataPathParts, Parts};
-use crate::process::until_tick;
 
-/// Interval between two looks at the live members, besides those after an event. No event reports a new address.
-const PERIOD: Duration = Duration::from_secs(1);
+/// Time after a start within which the other members have answered.
+const START_TIME: Duration = Duration::from_secs(10);
 
-/// The failed members are read after this many looks, more in a large cluster, and after each change of the live ones.
-const LOOKS: u32 = 2;
+/// The part of a host that the filter depends on.
+#[derive(Debug, PartialEq)]
+struct Sender {
+    /// Packets from an inner address arrive only inside the tunnels, so that is none.
+    gossip: Option<IpAddr>,
+    tunnel: Option<IpAddr>,
+    revoked_at: Option<IpAddr>,
+    has_left: bool,
+    /// A node that has restarted knows failed hosts by their entries only.
+    lacks_address: bool,
+}
 
-/// Looks after a start within which the other members have answered.
-const START_LOOKS: u32 = 10;
+impl Sender {
+    fn of(host: &HostEntry) -> Self {
+        let address = host.address().map(|it| it.ip().to_canonical());
+        Self {
+            gossip: address.filter(|_| !host.is_inner()),
+            tunnel: host.tunnel,
+            revoked_at: host.revoked_at,
+            has_left: host.has_left(),
+            lacks_address: address.is_none() && host.life.is_some_and(|it| !it.has_ended()),
+        }
+    }
+}
 
 /// Keeps the rules until the node stops. An agent without a data path has none.
 pub(crate) async fn run(parts: Parts) {
@@ -33,82 +49,46 @@ pub(crate) async fn run(parts: Parts) {
     };
     tokio::select! {
         () = data_path.firewall.run() => {}
-        _ = follow(&parts.db, &parts.definitions, data_path) => {}
+        _ = follow(&parts.definitions, data_path) => {}
     }
 }
 
-async fn follow(
-    db: &NetworkDb,
-    definitions: &Definitions,
-    data_path: &DataPathParts,
-) -> Result<(), Closed> {
-    let mut networks = definitions.watch_networks().await?;
-    let only_members = WatchFilter {
-        network: None,
-        table: TableName::new("_no-table").ok(),
-        members: true,
-    };
-    let mut events = db.watch(only_members).await?;
-    let (mut members, mut live) = (Members::default(), Vec::new());
+async fn follow(definitions: &Definitions, data_path: &DataPathParts) -> Result<(), Closed> {
+    let (mut networks, mut hosts) = (
+        definitions.watch_networks().await?,
+        definitions.membership.watch(),
+    );
+    let (mut members, mut start, mut has_waited) =
+        (Members::default(), pin!(sleep(START_TIME)), false);
     set_networks(&mut members, definitions, data_path);
-    let (mut looks, mut lives) = (0_u32, life::Cache::default());
-    // The key of a removed host is deleted, with its tunnel address.
-    let mut tunnels = BTreeMap::new();
     loop {
-        let peers = db.cluster_peers();
-        if peers != live || looks.is_multiple_of(LOOKS * calm_factor(live.len())) {
-            live = peers;
-            let all = db.members().await?;
-            let all = lives.get(db, &all).await?.members(all);
-            // Packets from inner addresses arrive only inside the tunnels.
-            let sites = definitions
-                .membership
-                .sites()
-                .borrow()
-                .peers
-                .clone()
-                .into_iter();
-            tunnels.extend(sites.clone().map(|it| (it.tag, it.tunnel.ip())));
-            tunnels.retain(|tag, _| all.iter().any(|it| it.id.tag() == *tag));
-            let current: BTreeSet<IpAddr> = sites.clone().map(|it| it.tunnel.ip()).collect();
-            let inner = sites.filter(|it| it.site.as_ref().is_some_and(|site| site.is_inner));
-            let inner: Vec<IpAddr> = inner.map(|it| it.tunnel.ip()).collect();
-            let addresses = |has_left: bool| {
-                let selected = all
-                    .iter()
-                    .filter(|it| (it.state == MemberState::Left) == has_left);
-                selected
-                    .filter_map(|it| Some(it.addr?.ip().to_canonical()))
-                    .filter(|ip| !inner.contains(ip))
-                    .collect()
-            };
-            (members.addresses, members.left) = (addresses(false), addresses(true));
-            let left = all.iter().filter(|it| it.state == MemberState::Left);
-            members
-                .left
-                .extend(left.filter_map(|it| tunnels.get(&it.id.tag())));
-            members
-                .left
-                .extend(definitions.membership.revoked_addresses());
-            // Another host can have got such an address for its tunnels.
-            members.left.retain(|ip| !current.contains(ip));
-            if !members.is_complete && looks >= START_LOOKS {
-                // A node that has restarted knows failed hosts by their entries only.
-                let hosts = definitions.hosts().await?;
-                members.is_complete = hosts.iter().all(|host| host.address.is_some());
-            }
-            data_path.firewall.set_members(members.clone());
-        }
+        set_hosts(&mut members, hosts.map(), has_waited);
+        data_path.firewall.set_members(members.clone());
         tokio::select! {
-            () = sleep(until_tick(PERIOD)) => looks = looks.wrapping_add(1),
-            event = events.next() => drop(event.ok_or(Closed)?),
+            () = hosts.changed_in(|it| Some(Sender::of(it))) => {}
+            () = &mut start, if !has_waited => has_waited = true,
             changed = networks.changed() => {
                 changed?;
                 set_networks(&mut members, definitions, data_path);
-                data_path.firewall.set_members(members.clone());
             }
         }
     }
+}
+
+fn set_hosts(members: &mut Members, map: &HostMap, has_waited: bool) {
+    let (left, current): (Vec<Sender>, Vec<Sender>) = map
+        .iter()
+        .map(Sender::of)
+        .partition(|it| it.has_left || it.revoked_at.is_some());
+    members.addresses = current.iter().filter_map(|it| it.gossip).collect();
+    // Another host can have got such an address for its tunnels.
+    let tunnels: BTreeSet<IpAddr> = current.iter().filter_map(|it| it.tunnel).collect();
+    let left = left
+        .iter()
+        .flat_map(|it| [it.gossip, it.tunnel, it.revoked_at])
+        .flatten();
+    members.left = left.filter(|ip| !tunnels.contains(ip)).collect();
+    members.is_complete |= has_waited && !current.iter().any(|it| it.lacks_address);
 }
 
 fn set_networks(members: &mut Members, definitions: &Definitions, data_path: &DataPathParts) {

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use libnetwork::Subject;
 use libnetwork::fault::codes;
-use libnetwork::membership::Tunnels;
-use libnetwork::membership::address::PathSettings;
-use libnetwork::sites::Site;
+use libnetwork::membership::address::AddressHandle;
+use libnetwork::membership::{HostMap, Tunnels};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
@@ -19,7 +18,7 @@ use crate::parts::{DataPathParts, Parts};
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns the task. Call it before the other parts start, because they depend on the site of this host.
-pub(crate) fn start(parts: Parts, address: PathSettings) -> impl Future<Output = ()> {
+pub(crate) fn start(parts: Parts, address: AddressHandle) -> impl Future<Output = ()> {
     let tunnels = parts.data_path.as_ref().map(|it| {
         parts.definitions.set_wireguard(&it.wireguard);
         Tunnels {
@@ -53,15 +52,16 @@ async fn pass_losses(data_path: &DataPathParts) {
 
 /// Accepts join requests over IPv6 as soon as a host of an IPv4 cluster has such an address.
 async fn serve_ipv6(parts: &Parts) {
-    let mut view = parts.definitions.membership.sites();
-    let has_ipv6 = |site: &Site| site.join_addresses().any(|it| it.is_ipv6());
-    let is_needed = parts.db.gossip_addr().is_ipv4() && !parts.definitions.membership.is_inner();
-    if is_needed
-        && view
-            .wait_for(|it| it.own.as_ref().is_some_and(has_ipv6))
-            .await
-            .is_ok()
-    {
+    let (membership, own) = (&parts.definitions.membership, parts.db.id());
+    let mut hosts = membership.watch();
+    let has_ipv6 = |map: &HostMap| {
+        let site = map.get(own).and_then(|it| it.site.as_ref());
+        site.is_some_and(|it| it.join_addresses().any(|it| it.is_ipv6()))
+    };
+    if parts.db.gossip_addr().is_ipv4() && !membership.is_inner() {
+        while !has_ipv6(hosts.map()) {
+            hosts.changed().await;
+        }
         let faults = &parts.definitions.faults;
         while let Err(error) = parts.db.serve_ipv6().await {
             let cause = codes::ipv6_port_unavailable(parts.db.gossip_addr().port(), error);

@@ -95,7 +95,7 @@ pub struct Host {
     pub id: NodeId,
     /// Its last known address.
     pub address: Option<IpAddr>,
-    /// True if it answers the failure detector.
+    /// True if its agent is a live member. One that is only suspected is.
     pub is_up: bool,
     /// Its host name, `None` if it has no record.
     pub name: Option<String>,
@@ -145,6 +145,11 @@ impl Capability {
         }
     }
 
+    /// Returns the names of this version's capabilities.
+    pub(crate) fn own_names() -> BTreeSet<String> {
+        Self::ALL.map(|it| it.name().to_owned()).into()
+    }
+
     /// Returns the harm that a host without the capability does.
     fn harm(self) -> &'static str {
         match self {
@@ -165,11 +170,10 @@ impl Capability {
 impl HostRecord {
     /// Returns the record of a host that runs this version.
     pub(crate) fn new(name: String, version: String, epoch: Epoch) -> Self {
-        let capabilities = Capability::ALL.map(|capability| capability.name().to_owned());
         Self {
             name,
             version,
-            capabilities: capabilities.into(),
+            capabilities: Capability::own_names(),
             epoch,
             underlay: None,
             bootstrap: None,
@@ -200,13 +204,20 @@ impl Host {
         Self {
             id,
             address: member.and_then(|member| Some(member.addr?.ip())),
-            is_up: member.is_some_and(|member| member.state == MemberState::Alive),
+            is_up: member.is_some_and(is_up),
             name,
             version,
             capabilities,
             underlay,
         }
     }
+}
+
+/// Returns true if a node is up. A suspect is, because it stays a member and usually refutes the suspicion.
+#[doc(hidden)]
+#[must_use]
+pub fn is_up(member: &MemberStatus) -> bool {
+    matches!(member.state, MemberState::Alive | MemberState::Suspect)
 }
 
 /// Returns the version of a host with the number of its release, as in `0.1.2 (9e4c7d8)`.

@@ -11,7 +11,7 @@ mod plan;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::{Epoch, LamportTime, NodeTag};
@@ -20,7 +20,7 @@ use overlay_sync::relay;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::plan::{Planner, Step};
-use crate::hosts::{FIRST_VERSION, Host, HostRecord, Hosts};
+use crate::hosts::{Capability, FIRST_VERSION, Host, HostRecord, Hosts, is_up};
 
 /// Version of a host that is down and has no record.
 const UNKNOWN_VERSION: &str = "unknown";
@@ -89,6 +89,8 @@ pub struct Lives {
     hosts: BTreeMap<NodeId, (Life, Facts)>,
     /// Tags of WireGuard keys that belong to no known node.
     stray_keys: BTreeSet<NodeTag>,
+    /// Addresses of the hosts that have expired.
+    expired: Vec<SocketAddr>,
 }
 
 impl Life {
@@ -105,10 +107,7 @@ impl Facts {
     }
 
     fn is_up(&self) -> bool {
-        matches!(
-            self.state(),
-            Some(MemberState::Alive | MemberState::Suspect)
-        )
+        self.member.as_ref().is_some_and(is_up)
     }
 
     fn profile(&self) -> Option<&Profile> {
@@ -171,7 +170,40 @@ impl Lives {
             hosts: hosts.map(|((id, it), life)| (id, (life, it))).collect(),
             me,
             stray_keys,
+            expired: Vec::new(),
         }
+    }
+
+    pub(crate) fn with_expired(self, expired: Vec<SocketAddr>) -> Self {
+        Self { expired, ..self }
+    }
+
+    pub(crate) fn expired(&self) -> &[SocketAddr] {
+        &self.expired
+    }
+
+    pub(crate) fn is_revoked(&self, node: &NodeId) -> bool {
+        self.hosts.get(node).is_some_and(|(_, it)| it.is_revoked)
+    }
+
+    /// Returns the tunnel address in the record of a host.
+    pub(crate) fn tunnel_of(&self, node: &NodeId) -> Option<IpAddr> {
+        self.hosts
+            .get(node)?
+            .1
+            .record
+            .as_ref()?
+            .underlay
+            .as_ref()?
+            .address
+    }
+
+    /// Returns the live hosts whose records are those of an earlier run, with the epochs of the records.
+    pub(crate) fn stale_records(&self) -> impl Iterator<Item = (&NodeId, Epoch)> {
+        self.hosts.iter().filter_map(|(id, (_, facts))| {
+            let (member, record) = facts.member.as_ref().zip(facts.record.as_ref())?;
+            (is_up(member) && record.is_stale(member)).then_some((id, record.epoch))
+        })
     }
 
     /// Returns all hosts, also those that have ended and still have an entry.
@@ -215,6 +247,8 @@ impl Lives {
                 (Life::Down, None) if host.name.is_none() => {
                     UNKNOWN_VERSION.clone_into(&mut host.version)
                 }
+                // This one may not have published its record yet.
+                (_, _) if *id == self.me => host.capabilities = Capability::own_names(),
                 (_, _) => {}
             }
             host

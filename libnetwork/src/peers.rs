@@ -8,7 +8,7 @@
 //! never displaces a live host, and each conflict between live hosts is reported.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use networkdb::Keyring;
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::sites::Site;
 
 /// The statement that a host signs, in JSON.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Statement {
     /// `None` without a data path.
     pub(crate) wireguard: Option<Tunnel>,
@@ -29,7 +29,7 @@ pub(crate) struct Statement {
     pub(crate) site: Option<Site>,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Tunnel {
     pub(crate) key: PublicKey,
     pub(crate) endpoint: SocketAddr,
@@ -42,6 +42,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) is_up: bool,
     /// The address at which it gossips, if that is known.
     pub(crate) address: Option<IpAddr>,
+    /// Its attestation has just come with a join request, or with the answer to one.
+    pub(crate) is_introduced: bool,
     /// Time of its record.
     pub(crate) time: LamportTime,
 }
@@ -65,7 +67,8 @@ pub(crate) struct Conflict {
 }
 
 /// Returns the peers of the host `me`. A key stays with the host that had it `before`. An address belongs to the host that gossips
-/// there; else to one that is up, that had it before, or that has the earlier record. Of hosts that are down, the later record counts.
+/// there; else to one that is up, that had it before, or that has the earlier record. Of hosts that are down, one that is
+/// introduced comes first, because a new host cannot come up without a tunnel. Otherwise the later record counts.
 pub(crate) fn select<'a>(
     candidates: impl Iterator<Item = Candidate<'a>>,
     (me, own): (NodeTag, Tunnel),
@@ -76,12 +79,18 @@ pub(crate) fn select<'a>(
     let key_holders: BTreeMap<PublicKey, NodeTag> = key_holders.collect();
     let members = candidates.filter(|it| keyring.keys().any(|key| it.attestation.proves(key)));
     let mut selection = Selection::default();
-    let claims = members.filter_map(|it| {
+    let statements = members.filter_map(|it| {
         let statement: Statement = serde_json::from_slice(it.attestation.statement()).ok()?;
         let (tag, tunnel) = (it.attestation.tag(), statement.wireguard?);
         selection
             .sites
             .extend(statement.site.map(|site| (tag, site)));
+        Some((it, tag, tunnel))
+    });
+    let statements: Vec<_> = statements.collect();
+    let live = statements.iter().filter(|(it, ..)| it.is_up);
+    let live: BTreeSet<IpAddr> = live.map(|(.., tunnel)| tunnel.endpoint.ip()).collect();
+    let claims = statements.into_iter().filter_map(|(it, tag, tunnel)| {
         let ip = tunnel.endpoint.ip();
         let is_holder = it.is_up
             && before
@@ -89,7 +98,15 @@ pub(crate) fn select<'a>(
                 .get(&tag)
                 .is_some_and(|held| (held.key, held.endpoint.ip()) == (tunnel.key, ip));
         let age = if it.is_up { !it.time.0 } else { it.time.0 };
-        let rank = (it.address == Some(ip), it.is_up, is_holder, age, tag);
+        let is_successor = it.is_introduced && !live.contains(&ip);
+        let rank = (
+            is_successor,
+            it.address == Some(ip),
+            it.is_up,
+            is_holder,
+            age,
+            tag,
+        );
         // No two hosts have the same key by accident, so its first holder is the right one.
         let has_key = key_holders.get(&tunnel.key).is_none_or(|it| *it == tag);
         let rank = (has_key, rank);
@@ -159,6 +176,7 @@ mod tests {
         let candidates = candidates.map(|((time, claim), attestation)| Candidate {
             attestation,
             is_up: claim.3,
+            is_introduced: false,
             address: Some([192, 0, 2, claim.0].into()),
             time: LamportTime(time),
         });

@@ -13,6 +13,16 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// The same for a step whose first attempt has not ended, or that has succeeded without an effect.
 const LONG_PATIENCE: Duration = Duration::from_secs(20);
 
+/// Limit on the steps with a pace that run at once.
+const PACED_MAX: usize = 12;
+
+/// The times between the starts of a step that is repeated whatever its result, such as a call. They double up to the longest one.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Pace {
+    pub(crate) first: Duration,
+    pub(crate) longest: Duration,
+}
+
 /// A part of a plan.
 pub(crate) trait Step: Clone + PartialEq {
     /// Returns the time for which all plans must have it before it is due.
@@ -23,6 +33,11 @@ pub(crate) trait Step: Clone + PartialEq {
 
     /// Returns true if another step is of the same sort. One that replaces it does not wait again.
     fn is_like(&self, other: &Self) -> bool;
+
+    /// Returns its own pauses, if it has any.
+    fn pace(&self) -> Option<Pace> {
+        None
+    }
 }
 
 /// The steps of the last plan, and those that still run.
@@ -54,11 +69,10 @@ impl<S: Step> Schedule<S> {
     pub(crate) fn update(&mut self, steps: BTreeMap<String, S>, now: Duration) -> Vec<(String, S)> {
         self.0
             .retain(|key, entry| entry.is_running || steps.contains_key(key));
-        let mut due = Vec::new();
         for (key, step) in steps {
             let entry = self
                 .0
-                .entry(key.clone())
+                .entry(key)
                 .or_insert_with(|| Entry::new(step.clone(), now));
             if entry.is_running {
                 continue;
@@ -68,20 +82,38 @@ impl<S: Step> Schedule<S> {
             } else if entry.step != step {
                 *entry = Entry::new(step, entry.since);
             }
-            if entry.due().is_some_and(|due| due <= now) {
-                entry.is_running = true;
-                entry.first.get_or_insert(now);
-                due.push((key, entry.step.clone()));
-            }
         }
-        due
+        let mut room = self.room();
+        let mut due: Vec<_> = self
+            .0
+            .iter_mut()
+            .filter(|(_, it)| it.due().is_some_and(|due| due <= now))
+            .collect();
+        // The paced steps that have waited longest get the room.
+        due.sort_by_key(|(_, it)| it.step.pace().map(|_| it.retry));
+        due.retain(|(_, it)| {
+            it.step.pace().is_none() || room.checked_sub(1).inspect(|left| room = *left).is_some()
+        });
+        due.into_iter()
+            .map(|(key, entry)| (key.clone(), entry.start(now)))
+            .collect()
+    }
+
+    /// Returns the number of further paced steps that may start.
+    fn room(&self) -> usize {
+        let running = self
+            .0
+            .values()
+            .filter(|it| it.is_running && it.step.pace().is_some());
+        PACED_MAX.saturating_sub(running.count())
     }
 
     /// Records the end of an attempt.
     pub(crate) fn finish(&mut self, key: &str, result: Result<(), String>, now: Duration) {
         if let Some(entry) = self.0.get_mut(key) {
-            let pause = PAUSE_MIN.saturating_mul(2_u32.saturating_pow(entry.attempts));
-            entry.retry = now + pause.min(PAUSE_MAX);
+            if entry.step.pace().is_none() {
+                entry.retry = now + entry.doubled(PAUSE_MIN).min(PAUSE_MAX);
+            }
             entry.attempts = entry.attempts.saturating_add(1);
             entry.error = result.err();
             entry.is_running = false;
@@ -104,7 +136,12 @@ impl<S: Step> Schedule<S> {
 
     /// Returns the time at which the next step is due.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        self.0.values().filter_map(Entry::due).min()
+        let has_room = self.room() > 0;
+        let startable = self
+            .0
+            .values()
+            .filter(|it| has_room || it.step.pace().is_none());
+        startable.filter_map(Entry::due).min()
     }
 
     /// Returns true while the first attempt of a step runs.
@@ -147,6 +184,20 @@ impl<S: Step> Entry<S> {
         }
     }
 
+    fn start(&mut self, now: Duration) -> S {
+        self.is_running = true;
+        self.first.get_or_insert(now);
+        if let Some(pace) = self.step.pace() {
+            self.retry = now + self.doubled(pace.first).min(pace.longest);
+        }
+        self.step.clone()
+    }
+
+    /// Returns a pause, doubled for each attempt so far.
+    fn doubled(&self, pause: Duration) -> Duration {
+        pause.saturating_mul(2_u32.saturating_pow(self.attempts))
+    }
+
     /// Returns the time of the next attempt, `None` if there is nothing to start.
     fn due(&self) -> Option<Duration> {
         let is_idle = !self.is_running && !self.step.is_report();
@@ -170,6 +221,53 @@ mod tests {
 
         fn is_like(&self, _: &Self) -> bool {
             true
+        }
+    }
+
+    /// A call that is repeated after 1, 2 and then 4 seconds.
+    #[derive(Clone, PartialEq)]
+    struct Call;
+
+    impl Step for Call {
+        fn after(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn is_report(&self) -> bool {
+            false
+        }
+
+        fn is_like(&self, _: &Self) -> bool {
+            true
+        }
+
+        fn pace(&self) -> Option<Pace> {
+            Some(Pace {
+                first: seconds(1),
+                longest: seconds(4),
+            })
+        }
+    }
+
+    #[test]
+    fn paced_steps_take_turns_and_slow_down() {
+        for (count, expected) in [(1, vec![0, 1, 3, 7, 11, 15]), (8 * PACED_MAX, vec![7, 15])] {
+            let (mut schedule, mut starts) = (Schedule::default(), Vec::new());
+            for now in 0..16 {
+                let due = schedule.update(
+                    (0..count).map(|it| (format!("{it:03}"), Call)).collect(),
+                    seconds(now),
+                );
+                assert!(
+                    due.len() <= PACED_MAX
+                        && schedule.next_due().is_none_or(|it| it > seconds(now))
+                );
+                for (key, _) in due {
+                    starts.extend((key.parse() == Ok(count - 1)).then_some(now));
+                    schedule.finish(&key, Ok(()), seconds(now + 1));
+                }
+            }
+            assert_eq!(starts, expected);
         }
     }
 

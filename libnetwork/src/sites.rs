@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::IpNet;
 use networkdb::internal::NodeTag;
@@ -20,15 +20,15 @@ pub const ADDRESSES_MAX: usize = 4;
 const ENDPOINTS_MAX: usize = 6;
 
 /// Addresses that the Internet does not route: those of RFC 1918, 3927, 4193, 4291 and 6598.
-const PRIVATE: [&str; 8] = [
-    "10.0.0.0/8",
-    "100.64.0.0/10",
-    "127.0.0.0/8",
-    "169.254.0.0/16",
-    "172.16.0.0/12",
-    "192.168.0.0/16",
-    "fc00::/7",
-    "fe80::/10",
+const PRIVATE: [IpNet; 8] = [
+    v4(10, 0, 8),
+    v4(100, 64, 10),
+    v4(127, 0, 8),
+    v4(169, 254, 16),
+    v4(172, 16, 12),
+    v4(192, 168, 16),
+    v6(0xfc00, 7),
+    v6(0xfe80, 10),
 ];
 
 /// The statement of a host about the ways to it.
@@ -64,7 +64,28 @@ pub struct Neighbour {
     pub site: Option<Site>,
 }
 
+/// The site that this host publishes.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct OwnSite {
+    pub(crate) site: Site,
+    /// The number that it must take with its inner address, because another host has its present one.
+    pub(crate) next_number: Option<Number>,
+}
+
 impl Site {
+    /// Returns the site with the observations of an earlier one, and with its number unless the address is made from that.
+    pub(crate) fn continuing(self, last: &Self) -> Self {
+        Self {
+            number: if self.is_inner {
+                self.number
+            } else {
+                last.number
+            },
+            observed: last.observed.clone(),
+            ..self
+        }
+    }
+
     /// Returns the addresses at which the host accepts join requests.
     pub fn join_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let addresses = self.outer().filter(|_| !self.is_inner);
@@ -87,8 +108,29 @@ impl Site {
     }
 }
 
+/// Gives the site of a host the observations that it publishes, and a number that is free among all `sites`.
+pub(crate) fn settle(
+    me: NodeTag,
+    mut site: Site,
+    peers: &[Neighbour],
+    sites: &BTreeMap<NodeTag, Site>,
+) -> OwnSite {
+    let mut observed = std::mem::take(&mut site.observed);
+    let known: BTreeSet<IpAddr> = peers.iter().map(|it| it.tunnel.ip()).collect();
+    observed.retain(|peer, at| known.contains(peer) && observes((me, &site), peers, at.ip()));
+    site.observed = observed;
+    let number = number((me, &site), sites.iter().map(|(tag, it)| (*tag, it)));
+    if !site.is_inner {
+        site.number = number;
+    }
+    OwnSite {
+        next_number: Some(number).filter(|it| *it != site.number),
+        site,
+    }
+}
+
 /// Returns the number of a host: its present one, unless another host has the better right to it.
-pub(crate) fn number<'a>(
+fn number<'a>(
     (me, own): (NodeTag, &Site),
     others: impl Iterator<Item = (NodeTag, &'a Site)>,
 ) -> Number {
@@ -109,7 +151,7 @@ pub fn free_number(me: NodeTag, taken: impl Iterator<Item = Number>) -> Number {
 }
 
 /// Returns true if a host publishes the endpoints of an IP version. All would repeat each other.
-pub(crate) fn observes((me, own): (NodeTag, &Site), peers: &[Neighbour], endpoint: IpAddr) -> bool {
+fn observes((me, own): (NodeTag, &Site), peers: &[Neighbour], endpoint: IpAddr) -> bool {
     let sites = peers.iter().filter(|it| it.is_up && it.tag < me);
     let before = sites.filter_map(|it| it.site.as_ref());
     let before = before.filter(|it| !it.is_inner && it.has_version_of(endpoint));
@@ -213,10 +255,18 @@ pub fn usual_subnet(ip: IpAddr) -> IpNet {
 /// Returns true if the Internet routes an address.
 #[must_use]
 pub fn is_public(ip: IpAddr) -> bool {
-    let mut private = PRIVATE
-        .iter()
-        .map(|net| net.parse::<IpNet>().expect("a valid subnet"));
-    !private.any(|net| net.contains(&ip))
+    !PRIVATE.iter().any(|net| net.contains(&ip))
+}
+
+const fn v4(first: u8, second: u8, prefix: u8) -> IpNet {
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(first, second, 0, 0)), prefix)
+}
+
+const fn v6(first: u16, prefix: u8) -> IpNet {
+    IpNet::new_assert(
+        IpAddr::V6(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0)),
+        prefix,
+    )
 }
 
 #[cfg(test)]

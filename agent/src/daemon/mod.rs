@@ -48,6 +48,7 @@ use crate::rpc::Rpc;
 use crate::settings::args::AgentArgs;
 use crate::survey::Survey;
 use crate::{address, encryption, firewall, keys, membership, routes};
+use libnetwork::membership::Membership;
 use libnetwork::membership::address::{OwnAddress, Restart};
 
 /// Pause after a part has failed to start.
@@ -70,6 +71,7 @@ struct Agent {
     log: Log,
     info: AgentInfo,
     keys: Keys,
+    membership: Membership,
     data_path: Option<RunningDataPath>,
     monitor: Monitor,
     /// The parts that run as tasks. They end with the node.
@@ -138,7 +140,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
         socket: socket.as_ref().map(diagnostic::Server::local_addr),
         started: receiver,
     };
-    let hosts = membership::start(parts.clone(), address.for_paths(settings.relay, seeds));
+    let hosts = membership::start(parts.clone(), address.handle(settings.relay, seeds));
     data_path
         .iter()
         .for_each(|it| it.follow(&parts.definitions));
@@ -169,6 +171,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
         log,
         info,
         keys: parts.keys.clone(),
+        membership: parts.definitions.membership.clone(),
     };
     // The servers have built and dropped their OpenAPI documents.
     diagnostic::release_memory();
@@ -213,8 +216,8 @@ impl Agent {
         signals: &mut Signals,
         address: OwnAddress,
     ) -> Result<End> {
-        let (db, stored) = (self.db.clone(), address.file());
-        let mut outdated = pin!(address.outdated(&db));
+        let (membership, stored) = (self.membership.clone(), address.file());
+        let mut outdated = pin!(address.outdated(&membership));
         let end = loop {
             tokio::select! {
                 request = signals.next() => match request {

@@ -207,7 +207,10 @@ impl Discovery {
                         self.report(network, None);
                         containers.send_replace(Some(calls::by_id(all)));
                     };
-                    let Err(error) = self.controller.follow_listings(&id, report).await;
+                    let Err(error) = self
+                        .controller
+                        .follow_listings(&id, &self.definitions.membership, report)
+                        .await;
                     containers.send_replace(None);
                     self.report(network, Some(error.to_string()));
                     sleep(RETRY_PAUSE).await;

@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use libnetwork::cluster::hosts;
 use libnetwork::cluster::rotation::{Keys, Mismatch};
-use libnetwork::membership::life;
+use libnetwork::hosts::is_up;
+use libnetwork::membership::{HostMap, Membership};
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::Digest;
 use networkdb::internal::node::{
@@ -141,7 +141,7 @@ pub(super) struct Difference {
 #[derive(Debug)]
 pub(super) struct Reader {
     db: NetworkDb,
-    lives: life::Cache,
+    membership: Membership,
     /// `None` in tests without keys.
     pub(super) keys: Option<Keys>,
     /// Members to join, as configured.
@@ -169,9 +169,9 @@ pub(super) struct Reader {
     leftovers_due: Option<Instant>,
 }
 
-/// Returns true if a member does not answer the failure detector.
+/// Returns true if a member is not up.
 pub(super) fn is_silent(member: &MemberStatus) -> bool {
-    member.state != MemberState::Alive
+    !is_up(member)
 }
 
 /// Returns the time at which a check that began at `start` may run again.
@@ -203,14 +203,19 @@ impl Facts {
 }
 
 impl Reader {
-    pub(super) fn new(db: NetworkDb, join: Vec<String>, source: Option<DataPathParts>) -> Self {
+    pub(super) fn new(
+        db: NetworkDb,
+        membership: Membership,
+        join: Vec<String>,
+        source: Option<DataPathParts>,
+    ) -> Self {
         let tcp = Some(TcpProbes::new(
             db.clone(),
             source.as_ref().map(|it| it.wireguard.clone()),
         ));
         Self {
             db,
-            lives: life::Cache::default(),
+            membership,
             keys: None,
             join,
             seeds: Vec::new(),
@@ -261,13 +266,15 @@ impl Reader {
 
     /// Reads the facts. With `is_full`, also makes the checks that take long.
     pub(super) async fn read(&mut self, is_full: bool) -> Result<Facts, Closed> {
-        let (node, members) = (self.db.status().await?, self.db.members().await?);
-        let lives = self.lives.get(&self.db, &members).await?;
+        let map = match is_full {
+            true => self.membership.refresh().await?,
+            false => self.membership.map(),
+        };
+        let (me, node, members) = (self.db.id().clone(), self.db.status().await?, map.members());
         let mismatches = self
             .keys
             .as_ref()
-            .map(|it| it.mismatches(&node.refused, lives));
-        let (me, members) = (self.db.id().clone(), lives.members(members));
+            .map(|it| it.mismatches(&node.refused, map.lives()));
         let others: Vec<&MemberStatus> = members
             .iter()
             .filter(|member| member.id != me && member.state != MemberState::Left)
@@ -277,10 +284,10 @@ impl Reader {
         let tcp = self.tcp.as_mut().map(|tcp| tcp.update(&others));
         self.resolve_seeds(others.is_empty()).await;
         let data_path = self.read_data_path(is_full).await;
-        self.walk_tables(&members, is_full).await?;
+        self.walk_tables(&map, &members, is_full).await;
         let syncs = self.read_syncs(is_full).await;
         let state = self.address.borrow().clone();
-        self.was_reached |= members.iter().any(|it| it.round_trip.is_some());
+        self.was_reached |= !map.is_alone();
         let mut facts = Facts {
             firewall: FirewallFacts::default(),
             unix_time: self.db.unix_time(),
@@ -365,7 +372,7 @@ impl Reader {
     }
 
     /// Walks the tables if they have changed.
-    async fn walk_tables(&mut self, members: &[MemberStatus], is_full: bool) -> Result<(), Closed> {
+    async fn walk_tables(&mut self, map: &HostMap, members: &[MemberStatus], is_full: bool) {
         let states = members.iter().map(|it| (it.id.clone(), it.state, it.epoch));
         let networks = self.db.networks().into_iter();
         let digests = networks.filter_map(|network| self.db.digest(&network));
@@ -374,16 +381,15 @@ impl Reader {
         let is_due = self.walk_due.is_none_or(|due| due <= start);
         // Entries of a host without an agent can become visible, which changes no digest.
         if !is_full && (walked == self.walked || !is_due) {
-            return Ok(());
+            return;
         }
-        let (db, members, hosts) = (self.db.clone(), members.to_vec(), hosts(&self.db).await?);
+        let (db, members, hosts) = (self.db.clone(), members.to_vec(), map.hosts());
         let reports = self.data_path.networks.iter();
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
         let walk = move || tables::walk(&db, (&members, &hosts), &running);
         (self.tables, self.walked) = (tasks::blocking(walk).await, walked);
         self.walk_due = next_check(start, self.tables.causes.is_empty());
-        Ok(())
     }
 
     async fn read_data_path(&mut self, is_full: bool) -> Option<DataPathFacts> {

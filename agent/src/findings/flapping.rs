@@ -52,13 +52,15 @@ impl Returns {
             };
             self.returns
                 .extend((0..count).map(|_| (now, member.id.clone())));
-            let missed = is_silent(member).then_some(now).or(missed);
+            let missed = (member.state != MemberState::Alive)
+                .then_some(now)
+                .or(missed);
             self.members
                 .insert(member.id.clone(), (member.epoch, missed));
         }
         self.returns
             .retain(|(at, _)| now.saturating_duration_since(*at) < RETURN_TIME);
-        let up = members.iter().filter(|it| it.state == MemberState::Alive);
+        let up = members.iter().filter(|it| !is_silent(it));
         self.count(me, up.count().saturating_sub(1))
     }
 

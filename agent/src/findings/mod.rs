@@ -251,7 +251,12 @@ impl Monitor {
     ) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (sender, latest) = watch::channel(Vec::new());
-        let mut reader = Reader::new(host.db.clone(), join, host.data_path.clone());
+        let mut reader = Reader::new(
+            host.db.clone(),
+            host.definitions.membership.clone(),
+            join,
+            host.data_path.clone(),
+        );
         reader.keys = Some(host.keys.clone());
         let watcher = Watcher {
             host: Some(host.clone()),

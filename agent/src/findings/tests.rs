@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::{Addresses, Disconnected};
 use libnetwork::cluster::{Definitions, NetworkSettings, NewNetwork};
 use libnetwork::definitions::NetworkOptions;
@@ -453,20 +454,22 @@ impl Rig {
         }
     }
 
-    fn watch(&mut self, name: &str, db: NetworkDb) {
-        let reader = Reader::new(db, Vec::new(), None).without_tcp();
+    async fn watch(&mut self, name: &str, db: NetworkDb) {
+        let membership = Definitions::open(&db).await.unwrap().membership;
+        tokio::spawn(membership.clone().run_unless_started());
+        let reader = Reader::new(db, membership, Vec::new(), None).without_tcp();
         self.watchers.insert(name.to_owned(), Watcher::new(reader));
     }
 
     async fn start(&mut self, name: &str) {
         let db = self.cluster.start(name).await;
         db.network("net").await.unwrap();
-        self.watch(name, db.into_node());
+        self.watch(name, db.into_node()).await;
     }
 
     async fn restart(&mut self, name: &str) {
         let db = self.cluster.restart(name).await;
-        self.watch(name, db.into_node());
+        self.watch(name, db.into_node()).await;
     }
 
     async fn crash(&mut self, name: &str) {
@@ -540,7 +543,7 @@ async fn host_that_is_down_is_found_until_it_returns() {
 async fn what_an_old_host_ignores_is_found_until_it_is_upgraded() {
     let mut rig = Rig::new(2);
     let db = rig.cluster.start("new").await.into_node();
-    rig.watch("new", db.clone());
+    rig.watch("new", db.clone()).await;
     let definitions = Definitions::open(&db).await.unwrap();
     tokio::spawn(definitions.clone().maintain());
     let addresses = Addresses::start(&db).await.unwrap();

@@ -79,6 +79,7 @@ async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem>
     let mut contacts = Contacts::default();
     contacts.inner_address = membership.is_inner();
     contacts.addresses = membership
+        .map()
         .join_addresses()
         .iter()
         .map(ToString::to_string)

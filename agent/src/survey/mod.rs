@@ -56,31 +56,19 @@ impl Survey {
     /// Asks all hosts at once.
     pub(crate) async fn cluster(&self, depth: Depth) -> Result<Cluster, Closed> {
         let (db, definitions) = (&self.rpc.parts.db, &self.rpc.parts.definitions);
-        let (hosts, members) = (
+        let (hosts, map) = (
             definitions.hosts().await?,
-            libnetwork::membership::life::members(db).await?,
+            definitions.membership.refresh().await?,
         );
         let answers = join_all(hosts.iter().map(async |host| {
-            let member = members.binary_search_by(|it| it.id.cmp(&host.id));
-            let member = member.ok().map(|at| &members[at]);
+            let entry = map.get(&host.id);
+            let member = entry.and_then(|it| it.member.as_ref());
             let answered = self.report_of(host, member, depth).await;
             let measured = answered.as_ref().ok().and_then(|it| it.1);
             Answer {
                 host: host.into(),
                 round_trip: measured.and(member.and_then(|it| it.round_trip).or(measured)),
-                path: host.address.and_then(|ip| {
-                    Some(
-                        *self
-                            .rpc
-                            .parts
-                            .data_path
-                            .as_ref()?
-                            .wireguard
-                            .paths()
-                            .borrow()
-                            .get(&ip)?,
-                    )
-                }),
+                path: entry.and_then(|it| it.path),
                 report: answered.map(|it| it.0),
             }
         }));

@@ -6,13 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use networkdb::{NetworkId, NodeId, Raw, Table, TableName, WriteError};
+use networkdb::{NetworkId, Raw, Table, TableName, WriteError};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
 use serde::{Deserialize, Serialize};
 
 use super::leases::disk;
 use super::{Definitions, ServiceRecord, each_record};
-use crate::membership::records;
 use crate::services::{Labels, Port, ServiceDefinition};
 use crate::tables::delete;
 
@@ -165,25 +164,18 @@ impl Definitions {
 
     /// Returns true if the agent of a host does not answer.
     pub(crate) fn has_absent_hosts(&self) -> bool {
-        let mut count = 0;
-        each_record(self.node.store(), &records::table(), "", |_, _| count += 1);
-        count > self.node.peers(&self.cluster).len()
+        self.membership.map().has_down_hosts()
     }
 
     /// Returns the records of ready containers on running hosts whose agents do not answer. Nobody keeps them up to date.
     pub(crate) fn unattended(&self, network: &NetworkId) -> Vec<EndpointRecord> {
-        let live: BTreeSet<NodeId> = self
-            .node
-            .peers(&self.cluster)
-            .into_iter()
-            .map(|it| it.id)
-            .collect();
+        let map = self.membership.map();
         let (name, mut found) = (
             TableName::new(ENDPOINT_TABLE).expect("a short name"),
             Vec::new(),
         );
         self.node.walk(network, &name, |_, value, owner| {
-            let record = (!live.contains(owner)).then(|| EndpointRecord::decode(value).ok());
+            let record = (!map.is_up(owner)).then(|| EndpointRecord::decode(value).ok());
             found.extend(
                 record
                     .flatten()

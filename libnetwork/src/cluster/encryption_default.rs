@@ -54,7 +54,7 @@ impl Definitions {
         self.write_setting().await?;
         Ok(self
             .membership
-            .publish_host(self.node.status().await?)
+            .publish_host(&self.node.status().await?)
             .await?)
     }
 

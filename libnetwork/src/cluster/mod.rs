@@ -246,7 +246,7 @@ impl Definitions {
             resumed: node.networks().into(),
             local: watch::Sender::new(None),
             wireguard: Arc::default(),
-            membership: Membership::new(node, decoded.clone(), faults.clone()),
+            membership: Membership::open(node, decoded.clone(), faults.clone()).await?,
             decoded,
             faults,
             observed: watch::Sender::default(),

@@ -1,20 +1,19 @@
 //! Follows the routes and interfaces of this host, for its record and for the layouts of its data path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::pending;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use networkdb::internal::engine::MemberState;
 use networkdb::internal::tasks::blocking;
-use networkdb::{Closed, NetworkId, WriteError};
+use networkdb::{NetworkId, WriteError};
+use overlay_sync::driver::Ended;
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::{KernelError, wireguard};
 use overlay_sync::network::overlay_mtu;
-use overlay_sync::pace::until_beat;
 use overlay_sync::relay;
 use overlay_sync::{DataPath, NetworkConfig};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
@@ -22,12 +21,9 @@ use super::Definitions;
 use crate::definitions::{NetworkDefinition, Networks};
 use crate::fault::report;
 use crate::fault::{Fault, Subject, codes};
-use crate::membership::records::known_records;
+use crate::membership::HostEntry;
 use crate::network::Network;
 use crate::underlay::{Underlay, hides};
-
-/// Interval between two checks for other members.
-const PERIOD: Duration = Duration::from_secs(1);
 
 /// Interval between two readings if the kernel reports no changes, and after an error.
 const BLIND_PERIOD: Duration = Duration::from_secs(10);
@@ -51,16 +47,25 @@ pub(crate) struct Local {
     pub(crate) outside_mtu: Option<u32>,
 }
 
+/// The way on which the other hosts reach this one.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Reach {
+    Direct,
+    /// It has an inner address. WireGuard leaves from the outer one, if there is any.
+    Tunnelled {
+        outer: Option<IpAddr>,
+    },
+}
+
 impl Local {
-    /// Reads the kernel. `peers` are the tunnel addresses of the other hosts, and `subnets` those of all networks. A host with
-    /// an `inner` address gives its first outer one.
+    /// Reads the kernel. `peers` are the tunnel addresses of the other hosts, and `subnets` those of all networks.
     fn read(
-        (address, port): (IpAddr, u16),
-        inner: Option<Option<IpAddr>>,
+        vxlan: SocketAddr,
+        reach: Reach,
         peers: &BTreeSet<IpAddr>,
         subnets: &[IpNet],
     ) -> Result<Self, KernelError> {
-        let mut routes = Routes::open()?;
+        let (address, mut routes) = (vxlan.ip(), Routes::open()?);
         let (own, outside) = (routes.mtu_of(address), routes.default_mtu());
         let peers = peers
             .iter()
@@ -70,7 +75,7 @@ impl Local {
         // An address on the loopback device says nothing about the way to future members.
         let first = outside.filter(|_| own.is_none_or(|own| own > u16::MAX.into()));
         let mut smallest = to_peers.min().or(first).into_iter().chain(own).min();
-        if let Some(outer) = inner {
+        if let Reach::Tunnelled { outer } = reach {
             // The reader subtracts the overhead of the cluster's IP version.
             let (link, overhead) = (
                 outer.and_then(|it| routes.mtu_of(it)),
@@ -81,14 +86,14 @@ impl Local {
         let inside = |mtu| overlay_mtu(mtu, address.is_ipv6(), 0);
         let mut underlay = Underlay {
             address: Some(address),
-            port: Some(port),
+            port: Some(vxlan.port()),
             mtu: smallest.map(inside),
             ..Underlay::default()
         };
         underlay.set_routes(&routes.list()?, subnets);
         Ok(Self {
             underlay,
-            implied_mtu: own.filter(|_| inner.is_none()).map(inside),
+            implied_mtu: own.filter(|_| reach == Reach::Direct).map(inside),
             outside_mtu: outside.or(smallest),
         })
     }
@@ -113,19 +118,57 @@ impl Definitions {
     /// Passes the layouts of all networks to the data path of this host, now and after each change. Adds the
     /// [underlay](crate::underlay) to the record of this host. `port` is that of VXLAN. Ends with the data path.
     pub async fn serve_data_path(self, path: DataPath, port: u16) {
+        tokio::select! {
+            biased;
+            () = self.serve_layouts(&path, port) => {}
+            _ = self.exchange_hosts(&path) => {}
+        }
+    }
+
+    /// Passes the broken tunnels from the data path to the map of the hosts, and the hosts that are present the other way.
+    async fn exchange_hosts(&self, path: &DataPath) -> Result<(), Ended> {
+        let (mut hosts, mut broken) = (self.membership.watch(), path.broken_tunnels());
+        let present = |host: &HostEntry| host.id().filter(|_| host.is_present()).cloned();
+        broken.iter_mut().for_each(watch::Receiver::mark_changed);
+        loop {
+            path.set_present_hosts(hosts.map().iter().filter_map(present).collect())
+                .await?;
+            loop {
+                let probed = async {
+                    let broken = broken.as_mut()?;
+                    broken.changed().await.ok()?;
+                    Some(broken.borrow_and_update().clone())
+                };
+                tokio::select! {
+                    biased;
+                    Some(broken) = probed => self.membership.set_broken_tunnels(broken),
+                    () = hosts.changed_in(present) => break,
+                }
+            }
+        }
+    }
+
+    async fn serve_layouts(&self, path: &DataPath, port: u16) {
         let Ok(mut changes) = self.watch_networks().await else {
             return;
         };
         let watch = RouteWatch::open().inspect_err(|error| {
             warn!(%error, "cannot watch the routes of this host; reading them every 10 s");
         });
-        let (mut passed, tunnel) = (None, (path.local(), port));
+        let (mut passed, mut hosts) = (None, self.membership.watch());
+        let vxlan = SocketAddr::new(path.local(), port);
+        // Gossip addresses stand for unknown tunnel addresses, unless this host has a separate one.
+        let is_shared = vxlan.ip() == self.node.advertised_addr().ip();
+        let tunnel = |host: &HostEntry| {
+            let gossip = host.address().filter(|_| is_shared).map(|it| it.ip());
+            host.tunnel
+                .or(gossip)
+                .filter(|it| !host.has_left() && *it != vxlan.ip())
+        };
         loop {
             let (networks, began) = (self.known_networks(), now());
-            let Ok(peers) = self.peers(path.local()).await else {
-                return;
-            };
-            let read = self.read_local(tunnel, peers.clone(), &networks).await;
+            let peers = hosts.map().iter().filter_map(tunnel).collect();
+            let read = self.read_local(vxlan, peers, &networks).await;
             report(&self.faults, "read its own addresses and routes", &read);
             let is_read = read.is_ok();
             let local = read.unwrap_or_else(|_| self.local.borrow().clone().unwrap_or_default());
@@ -159,7 +202,7 @@ impl Definitions {
                     return;
                 },
                 () = kernel => {}
-                () = self.other_peers(path.local(), &peers) => {}
+                () = hosts.changed_in(tunnel) => {}
             }
         }
     }
@@ -239,44 +282,18 @@ impl Definitions {
     /// Returns the network of this host.
     async fn read_local(
         &self,
-        tunnel: (IpAddr, u16),
+        vxlan: SocketAddr,
         peers: BTreeSet<IpAddr>,
         networks: &Networks,
     ) -> Result<Local, KernelError> {
         let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();
-        let site = self.membership.site().filter(|it| it.is_inner);
-        let inner = site.map(|it| it.addresses.first().copied());
-        blocking(move || Local::read(tunnel, inner, &peers, &subnets)).await
-    }
-
-    /// Returns the tunnel addresses of the other hosts. Their gossip addresses stand for unknown ones, unless this host has a
-    /// separate address for tunnels.
-    async fn peers(&self, local: IpAddr) -> Result<BTreeSet<IpAddr>, Closed> {
-        let (members, records) = (self.node.members().await?, known_records(&self.node));
-        let is_shared = local == self.node.advertised_addr().ip();
-        let others = members.iter().filter(|it| it.state != MemberState::Left);
-        let addresses = others.filter_map(|member| {
-            let underlay = records.get(&member.id).and_then(|it| it.underlay.as_ref());
-            let gossip = member.addr.filter(|_| is_shared).map(|addr| addr.ip());
-            underlay.and_then(|it| it.address).or(gossip)
-        });
-        Ok(addresses.filter(|address| *address != local).collect())
-    }
-
-    /// Waits until the other hosts are not those that are `known`.
-    async fn other_peers(&self, local: IpAddr, known: &BTreeSet<IpAddr>) {
-        let mut checked = None;
-        loop {
-            sleep(until_beat(self.node.unix_time(), PERIOD)).await;
-            let state = Some((self.node.digest(&self.cluster), self.node.cluster_peers()));
-            if state != checked {
-                match self.peers(local).await {
-                    Ok(peers) if peers == *known => checked = state,
-                    Ok(_) => return,
-                    Err(Closed) => pending().await,
-                }
-            }
-        }
+        let reach = match self.membership.wanted_site().filter(|it| it.is_inner) {
+            Some(site) => Reach::Tunnelled {
+                outer: site.addresses.first().copied(),
+            },
+            None => Reach::Direct,
+        };
+        blocking(move || Local::read(vxlan, reach, &peers, &subnets)).await
     }
 }
 

@@ -1,7 +1,6 @@
 //! Keeps the definitions that a host uses.
 //!
-//! * It is attached to [`CLUSTER`](super::CLUSTER), and publishes its own record there.
-//! * It stores which hosts are members, and deletes what the others have held (`life`).
+//! * It is attached to [`CLUSTER`](super::CLUSTER).
 //! * It writes the definition of a network again while it is attached to it. Another host may have removed the definition
 //!   because it did not know of this one. Each network therefore has a copy of its definition in a table of its own.
 //! * It encrypts the plain networks that hosts have created without knowing that the cluster encrypts.
@@ -27,9 +26,8 @@ use crate::services::ServiceDefinition;
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Number of checks between two searches for stale records of hosts, and for copies of definitions that have changed. The
-/// latter grows with the number of networks.
-const STALE_CHECKS: u64 = 10;
+/// Number of checks between two searches for copies of definitions that have changed. It grows with the number of networks.
+const COPY_CHECKS: u64 = 10;
 
 /// Time after its start in which a host leaves the networks that only its stored state says it uses.
 const RESUME_TIME: Duration = Duration::from_secs(20);
@@ -37,6 +35,10 @@ const RESUME_TIME: Duration = Duration::from_secs(20);
 impl Definitions {
     /// Publishes the record of this host, and keeps the definitions that are in use. Ends when the node stops.
     pub async fn maintain(self) {
+        tokio::join!(biased; self.keep_definitions(), self.membership.clone().run_unless_started());
+    }
+
+    async fn keep_definitions(&self) {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut checked = CheckedVips::default();
@@ -46,7 +48,6 @@ impl Definitions {
             BTreeSet::new(),
             <(CheckedChanges, CheckedChanges)>::default(),
         );
-        let mut lives = crate::membership::Upkeep::default();
         for check in 1_u64.. {
             tokio::select! {
                 biased;
@@ -71,7 +72,6 @@ impl Definitions {
                 Err(NetworkError::Closed) => return,
                 Err(_) => continue,
             }
-            self.membership.keep_hosts(status, &mut lives).await;
             let encrypted = self.write_setting().await;
             report(&self.faults, "turn encryption on", &encrypted);
             let state = (
@@ -79,7 +79,7 @@ impl Definitions {
                 self.node.networks(),
                 resumed.len(),
             );
-            let copy_checks = STALE_CHECKS * u64::from(calm_factor(state.1.len()));
+            let copy_checks = COPY_CHECKS * u64::from(calm_factor(state.1.len()));
             if kept.as_ref() != Some(&state) || !plain.is_empty() {
                 plain = self.correct_plain_networks(&plain).await;
             }

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use networkdb::{BoxError, Closed, Key, NetworkId};
+use networkdb::{BoxError, Key, NetworkId};
 use tokio::time::{sleep, timeout};
 
 use super::{Controller, DetachError, Endpoint};
 use crate::discovery::{Ciphers, Listing, table};
+use crate::membership::{HostEntry, Membership};
 use crate::tables::delete;
 
 /// Stays in a network for the clients that list its containers.
@@ -68,27 +69,41 @@ impl Controller {
         Ok(())
     }
 
-    /// Reports all containers of a network, as soon as they are known and after each change. This host stays in
+    /// Reports the containers of a network that this host reaches, as soon as they are known and after each change. This host stays in
     /// the network until [`Controller::release_listings`].
     #[doc(hidden)]
     pub async fn follow_listings(
         &self,
         network: &NetworkId,
+        membership: &Membership,
         report: impl Fn(Vec<Listing>),
     ) -> Result<Infallible, BoxError> {
         self.hold(HOLDER, network).await?;
-        self.await_records(network).await?;
+        self.await_records(network, membership).await?;
         let mut records = table(&self.0.db, network).mirror("").await?;
-        let mut ignored = BTreeSet::new();
+        let (mut ignored, mut hosts) = (BTreeSet::new(), membership.watch());
+        let reachable = |host: &HostEntry| host.is_reachable_in(network).then_some(());
         loop {
+            let (current, mut map) = (records.current(), membership.map());
+            if current
+                .iter()
+                .any(|(_, it)| map.get(&it.owner).and_then(reachable).is_none())
+            {
+                // The records of a host can be known a moment before its state.
+                map = membership.refresh().await?;
+            }
             let (ciphers, mut all, mut unreadable) =
                 (Ciphers::of(&self.0.db), Vec::new(), BTreeSet::new());
-            for (key, entry) in records.current().iter() {
+            for (key, entry) in current
+                .iter()
+                .filter(|(_, it)| map.get(&it.owner).and_then(reachable).is_some())
+            {
                 match ciphers.open(key, &entry.value) {
                     Some((listing, _)) => all.push(listing),
                     None => drop(unreadable.insert(key.clone())),
                 }
             }
+            drop(current);
             if !unreadable.is_subset(&ignored) {
                 match timeout(ROTATION_MAX, records.changed()).await {
                     Ok(changed) => changed?,
@@ -97,31 +112,32 @@ impl Controller {
                 continue;
             }
             report(all);
-            records.changed().await?;
+            tokio::select! {
+                biased;
+                changed = records.changed() => changed?,
+                () = hosts.changed_in(reachable) => {}
+            }
         }
     }
 
     /// Waits until this host has the records of the others. A list without them would take routes away.
-    async fn await_records(&self, network: &NetworkId) -> Result<(), BoxError> {
+    async fn await_records(
+        &self,
+        network: &NetworkId,
+        membership: &Membership,
+    ) -> Result<(), BoxError> {
         let (db, driver) = (&self.0.db, self.0.driver_of(network).await?);
         loop {
             let is_alone = db.peers(network).iter().all(|it| it.id == *db.id());
             let is_known = match driver.unrecorded(network).await {
                 Some(missing) => missing.is_empty() || db.status().await?.uptime >= UNRECORDED_MAX,
-                None => is_alone && self.knows_all_hosts().await?,
+                None => is_alone && !membership.map().has_down_hosts(),
             };
             if is_known {
                 return Ok(());
             }
             sleep(PAUSE).await;
         }
-    }
-
-    async fn knows_all_hosts(&self) -> Result<bool, Closed> {
-        Ok(crate::cluster::hosts(&self.0.db)
-            .await?
-            .iter()
-            .all(|it| it.is_up))
     }
 
     /// Lets this host leave the networks that it is in only for their lists, except some.

@@ -43,6 +43,20 @@ pub(crate) enum Step {
     DeleteKey(NodeTag),
 }
 
+impl Step {
+    /// Returns a text that names its purpose and its host.
+    pub(crate) fn key(&self) -> String {
+        match self {
+            Self::Describe(id, ..) => format!("describe/{}", id.tag()),
+            Self::End(id, ..) => format!("end/{}", id.tag()),
+            Self::Restore(id) => format!("restore/{}", id.tag()),
+            Self::Forget(id) => format!("forget/{}", id.tag()),
+            Self::Sweep(id) => format!("sweep/{}", id.tag()),
+            Self::DeleteKey(tag) => format!("key/{tag}"),
+        }
+    }
+}
+
 /// Remembers for how long each step has been due.
 #[derive(Debug, Default)]
 pub(crate) struct Planner {

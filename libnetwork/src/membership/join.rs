@@ -1,34 +1,41 @@
-//! The first contact of a host that the members do not reach, and what the other parts know of the [sites](crate::sites).
+//! The first contact of a host that the members do not reach.
 //!
-//! Such a host *knocks*: it opens a channel to a member, which proves the gossip key, and sends its attestation. The member returns some
-//! of those that it has. Both then have each other as peers of WireGuard, until the table of the keys takes over.
+//! Such a host sends a *join request*: it opens a channel to a member, which proves the gossip key, and sends its attestation. The member
+//! returns some of those that it has. Both then have each other as peers of WireGuard, until the table of the keys takes over.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::{join_all, select_ok};
 use networkdb::internal::identity::Attestation;
-use networkdb::internal::node::{MemberState, MemberStatus, Peer};
+use networkdb::internal::node::Peer;
 use networkdb::internal::{NetworkDb, NodeTag};
 use overlay_sync::relay::{self, Number};
-use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Membership;
 use super::keys::{KEYS, Revocations};
 use crate::peers::Statement;
-use crate::sites::{Neighbour, Site};
+use crate::sites::Neighbour;
 use crate::tables::table;
 
-/// Limits on the attestations in an answer, and on those of all knocks that a host holds.
+/// Time for the answer to a join request, in which the member tries to connect back.
+const REQUEST_MAX: Duration = Duration::from_secs(10);
+
+/// Time in which a host that starts learns whether it is a copy.
+const COPY_MAX: Duration = Duration::from_secs(3);
+
+/// Longest wait for the addresses of a seed.
+const LOOKUP_MAX: Duration = Duration::from_secs(2);
+
+/// Limits on the attestations in an answer, and on those of all join requests that a host holds.
 const SENT_MAX: usize = 16;
 const INTRODUCED_MAX: usize = 1_024;
 
-/// Time for which an attestation of a knock counts.
+/// Time for which an attestation of a join request counts.
 const INTRODUCTION_TIME: Duration = Duration::from_secs(60);
 
 /// Pause between two looks for a new peer of the device, and their number.
@@ -39,7 +46,7 @@ const LOOKS: u32 = 150;
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Returns a [`JoinResponse`].
+    /// Returns how the member sees the sender, and some of its peers.
     #[serde(rename = "knock")]
     Join(JoinRequest),
     /// Returns true if the member with this tag accepts a connection at an inner address.
@@ -56,44 +63,24 @@ pub struct JoinRequest {
 
 /// The answer of a member.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct JoinResponse {
+pub(super) struct JoinResponse {
     /// Gossip address of the member.
-    pub address: SocketAddr,
+    pub(super) address: SocketAddr,
     /// Source address of the request.
-    pub source: IpAddr,
+    pub(super) source: IpAddr,
     /// The member has reached the host at its gossip address; `None` if it has not tried.
-    pub is_reached: Option<bool>,
+    pub(super) is_reached: Option<bool>,
     /// The members that could not reach a host with an inner address, if there are any.
-    pub unable: Option<String>,
+    pub(super) unable: Option<String>,
     attestations: Vec<Vec<u8>>,
 }
 
-/// The sites, as the task for the keys has last found them.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct View {
-    /// This host.
-    pub own: Option<Site>,
-    /// The number that this host must take with its inner address, because another one has its present one.
-    pub next_number: Option<Number>,
-    /// The peers of the device.
-    pub peers: Vec<Neighbour>,
-    pub(super) attestation: Vec<u8>,
-}
-
-/// State that the task for the keys shares.
-#[derive(Debug, Default)]
-pub(super) struct Sites {
-    /// The site that the agent has set.
-    pub(super) own: watch::Sender<Option<Site>>,
-    pub(super) view: watch::Sender<View>,
-    /// The device stays as it is.
-    pub(super) is_held: AtomicBool,
-    introduced: Mutex<BTreeMap<NodeTag, Introduction>>,
-}
+/// The attestations of join requests and of their answers.
+pub(super) type Introductions = BTreeMap<NodeTag, Introduction>;
 
 /// An attestation that stands for the record of its host.
 #[derive(Debug)]
-struct Introduction {
+pub(super) struct Introduction {
     value: Vec<u8>,
     /// The record that it replaces. It ends with the next one.
     replaced: Option<Vec<u8>>,
@@ -102,70 +89,12 @@ struct Introduction {
 }
 
 impl Membership {
-    /// Sets the site that this host publishes. Its number is a wish, unless its address is made from it.
-    pub fn set_site(&self, site: Site) {
-        let site = Some(site);
-        let own = &self.0.sites.own;
-        own.send_if_modified(|held| std::mem::replace(held, site) != *held);
-    }
-
-    /// Keeps the WireGuard device as it is, or ends that. The handshake of a copy of another host would take the tunnels of that one.
-    pub fn hold_device(&self, is_held: bool) {
-        if self.0.sites.is_held.swap(is_held, Ordering::Relaxed) != is_held {
-            self.0.sites.own.send_modify(|_| ());
-        }
-    }
-
-    /// Returns the sites, now and after each change.
-    #[must_use]
-    pub fn sites(&self) -> watch::Receiver<View> {
-        self.0.sites.view.subscribe()
-    }
-
-    /// Returns the addresses at which a new host can join, those of this host and of live ones first.
-    #[must_use]
-    pub fn join_addresses(&self) -> Vec<SocketAddr> {
-        let mut view = self.sites().borrow().clone();
-        view.peers.sort_by_key(|it| !it.is_up);
-        let others = view.peers.iter().filter_map(|it| it.site.as_ref());
-        view.own
-            .iter()
-            .chain(others)
-            .flat_map(Site::join_addresses)
-            .collect()
-    }
-
-    pub(crate) fn site(&self) -> Option<Site> {
-        self.0.sites.own.borrow().clone()
-    }
-
-    /// Returns true if this host has an inner address.
-    #[must_use]
-    pub fn is_inner(&self) -> bool {
-        self.0
-            .sites
-            .own
-            .borrow()
-            .as_ref()
-            .is_some_and(|it| it.is_inner)
-    }
-
-    /// Returns the knock of this host; `None` until it has signed its site.
-    #[must_use]
-    pub fn knock(&self) -> Option<JoinRequest> {
-        let view = self.0.sites.view.borrow();
-        view.own.is_some().then(|| JoinRequest {
-            attestation: view.attestation.clone(),
-            address: self.0.node.advertised_addr(),
-        })
-    }
-
     /// Answers a request from an address, in JSON.
     pub async fn answer(&self, request: Request, source: IpAddr) -> Vec<u8> {
         let answer = match request {
             Request::Join(request) => serde_json::to_vec(&self.answer_join(request, source).await),
             Request::Answers(tag) => {
-                serde_json::to_vec(&Ok::<_, String>(answers(&self.0.node, NodeTag(tag)).await))
+                serde_json::to_vec(&Ok::<_, String>(self.answers(NodeTag(tag)).await))
             }
         };
         answer.expect("numbers and addresses are JSON")
@@ -174,29 +103,28 @@ impl Membership {
     /// Answers a join request. A host with an inner address is a peer of the device when this returns.
     async fn answer_join(
         &self,
-        knock: JoinRequest,
+        request: JoinRequest,
         source: IpAddr,
     ) -> Result<JoinResponse, String> {
-        let db = &self.0.node;
-        let (tag, statement) = self.verify(&knock.attestation)?;
+        let (db, address) = (&self.0.node, self.0.node.advertised_addr());
+        let (tag, statement) = self.verify(&request.attestation)?;
         let site = statement.site.ok_or("the request has no site")?;
-        let members = db.members().await.map_err(|it| it.to_string())?;
-        let (view, address) = (self.0.sites.view.borrow().clone(), db.advertised_addr());
-        let is_translated =
-            source != knock.address.ip() && address.is_ipv4() == knock.address.is_ipv4();
-        let is_reached = match is_translated && !site.is_inner {
+        let (map, own) = (self.map(), self.0.signed.lock().value.clone());
+        let has_version = address.is_ipv4() == request.address.is_ipv4();
+        let is_reached = match source != request.address.ip() && has_version && !site.is_inner {
             true => Some(
-                db.open_channel_outside(knock.address, Some(tag))
+                db.open_channel_outside(request.address, Some(tag))
                     .await
                     .is_ok(),
             ),
             false => None,
         };
-        if site.is_inner && view.own.is_some() && tag != db.id().tag() {
-            self.introduce(tag, knock.attestation);
-            self.await_peer(knock.address.ip()).await;
+        if site.is_inner && map.site().is_some() && tag != db.id().tag() {
+            self.introduce(tag, request.attestation);
+            self.await_peer(request.address.ip()).await;
         }
-        let mut peers: Vec<&Neighbour> = view.peers.iter().filter(|it| it.tag != tag).collect();
+        let mut peers: Vec<&Neighbour> =
+            map.neighbours().iter().filter(|it| it.tag != tag).collect();
         peers.sort_by_key(|peer| {
             let of_peer = peer
                 .site
@@ -204,44 +132,72 @@ impl Membership {
                 .map(|it| (it.number != site.number, !peer.is_up, it.is_inner));
             of_peer.unwrap_or((true, true, true))
         });
-        let records = peers
-            .iter()
-            .filter_map(|it| table(db, KEYS).get(&it.tag.to_string()).ok()?);
-        let own = view.own.is_some().then(|| view.attestation.clone());
-        let others = members.iter().filter(|it| it.id.tag() != tag);
-        let needs_peers = site.is_inner
-            || is_reached == Some(false)
-            || address.is_ipv4() != knock.address.is_ipv4();
+        let records = peers.iter().filter_map(|it| self.record_of(it.tag));
+        let needs_peers = site.is_inner || is_reached == Some(false) || !has_version;
+        let attestations = map.site().map(|_| own).into_iter().chain(records);
         Ok(JoinResponse {
             address,
             source,
             is_reached,
-            unable: self.unable(others, &view),
-            attestations: own
-                .into_iter()
-                .chain(records.map(|it| it.value))
+            unable: map.without_site(Some(tag)),
+            attestations: attestations
                 .take(if needs_peers { SENT_MAX } else { 0 })
                 .collect(),
         })
     }
 
-    /// Makes the hosts of an answer peers of the device. Returns their numbers.
-    pub fn accept_welcome(&self, welcome: &JoinResponse) -> Vec<Number> {
+    /// Only an inner address counts. At another one, a host that has just got its inner address would answer itself.
+    async fn answers(&self, tag: NodeTag) -> bool {
+        let map = self.map();
+        let member = map
+            .others()
+            .find(|it| it.id().is_some_and(|it| it.tag() == tag) && it.round_trip().is_some());
+        let peer = member.and_then(|it| {
+            Some(Peer {
+                id: it.id()?.clone(),
+                addr: it.address()?,
+            })
+        });
+        match peer.filter(|it| relay::is_inner(it.addr.ip())) {
+            Some(peer) => self.0.node.open_channel(&peer).await.is_ok(),
+            None => false,
+        }
+    }
+
+    /// Sends a join request to the member at an address.
+    pub(super) async fn request_to_join(
+        &self,
+        member: SocketAddr,
+        attestation: Vec<u8>,
+    ) -> Result<JoinResponse, String> {
+        let (db, address) = (&self.0.node, self.0.node.advertised_addr());
+        let request = Request::Join(JoinRequest {
+            attestation,
+            address,
+        });
+        let answer = timeout(REQUEST_MAX, send(db, member, &request)).await;
+        answer.map_err(|_| format!("no answer within {REQUEST_MAX:?}"))?
+    }
+
+    /// Returns the numbers of the hosts in an answer. If this host has an inner address, they become peers of the device.
+    pub(super) fn accept(&self, response: &JoinResponse) -> Vec<Number> {
         let mut numbers = Vec::new();
-        for value in welcome.attestations.iter().take(SENT_MAX) {
+        for value in response.attestations.iter().take(SENT_MAX) {
             if let Ok((tag, statement)) = self.verify(value)
                 && tag != self.0.node.id().tag()
             {
-                self.introduce(tag, value.clone());
                 numbers.extend(statement.site.map(|it| it.number));
+                if self.is_inner() {
+                    self.introduce(tag, value.clone());
+                }
             }
         }
         numbers
     }
 
-    /// Returns the attestations of knocks that still stand for the records of their hosts.
+    /// Returns the attestations of join requests that still stand for the records of their hosts.
     pub(super) fn introductions(&self, uptime: Duration) -> Vec<(NodeTag, Vec<u8>)> {
-        let mut all = self.0.sites.introduced.lock();
+        let mut all = self.0.introduced.lock();
         all.retain(|tag, it| {
             let age = uptime.saturating_sub(*it.since.get_or_insert(uptime));
             age < INTRODUCTION_TIME && self.record_of(*tag) == it.replaced
@@ -249,25 +205,6 @@ impl Membership {
         all.iter()
             .map(|(tag, it)| (*tag, it.value.clone()))
             .collect()
-    }
-
-    /// Lists the live members without a site, if there are any.
-    pub(super) fn unable<'a>(
-        &self,
-        members: impl Iterator<Item = &'a MemberStatus>,
-        view: &View,
-    ) -> Option<String> {
-        let has_site = |tag: NodeTag| match tag == self.0.node.id().tag() {
-            true => view.own.is_some(),
-            false => view
-                .peers
-                .iter()
-                .any(|it| it.tag == tag && it.site.is_some()),
-        };
-        let unable = members.filter(|it| it.state == MemberState::Alive && !has_site(it.id.tag()));
-        let named = unable.filter_map(|it| Some(it.addr?.ip().to_string()));
-        let named: Vec<String> = named.take(SENT_MAX).collect();
-        (!named.is_empty()).then(|| named.join(", "))
     }
 
     /// Decodes an attestation of a host that has a gossip key of this one, and was not removed.
@@ -290,7 +227,7 @@ impl Membership {
     }
 
     fn introduce(&self, tag: NodeTag, value: Vec<u8>) {
-        let (replaced, mut all) = (self.record_of(tag), self.0.sites.introduced.lock());
+        let (replaced, mut all) = (self.record_of(tag), self.0.introduced.lock());
         if all.len() < INTRODUCED_MAX || all.contains_key(&tag) {
             let since = None;
             all.insert(
@@ -301,7 +238,7 @@ impl Membership {
                     since,
                 },
             );
-            self.0.sites.own.send_modify(|_| ());
+            self.0.wake.notify_one();
         }
     }
 
@@ -320,8 +257,38 @@ impl Membership {
     }
 }
 
+/// Returns true if one of some members or of the seeds reaches a process with the key of this one, which has no sockets inside the tunnels
+/// yet. The node cannot notice that, because a copy has the same inner address.
+pub(super) async fn is_copy(
+    db: &NetworkDb,
+    mut members: Vec<SocketAddr>,
+    seeds: &[String],
+) -> bool {
+    let ask = async {
+        members.extend(look_up(db, seeds).await);
+        let request = Request::Answers(db.id().tag().0);
+        let asked = members.iter().map(|it| Box::pin(send(db, *it, &request)));
+        !members.is_empty() && select_ok(asked).await.is_ok_and(|(answers, _)| answers)
+    };
+    timeout(COPY_MAX, ask).await == Ok(true)
+}
+
+/// Returns the addresses of the seeds. The node reports those that do not resolve.
+pub(super) async fn look_up(db: &NetworkDb, seeds: &[String]) -> Vec<SocketAddr> {
+    let lookups = seeds
+        .iter()
+        .map(|it| timeout(LOOKUP_MAX, db.resolve_member(it)));
+    join_all(lookups)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        .flatten()
+        .collect()
+}
+
 /// Sends a request to any member at an address, outside of WireGuard. The caller limits the time.
-pub(super) async fn send<T: DeserializeOwned>(
+async fn send<T: DeserializeOwned>(
     db: &NetworkDb,
     addr: SocketAddr,
     request: &Request,
@@ -336,26 +303,6 @@ pub(super) async fn send<T: DeserializeOwned>(
     let (answer, _) = sent.await.map_err(|it| it.to_string())?;
     serde_json::from_slice(&answer)
         .map_err(|error| format!("its answer cannot be read: {error}"))?
-}
-
-/// Only an inner address counts. At another one, a host that has just got its inner address would answer itself.
-async fn answers(db: &NetworkDb, tag: NodeTag) -> bool {
-    let members = db.members().await.unwrap_or_default();
-    let member = members
-        .iter()
-        .find(|it| it.id.tag() == tag && it.id != *db.id() && it.round_trip.is_some());
-    match member
-        .and_then(|it| {
-            Some(Peer {
-                id: it.id.clone(),
-                addr: it.addr?,
-            })
-        })
-        .filter(|it| relay::is_inner(it.addr.ip()))
-    {
-        Some(peer) => db.open_channel(&peer).await.is_ok(),
-        None => false,
-    }
 }
 
 #[cfg(test)]
@@ -381,6 +328,7 @@ mod tests {
             })
             .await
             .unwrap();
-        assert!(!answers(&asked, moving.id().tag()).await);
+        let definitions = crate::cluster::Definitions::open(&asked).await.unwrap();
+        assert!(!definitions.membership.answers(moving.id().tag()).await);
     }
 }

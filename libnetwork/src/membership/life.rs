@@ -5,30 +5,25 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use networkdb::internal::engine::{Digest, Lookup, MemberState, MemberStatus, RemovalError, Store};
-use networkdb::internal::{Epoch, NetworkDb, NodeTag, tasks};
+use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, RemovalError, Store};
+use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, TableName, WriteError};
-use overlay_sync::pace::calm_factor;
 use overlay_sync::record::PEER_TABLE;
 use tracing::info;
 
 use super::keys::{KEYS, Revocations};
 use super::records::{self, known_records};
-use super::{Membership, PERIOD};
+use super::{Membership, map::HostMap};
 use crate::hosts::HostRecord;
-use crate::life::{End, Facts, Life, Lives, Planner, Profile, Step};
-use crate::tables::{cluster, delete_hidden, each_record, lease_table, table, table_name};
+use crate::life::{End, Facts, Life, Lives, Profile, Step};
+use crate::tables::{cluster, delete_hidden, each_record, lease_table, table, table_name, tag_in};
 
 /// Tables of the profiles and of the ends. Their keys are the tags of the nodes.
-const PROFILES: &str = "members";
-const ENDS: &str = "former-members";
+pub(super) const PROFILES: &str = "members";
+pub(super) const ENDS: &str = "former-members";
 
 /// Longest wait until the live hosts know of a removal.
 const SEEN_MAX: Duration = Duration::from_secs(2);
-
-/// Interval between calls to hosts that the database does not reach by itself, and the number of hosts each time.
-const CALL_PERIOD: Duration = Duration::from_secs(5);
-const CALLS_MAX: usize = 4;
 
 /// Why a host was not removed.
 #[derive(Debug, thiserror::Error)]
@@ -47,57 +42,15 @@ pub enum RemoveError {
     Closed(#[from] Closed),
 }
 
-/// Reads the hosts only if the tables or the nodes have changed.
-#[derive(Debug, Default)]
-pub struct Cache(Option<(Inputs, Lives)>);
-
-type Inputs = (Option<Digest>, Vec<(NodeTag, MemberState, Epoch)>, usize);
-
-/// State of the upkeep.
-#[derive(Debug, Default)]
-pub(super) struct Upkeep {
-    cache: Cache,
-    planner: Planner,
-    /// Uptime at the last calls, and the number of all calls.
-    called: (Duration, usize),
-    /// Uptime before which a large cluster needs no check, because the last one found nothing to do.
-    calm_until: Duration,
-}
-
-impl Cache {
-    /// Returns the hosts. `members` are the nodes that the database knows.
-    pub async fn get(
-        &mut self,
-        db: &NetworkDb,
-        members: &[MemberStatus],
-    ) -> Result<&Lives, Closed> {
-        let states = members.iter().map(|it| (it.id.tag(), it.state, it.epoch));
-        let inputs = (
-            db.digest(&cluster()),
-            states.collect(),
-            db.peers(&cluster()).len(),
-        );
-        let lives = match self.0.take().filter(|(known, _)| *known == inputs) {
-            Some((_, lives)) => lives,
-            None => lives(db).await?,
-        };
-        Ok(&self.0.insert((inputs, lives)).1)
-    }
-}
-
 /// Returns the hosts that a node knows.
 pub async fn lives(db: &NetworkDb) -> Result<Lives, Closed> {
-    read(db, known_records(db)).await
-}
-
-/// Returns the nodes of the cluster, with the states that [`Lives::members`] gives them.
-pub async fn members(db: &NetworkDb) -> Result<Vec<MemberStatus>, Closed> {
-    Ok(lives(db).await?.members(db.members().await?))
+    read(db, known_records(db), db.members().await?).await
 }
 
 pub(super) async fn read(
     db: &NetworkDb,
     records: BTreeMap<NodeId, HostRecord>,
+    members: Vec<MemberStatus>,
 ) -> Result<Lives, Closed> {
     // A node that is not attached has no definitions and no addresses.
     let attached = db.attached_nodes(&cluster()).await?.into_iter();
@@ -110,14 +63,16 @@ pub(super) async fn read(
     }
     for entry in table(db, PROFILES).iter() {
         let profile = serde_json::from_slice::<Profile>(&entry.value).ok();
-        if let Some((tag, profile)) = tag_in(&entry.key).zip(profile) {
+        if let Some((tag, profile)) = tag_in(entry.key.as_str()).zip(profile) {
             let facts = all
                 .entry(NodeId::new(profile.node.clone(), tag))
                 .or_default();
             facts.profile = Some((profile, entry.full_version().time));
         }
     }
-    let keys = table(db, KEYS).iter().filter_map(|it| tag_in(&it.key));
+    let keys = table(db, KEYS)
+        .iter()
+        .filter_map(|it| tag_in(it.key.as_str()));
     let mut keys: BTreeSet<NodeTag> = keys.collect();
     let (ends, revoked) = (table(db, ENDS), Revocations::read(db));
     for (id, facts) in &mut all {
@@ -128,7 +83,7 @@ pub(super) async fn read(
         facts.end = end.map(|it| serde_json::from_slice(&it.value).unwrap_or(End::Removed));
         (facts.is_revoked, facts.has_key) = (revoked.contains(id), keys.remove(&id.tag()));
     }
-    for member in db.members().await? {
+    for member in members {
         if member.state != MemberState::Left {
             keys.remove(&member.id.tag());
         }
@@ -136,13 +91,22 @@ pub(super) async fn read(
             facts.member = Some(member);
         }
     }
-    Ok(Lives::new(db.id().clone(), all, keys))
+    let expired = ends
+        .iter()
+        .filter_map(|it| match serde_json::from_slice(&it.value) {
+            Ok(End::Expired { address }) => address,
+            Ok(End::Removed | End::Replaced) | Err(_) => None,
+        });
+    Ok(Lives::new(db.id().clone(), all, keys).with_expired(expired.collect()))
 }
 
 /// Deletes the profiles of the hosts with an id that are not up.
 pub(crate) async fn delete_profiles(db: &NetworkDb, name: &NodeName) -> Result<(), WriteError> {
     let (profiles, live) = (table(db, PROFILES).unsynced(), db.cluster_peers());
-    let is_dead = |key: &Key| live.iter().all(|it| Some(it.id.tag()) != tag_in(key));
+    let is_dead = |key: &Key| {
+        live.iter()
+            .all(|it| Some(it.id.tag()) != tag_in(key.as_str()))
+    };
     let dead: Vec<_> = profiles.iter().filter(|it| is_dead(&it.key)).collect();
     for entry in dead {
         if serde_json::from_slice::<Profile>(&entry.value).is_ok_and(|it| it.node == *name) {
@@ -173,12 +137,8 @@ pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
     owners
 }
 
-fn tag_in(key: &Key) -> Option<NodeTag> {
-    u64::from_str_radix(key.as_str(), 16).ok().map(NodeTag)
-}
-
 /// Returns the hosts that are down and whose containers answer, each with a network in which they do.
-fn forwarding(db: &NetworkDb, lives: &Lives) -> BTreeMap<NodeId, NetworkId> {
+pub(super) fn forwarding(db: &NetworkDb, lives: &Lives) -> BTreeMap<NodeId, NetworkId> {
     let (peers, mut found) = (
         TableName::new(PEER_TABLE).expect("a short name"),
         BTreeMap::new(),
@@ -200,6 +160,16 @@ impl Membership {
     /// Declares that this host was a copy of the one at an address. It calls that one, because its own members may be copies, too.
     pub fn note_original(&self, addr: SocketAddr) {
         *self.0.original.lock() = Some(addr);
+    }
+
+    /// Returns the address of the original, until a member has it.
+    pub(super) fn original(&self, map: &HostMap) -> Option<SocketAddr> {
+        let mut original = self.0.original.lock();
+        original.take_if(|addr| {
+            map.iter()
+                .any(|it| it.is_up() && it.address() == Some(*addr))
+        });
+        *original
     }
 
     /// Removes the nodes with an id that are not up, and frees their addresses. `is_forced` includes hosts whose containers answer.
@@ -237,61 +207,7 @@ impl Membership {
             .await
     }
 
-    /// Makes the steps that are due, and calls the hosts that may be waiting for that.
-    pub(super) async fn keep_lives(
-        &self,
-        upkeep: &mut Upkeep,
-        uptime: Duration,
-    ) -> Result<(), WriteError> {
-        let (db, closed) = (&self.0.node, |Closed| WriteError::Closed);
-        if self.0.is_leaving.load(Ordering::Relaxed) || uptime < upkeep.calm_until {
-            return Ok(());
-        }
-        let members = db.members().await.map_err(closed)?;
-        let lives = upkeep.cache.get(db, &members).await.map_err(closed)?;
-        if uptime >= upkeep.called.0 + CALL_PERIOD {
-            let (all, calls) = (self.hosts_to_call(lives), upkeep.called.1);
-            let turn = all.iter().cycle().skip(calls % all.len().max(1));
-            for addr in turn.take(CALLS_MAX.min(all.len())).copied() {
-                let db = db.clone();
-                tasks::spawn_request(async move { db.call(addr).await });
-            }
-            upkeep.called = (uptime, calls + CALLS_MAX);
-        }
-        let forwarding = forwarding(db, lives).into_keys().collect();
-        let steps = upkeep.planner.plan(lives, &forwarding, uptime);
-        if steps.is_empty() && upkeep.planner.is_idle() && lives.down().next().is_none() {
-            upkeep.calm_until = uptime + PERIOD * (calm_factor(members.len()) - 1);
-        }
-        for step in steps {
-            self.make_step(step, lives).await?;
-        }
-        Ok(())
-    }
-
-    /// Returns the hosts that the database has forgotten, the original of a copy, and those whose key is outdated: only a stream
-    /// shows that they refuse this one.
-    fn hosts_to_call(&self, lives: &Lives) -> Vec<SocketAddr> {
-        let is_due = |id: &NodeId| lives.is_forgotten(id) || self.had_own_key(id) == Some(false);
-        let down = lives.down().filter(|(id, _)| is_due(id));
-        let mut all: Vec<SocketAddr> = down.filter_map(|(_, addr)| addr).collect();
-        if self.0.settings.lock().expiry.is_some() && lives.may_be_expired() {
-            let ends = table(&self.0.node, ENDS).iter();
-            all.extend(
-                ends.filter_map(|it| match serde_json::from_slice(&it.value) {
-                    Ok(End::Expired { address }) => address,
-                    Ok(End::Removed | End::Replaced) | Err(_) => None,
-                }),
-            );
-        }
-        let (live, mut original) = (self.0.node.cluster_peers(), self.0.original.lock());
-        original.take_if(|addr| live.iter().any(|it| it.addr == *addr));
-        all.extend(original.or_else(|| lives.origin_to_call()));
-        all.retain(|addr| live.iter().all(|it| it.addr != *addr));
-        all
-    }
-
-    async fn make_step(&self, step: Step, lives: &Lives) -> Result<(), WriteError> {
+    pub(super) async fn make_step(&self, step: Step, lives: &Lives) -> Result<(), WriteError> {
         match step {
             Step::Describe(id, profile, _) => {
                 let value = serde_json::to_vec(&profile).expect("texts and numbers are JSON");

@@ -1,4 +1,19 @@
 //! The hosts of a cluster: which exist, which are up, and where they are reached.
+//!
+//! ```text
+//! nodes, tables, observations ─▶ owner ─▶ HostMap ─▶ plan ─▶ task ─▶ records, calls, WireGuard, a restart
+//!                                            └─▶ firewall, findings, data path, services, discovery
+//! ```
+//!
+//! A map can be a moment late. So leases, consent and the rotation of keys read the nodes and the tables themselves.
+//!
+//! | file | has |
+//! |---|---|
+//! | `map`, `owner` | the [`HostMap`], and its only writer |
+//! | `plan`, `task` | the decisions, and the loop that carries them out |
+//! | `records`, `keys`, `life`, `bootstrap` | the tables about hosts |
+//! | `join` | the first contact of a host behind a NAT |
+//! | `address`, `device` | the address of this host, and the traits for the machine |
 
 pub mod address;
 pub(crate) mod bootstrap;
@@ -6,31 +21,40 @@ mod device;
 mod join;
 mod keys;
 pub mod life;
-mod nat;
-mod paths;
+mod map;
+mod owner;
+mod plan;
 pub(crate) mod records;
+mod task;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
+use networkdb::internal::identity::ExchangeKey;
 use networkdb::internal::node::NodeStatus;
-use networkdb::{Db, NetworkError, NodeId};
-use overlay_sync::pace::calm_factor;
+use networkdb::{Closed, Db, NetworkError, NodeId};
+use overlay_sync::driver::BrokenTunnels;
 use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
 
-use self::address::PathSettings;
+use self::address::AddressHandle;
 use self::bootstrap::Knowledge;
 pub use self::device::{Device, Tunnels};
-pub use self::join::{JoinRequest, JoinResponse, Request, View};
+pub use self::join::{JoinRequest, Request};
 pub use self::keys::Revocations;
+pub use self::map::{Change, HostEntry, HostMap, HostWatch};
+use self::owner::{Owner, Precision};
+use self::task::Task;
 use crate::definitions::Networks;
-use crate::fault::{Registry, report};
-use crate::hosts::{HostRecord, Underlay};
-use crate::tables::{CLUSTER, Decoded, NETWORKS, table};
+use crate::fault::Registry;
+use crate::hosts::Underlay;
+use crate::life::Lives;
+use crate::sites::Site;
+use crate::tables::{CLUSTER, Decoded, NETWORKS, cluster, table};
 
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -47,18 +71,28 @@ struct Shared {
     settings: Mutex<Settings>,
     /// Set if this host has a data path.
     tunnels: OnceLock<Tunnels>,
-    sites: join::Sites,
+    wireguard_key: OnceLock<ExchangeKey>,
+    /// The attestation that this host has last signed.
+    signed: Mutex<Arc<keys::Signed>>,
+    introduced: Mutex<join::Introductions>,
+    broken_tunnels: Mutex<BrokenTunnels>,
+    map: watch::Sender<Arc<HostMap>>,
+    owner: tokio::sync::Mutex<Owner>,
+    /// Ends the wait for the next plan.
+    wake: Notify,
+    /// The first read of the cluster's tables has ended.
+    has_synced: AtomicBool,
+    /// An agent runs the task.
+    is_started: AtomicBool,
     knowledge: Mutex<Knowledge>,
     /// Live hosts without a record that this one has waited for.
     awaited: Mutex<BTreeSet<NodeId>>,
     is_leaving: AtomicBool,
-    /// Another host has the gossip key of this one, and more keys than this one.
-    has_lagging_keys: AtomicBool,
     /// Address of the original, if this host was a copy. It is forgotten when a member has it.
     original: Mutex<Option<SocketAddr>>,
 }
 
-/// The parts of this host's record that other modules set.
+/// The statements of this host about itself.
 #[derive(Clone, Debug)]
 struct Settings {
     version: String,
@@ -66,19 +100,29 @@ struct Settings {
     expiry: Option<Duration>,
     /// `None` without a data path.
     underlay: Option<Underlay>,
-}
-
-/// State of the upkeep.
-#[derive(Debug, Default)]
-pub(crate) struct Upkeep {
-    lives: life::Upkeep,
-    checks: u64,
-    stale: Vec<(NodeId, HostRecord)>,
+    /// `None` if it cannot reach hosts with inner addresses.
+    site: Option<Site>,
 }
 
 impl Membership {
-    pub(crate) fn new(node: &NetworkDb, networks: Decoded, faults: Registry) -> Self {
-        Self(Arc::new(Shared {
+    /// Reads the hosts for the first time.
+    pub(crate) async fn open(
+        node: &NetworkDb,
+        networks: Decoded,
+        faults: Registry,
+    ) -> Result<Self, Closed> {
+        let empty = HostMap {
+            me: node.id().clone(),
+            entries: BTreeMap::new(),
+            lives: Arc::new(Lives::new(
+                node.id().clone(),
+                BTreeMap::new(),
+                BTreeSet::new(),
+            )),
+            keys: None,
+            own_site: None,
+        };
+        let membership = Self(Arc::new(Shared {
             node: node.clone(),
             networks,
             faults,
@@ -86,19 +130,75 @@ impl Membership {
                 version: records::LIBRARY_VERSION.to_owned(),
                 expiry: Some(node.protocol().node_reap_interval),
                 underlay: None,
+                site: None,
             }),
             tunnels: OnceLock::new(),
-            sites: join::Sites::default(),
+            wireguard_key: OnceLock::new(),
+            signed: Mutex::default(),
+            introduced: Mutex::default(),
+            broken_tunnels: Mutex::default(),
+            map: watch::Sender::new(Arc::new(empty)),
+            owner: tokio::sync::Mutex::default(),
+            wake: Notify::new(),
+            has_synced: AtomicBool::default(),
+            is_started: AtomicBool::default(),
             knowledge: Mutex::new(Knowledge::resume(node)),
             awaited: Mutex::default(),
             is_leaving: AtomicBool::default(),
-            has_lagging_keys: AtomicBool::default(),
             original: Mutex::default(),
-        }))
+        }));
+        membership.refresh().await?;
+        Ok(membership)
     }
 
-    pub(crate) fn set_version(&self, version: &str) {
-        version.clone_into(&mut self.0.settings.lock().version);
+    /// Returns the task of an agent, which ends with the node. Call it before other parts start, because they depend on the site of this host.
+    pub fn start(
+        &self,
+        tunnels: Option<Tunnels>,
+        address: AddressHandle,
+    ) -> impl Future<Output = ()> + use<> {
+        if let Some(tunnels) = tunnels {
+            self.0.tunnels.get_or_init(|| tunnels);
+        }
+        self.0.is_started.store(true, Ordering::Relaxed);
+        let task = Task::new(self, Some(address));
+        async { task.run().await.unwrap_or_default() }
+    }
+
+    /// Runs the task of a program that is no agent. Ends with the node, or at once in an agent.
+    pub async fn run_unless_started(self) {
+        if !self.0.is_started.load(Ordering::Relaxed) {
+            Task::new(&self, None).run().await.unwrap_or_default();
+        }
+    }
+
+    /// Returns the latest map.
+    #[must_use]
+    pub fn map(&self) -> Arc<HostMap> {
+        Arc::clone(&self.0.map.borrow())
+    }
+
+    /// Returns the map and its changes.
+    #[must_use]
+    pub fn watch(&self) -> HostWatch {
+        HostWatch::new(self.0.map.subscribe())
+    }
+
+    /// Returns a map that has all changes and measurements until now.
+    pub async fn refresh(&self) -> Result<Arc<HostMap>, Closed> {
+        let uptime = self.0.node.status().await?.uptime;
+        self.update_map(Precision::Exact, uptime).await
+    }
+
+    /// Returns true if this host has an inner address.
+    #[must_use]
+    pub fn is_inner(&self) -> bool {
+        self.0
+            .settings
+            .lock()
+            .site
+            .as_ref()
+            .is_some_and(|it| it.is_inner)
     }
 
     /// Sets the time down after which the others remove this host; with `None` only an operator does. Default: a day.
@@ -106,69 +206,42 @@ impl Membership {
         self.0.settings.lock().expiry = expiry;
     }
 
-    pub(crate) fn set_underlay(&self, underlay: Underlay) {
-        self.0.settings.lock().underlay = Some(underlay);
+    pub(crate) fn set_version(&self, version: &str) {
+        version.clone_into(&mut self.0.settings.lock().version);
     }
 
-    /// Returns the task of an agent, which ends with the node. Call it before other parts start, because they depend on the site of this host.
-    pub fn start(
-        &self,
-        tunnels: Option<Tunnels>,
-        address: PathSettings,
-    ) -> impl Future<Output = ()> + use<> {
-        if let Some(tunnels) = tunnels {
-            self.0.tunnels.get_or_init(|| tunnels);
-        }
-        let (paths, keys) = (
-            paths::start(self.clone(), address),
-            self.clone().serve_keys(),
-        );
-        async move { tokio::join!(biased; keys, paths).0.unwrap_or_default() }
+    pub(crate) fn set_underlay(&self, underlay: Underlay) {
+        self.0.settings.lock().underlay = Some(underlay);
+        self.0.wake.notify_one();
+    }
+
+    pub(crate) fn set_broken_tunnels(&self, broken: BrokenTunnels) {
+        *self.0.broken_tunnels.lock() = broken;
+        self.0.wake.notify_one();
+    }
+
+    /// Returns the site that follows from the address of this host. It is known before the map has one.
+    pub(crate) fn wanted_site(&self) -> Option<Site> {
+        self.0.settings.lock().site.clone()
     }
 
     /// Attaches this host to [`CLUSTER`] if it is not, and waits until it has the tables of the others.
     pub(crate) async fn attach(&self) -> Result<(), NetworkError> {
         match Db::from(self.0.node.clone()).network(CLUSTER).await {
             // A host does not answer. Its entries follow.
-            Ok(_) | Err(NetworkError::Incomplete { .. }) => Ok(()),
-            Err(error) => Err(error),
+            Ok(_) | Err(NetworkError::Incomplete { .. }) => {}
+            Err(error) => return Err(error),
         }
+        if !self.0.has_synced.swap(true, Ordering::Relaxed) {
+            self.0.wake.notify_one();
+        }
+        Ok(())
     }
 
-    pub(crate) fn has_lagging_keys(&self) -> bool {
-        self.0
-            .has_lagging_keys
-            .load(std::sync::atomic::Ordering::Relaxed)
-    }
-
-    /// Keeps the record of this host, and the states of the others.
-    pub(crate) async fn keep_hosts(&self, status: NodeStatus, upkeep: &mut Upkeep) {
-        let faults = &self.0.faults;
-        self.check_tables().await.unwrap_or_default();
-        if !status.silent.is_empty() {
-            self.call_silent_hosts().await;
-        }
-        let uptime = status.uptime;
-        report(
-            faults,
-            "publish its own record",
-            &self.publish_host(status).await,
-        );
-        let stored = self.keep_lives(&mut upkeep.lives, uptime).await;
-        report(faults, "store which hosts are members", &stored);
-        upkeep.checks += 1;
-        let factor = if upkeep.stale.is_empty() {
-            calm_factor(self.0.node.cluster_peers().len())
-        } else {
-            1
-        };
-        if upkeep.checks.is_multiple_of(10 * u64::from(factor)) {
-            let found = self.delete_stale_hosts(&upkeep.stale).await;
-            report(faults, "delete an outdated record of a host", &found);
-            if let Ok(found) = found {
-                upkeep.stale = found;
-            }
-        }
+    /// Returns true from the end of [`Self::attach`] until this host leaves the tables.
+    fn is_ready(&self, status: &NodeStatus) -> bool {
+        let is_attached = !status.has_left && self.0.node.is_attached(&cluster());
+        self.0.has_synced.fetch_and(is_attached, Ordering::Relaxed) && is_attached
     }
 
     fn device(&self) -> Option<&dyn Device> {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use networkdb::internal::engine::MemberState;
 use networkdb::internal::{NetworkDb, node::NodeStatus};
 use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError};
 use tokio::time::sleep;
@@ -65,28 +64,38 @@ impl Membership {
         }
     }
 
-    /// Writes the record of this host, unless the table has it.
-    pub(crate) async fn publish_host(&self, status: NodeStatus) -> Result<(), WriteError> {
-        let settings = self.0.settings.lock().clone();
-        let mut record = HostRecord::new(status.hostname, settings.version, status.epoch);
-        record.underlay = settings.underlay;
+    /// Returns the record of this host, unless the table has it.
+    pub(super) fn outdated_record(&self, status: &NodeStatus) -> Option<HostRecord> {
+        let (me, settings) = (self.0.node.id(), self.0.settings.lock());
+        let mut record = HostRecord::new(
+            status.hostname.clone(),
+            settings.version.clone(),
+            status.epoch,
+        );
+        record.underlay.clone_from(&settings.underlay);
         record.expires_after = settings.expiry.map(|it| it.as_secs());
-        {
-            let known = self.0.knowledge.lock();
-            (record.bootstrap, record.wants_encryption) =
-                (Some(known.bootstrap), known.wants_encryption);
-        }
-        let value = serde_json::to_vec(&record).expect("texts and numbers are JSON");
-        let (me, records) = (self.0.node.id(), records(&self.0.node));
-        let stored = records.get(&key(me)).ok().flatten();
-        if stored.is_none_or(|stored| stored.value != value || stored.owner != *me) {
-            let records = match record.wants_encryption {
-                true => records,
-                false => records.unsynced(),
-            };
-            records.put(&key(me), &value).await?;
-        }
-        Ok(())
+        let known = self.0.knowledge.lock();
+        (record.bootstrap, record.wants_encryption) =
+            (Some(known.bootstrap), known.wants_encryption);
+        let stored = records(&self.0.node).get(&key(me)).ok().flatten();
+        stored
+            .is_none_or(|it| it.value != encode(&record) || it.owner != *me)
+            .then_some(record)
+    }
+
+    /// Writes the record of this host, unless the table has it.
+    pub(crate) async fn publish_host(&self, status: &NodeStatus) -> Result<(), WriteError> {
+        let Some(record) = self.outdated_record(status) else {
+            return Ok(());
+        };
+        let records = match record.wants_encryption {
+            true => records(&self.0.node),
+            false => records(&self.0.node).unsynced(),
+        };
+        records
+            .put(&key(self.0.node.id()), &encode(&record))
+            .await
+            .map(drop)
     }
 
     /// Sends a request to all hosts. One that has held up a change counts as silent until it replies to another request.
@@ -97,31 +106,6 @@ impl Membership {
                 .await_creation(&own, Duration::from_millis(500))
                 .await,
         );
-    }
-
-    /// Deletes the records that live hosts have left stale since the last call, which returned `before`. A host that does not
-    /// know the epoch of a downgraded one would trust its record.
-    pub(super) async fn delete_stale_hosts(
-        &self,
-        before: &[(NodeId, HostRecord)],
-    ) -> Result<Vec<(NodeId, HostRecord)>, WriteError> {
-        let mut known = known_records(&self.0.node);
-        let members = self
-            .0
-            .node
-            .members()
-            .await
-            .map_err(|_| WriteError::Closed)?;
-        let live = members.iter().filter(|it| it.state == MemberState::Alive);
-        let stale = live.filter_map(|member| {
-            let record = known.remove(&member.id).filter(|it| it.is_stale(member))?;
-            Some((member.id.clone(), record))
-        });
-        let stale: Vec<(NodeId, HostRecord)> = stale.collect();
-        for (host, _) in stale.iter().filter(|stale| before.contains(stale)) {
-            records(&self.0.node).delete(&key(host)).await?;
-        }
-        Ok(stale)
     }
 }
 
@@ -172,7 +156,16 @@ async fn read(db: &NetworkDb, version: &str) -> Result<Hosts, Closed> {
         let record = HostRecord::new(db.status().await?.hostname, version.to_owned(), me.epoch);
         records.insert(me.id.clone(), record);
     }
-    Ok(life::read(db, records).await?.hosts())
+    Ok(life::read(db, records, members).await?.hosts())
+}
+
+/// Deletes the record of a host.
+pub(super) async fn delete(db: &NetworkDb, host: &NodeId) -> Result<(), WriteError> {
+    crate::tables::delete(&records(db), &key(host)).await
+}
+
+fn encode(record: &HostRecord) -> Vec<u8> {
+    serde_json::to_vec(record).expect("texts and numbers are JSON")
 }
 
 fn records(db: &NetworkDb) -> Table<Raw> {

@@ -2,8 +2,8 @@
 
 mod decoded;
 
-use networkdb::internal::NetworkDb;
 use networkdb::internal::engine::{RecordRef, Store};
+use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{Codec, Entry, NetworkId, NodeId, Raw, Table, TableName, TableOptions, WriteError};
 
 pub(crate) use self::decoded::Decoded;
@@ -98,4 +98,10 @@ pub(crate) async fn delete_hidden(
 pub(crate) fn lease_table() -> TableName {
     let options = TableOptions::default().stored();
     TableName::with_options("leases", options).expect("a short name")
+}
+
+/// Returns the tag of the node that the key of a record names.
+pub(crate) fn tag_in(key: &str) -> Option<NodeTag> {
+    let tag = u64::from_str_radix(key, 16).ok().map(NodeTag);
+    tag.filter(|it| it.to_string() == key)
 }

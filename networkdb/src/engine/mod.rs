@@ -48,6 +48,8 @@ mod simulation;
 mod status;
 mod tables;
 
+#[cfg(feature = "node")]
+pub(crate) use cluster::MemberSummary;
 pub use cluster::roster::Roster;
 pub use cluster::{HostProbe, MemberState, MemberStatus, NetworkError, RemovalError};
 pub use consent::{Answers, ConsentError, ConsentRule, Proposal};

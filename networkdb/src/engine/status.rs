@@ -73,6 +73,12 @@ impl Engine {
         self.cluster.members()
     }
 
+    /// Updates a summary of the nodes, and returns true if they have changed since it was last updated.
+    #[cfg(feature = "node")]
+    pub(crate) fn summarize_members(&self, summary: &mut super::MemberSummary) -> bool {
+        self.cluster.summarize_members(summary)
+    }
+
     /// Returns the address at which another node has last seen this one.
     #[must_use]
     pub fn seen_at(&self) -> Option<IpAddr> {

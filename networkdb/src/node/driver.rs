@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use super::callers::Callers;
 use super::disk::Disk;
 use super::history::{History, Position};
+use super::member_signal::MemberSignal;
 use super::report::{Report, log_progress};
 use super::shared::SharedEngine;
 use super::table_limits::TableLimits;
@@ -117,6 +118,7 @@ pub(crate) enum Command {
     Timings(oneshot::Sender<Timings>),
     Status(oneshot::Sender<NodeStatus>),
     Members(oneshot::Sender<Vec<MemberStatus>>),
+    MemberChanges(oneshot::Sender<watch::Receiver<()>>),
     /// Lists the nodes attached to a network, failed ones included.
     AttachedNodes(NetworkId, oneshot::Sender<Vec<NodeId>>),
     HostsToProbe(oneshot::Sender<Vec<(NetworkId, NodeId)>>),
@@ -170,6 +172,7 @@ pub(crate) struct State {
     consents: Callers<Result<Answers, ConsentError>>,
     networks: BTreeMap<NetworkId, Vec<oneshot::Sender<Result<(), NetworkError>>>>,
     watchers: Vec<Watcher>,
+    members: MemberSignal,
     /// Counters of frames. All others are 0.
     frames: Stats,
     applying: Histogram,
@@ -231,6 +234,7 @@ impl Driver {
                 self.table_limits.log(&engine, now());
             }
             self.drain().await;
+            self.state.members.send_if_changed(&self.engine);
             if let Some(addr) = self.duplicate {
                 let reason = StopReason::DuplicateNodeId { addr };
                 self.stopped.send_replace(Some(reason));
@@ -371,6 +375,7 @@ impl Driver {
             Command::Timings(to) => reply(to, self.timings(&engine, now)),
             Command::Status(to) => reply(to, self.status(&engine, now)),
             Command::Members(to) => reply(to, engine.members()),
+            Command::MemberChanges(to) => reply(to, self.state.members.subscribe()),
             Command::AttachedNodes(network, to) => reply(to, engine.attached_nodes(&network)),
             Command::HostsToProbe(to) => reply(to, engine.hosts_to_probe(now)),
             Command::HostAnswered(network, node, to) => {

@@ -36,6 +36,7 @@ mod history;
 mod host;
 mod hosts;
 mod inspect;
+mod member_signal;
 #[cfg(feature = "test-util")]
 mod memory;
 mod refusals;

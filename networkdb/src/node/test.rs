@@ -65,7 +65,6 @@ use crate::db::Db;
 use crate::engine::{Engine, Persistent, TableRecord};
 use crate::id::{Epoch, NodeName, TableOptions};
 use crate::identity::NodeKey;
-use crate::keyring::Keyring;
 use crate::sync::Mutex;
 
 /// Longest time that [`eventually`] waits.

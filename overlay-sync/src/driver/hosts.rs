@@ -17,8 +17,8 @@ use networkdb::internal::node::{Closed, Peer};
 use networkdb::{NetworkId, NodeId};
 use tracing::debug;
 
-use super::Request;
 use super::probes::{Prober, Tunnel};
+use super::{BrokenTunnels, Request};
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
 use crate::mac::Mac;
@@ -359,6 +359,7 @@ impl Prober {
                 .or_default()
                 .extend(owners.into_iter().flatten().cloned());
         }
+        let mut broken = BrokenTunnels::new();
         for (network, tunnel) in &mut self.tunnels {
             let nodes = found.remove(network).unwrap_or_default();
             let request = || Request::SetUnreachable(network.clone(), nodes.clone());
@@ -366,7 +367,16 @@ impl Prober {
             if nodes != tunnel.unreachable && self.requests.try_send(request()).is_ok() {
                 tunnel.unreachable = nodes;
             }
+            for node in &tunnel.unreachable {
+                broken
+                    .entry(node.clone())
+                    .or_default()
+                    .insert(network.clone());
+            }
         }
+        self.reports
+            .1
+            .send_if_modified(|held| std::mem::replace(held, broken) != *held);
     }
 
     /// Passes the answers in a network to the database.

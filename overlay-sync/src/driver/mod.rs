@@ -70,6 +70,10 @@ const REQUESTS_MAX: usize = 64;
 /// Limit on the lost probes that wait for a listener; the oldest are forgotten.
 const LOSSES_MAX: usize = 256;
 
+/// The networks in which each node answers no probe.
+#[doc(hidden)]
+pub type BrokenTunnels = BTreeMap<NodeId, BTreeSet<NetworkId>>;
+
 /// The data path of a node. Cheap to clone; the thread ends when [`DataPath::stop`] is called or the node stops.
 #[derive(Clone, Debug)]
 pub struct DataPath {
@@ -139,6 +143,7 @@ pub(crate) enum Request {
     ),
     SetDefinitions(BTreeMap<NetworkId, NetworkConfig>),
     SetMulticast(BTreeSet<NetworkId>),
+    SetPresentHosts(BTreeSet<NodeId>),
     DefineServices(DefinedServices),
     /// Sets the nodes that answer neither gossip nor probes.
     SetUnreachable(NetworkId, BTreeSet<NodeId>),
@@ -349,6 +354,21 @@ impl DataPath {
     pub async fn set_multicast(&self, networks: BTreeSet<NetworkId>) -> Result<(), Ended> {
         let sent = self.requests.send(Request::SetMulticast(networks)).await;
         sent.map_err(|_| Ended)
+    }
+
+    /// Replaces the hosts that are up, or whose containers answer. Only they get multicast, although rows also lead to others.
+    #[doc(hidden)]
+    pub async fn set_present_hosts(&self, hosts: BTreeSet<NodeId>) -> Result<(), Ended> {
+        let sent = self.requests.send(Request::SetPresentHosts(hosts)).await;
+        sent.map_err(|_| Ended)
+    }
+
+    /// Returns the networks in which the tunnel to a node is broken, now and after each change. The balancer avoids exactly these. Returns
+    /// `None` if probes are off.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn broken_tunnels(&self) -> Option<watch::Receiver<BrokenTunnels>> {
+        Some(self.tunnels.as_ref()?.1.subscribe())
     }
 
     /// Replaces the services that are defined for the cluster.

@@ -71,7 +71,10 @@ pub(crate) type SharedTargets = Arc<Mutex<Option<BTreeMap<NetworkId, ProbeTarget
 
 /// Results of the probes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TunnelReports(Arc<Mutex<Results>>);
+pub(crate) struct TunnelReports(
+    Arc<Mutex<Results>>,
+    pub(super) tokio::sync::watch::Sender<super::BrokenTunnels>,
+);
 
 #[derive(Debug, Default)]
 struct Results {

@@ -167,6 +167,7 @@ impl<K: Kernel> Driver<K> {
             Request::SetDefinitions(configs) => {
                 self.watcher.set_definitions(configs, &mut self.reconciler);
             }
+            Request::SetPresentHosts(hosts) => self.reconciler.set_present_hosts(hosts),
             Request::SetMulticast(networks) => self.reconciler.set_multicast(networks),
             Request::DefineServices(defined) => self.reconciler.define_services(defined),
             Request::SetUnreachable(network, nodes) => {

@@ -1,6 +1,7 @@
 //! Passes defined services to the networks, and finds the hosts through which their replies return.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use networkdb::{NetworkId, NodeId};
@@ -36,6 +37,17 @@ impl<K: Kernel> Reconciler<K> {
             }
         }
         self.multicast = networks;
+    }
+
+    /// Replaces the hosts that get multicast.
+    pub(crate) fn set_present_hosts(&mut self, hosts: BTreeSet<NodeId>) {
+        let now = self.clock.now();
+        self.present_hosts = Arc::new(hosts);
+        for entry in self.networks.values_mut() {
+            if let AttachedNetwork::Running(network) = entry {
+                network.set_present_hosts(&self.present_hosts, now);
+            }
+        }
     }
 
     /// Returns the addresses of endpoints that only rows of an earlier run show; `None` while the network is settling.

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use networkdb::internal::Version;
-use networkdb::{Key, NetworkId, NodeName};
+use networkdb::{Key, NetworkId, NodeId, NodeName};
 use tracing::{error, info, warn};
 
 use self::fast_path::FastSync;
@@ -151,6 +151,8 @@ pub struct Reconciler<K> {
     defined: DefinedServices,
     /// The networks whose multicast crosses hosts.
     multicast: BTreeSet<NetworkId>,
+    /// The hosts that get it.
+    present_hosts: Arc<BTreeSet<NodeId>>,
     /// A network may have changed since [`Reconciler::take_changed`].
     is_changed: bool,
     fast: FastSync,
@@ -200,6 +202,7 @@ impl<K: Kernel> Reconciler<K> {
             source_leases: None,
             defined: DefinedServices::new(),
             multicast: BTreeSet::new(),
+            present_hosts: Arc::default(),
             is_changed: false,
         }
     }

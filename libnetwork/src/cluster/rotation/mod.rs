@@ -21,7 +21,7 @@ use tracing::info;
 pub use self::keys::{KeyFile, Keys, Step};
 pub use self::mismatch::Mismatch;
 pub use self::ring::{Rank, Ring, TokenFit};
-use crate::hosts::Capability;
+use crate::hosts::{Capability, is_up};
 use crate::membership::Revocations;
 
 /// Number of times that a rotation begins again, because hosts have joined.
@@ -177,9 +177,7 @@ impl Keys {
         let (hosts, revoked) = (membership.hosts().await?, Revocations::read(db));
         let (mut members, mut unfit) = (Members::new(), Reasons::new());
         for member in db.members().await? {
-            if matches!(member.state, MemberState::Alive | MemberState::Suspect)
-                && !revoked.contains(&member.id)
-            {
+            if is_up(&member) && !revoked.contains(&member.id) {
                 members.insert(member.id, member.addr.map(|it| it.ip()));
             }
         }

@@ -1,4 +1,4 @@
-//! The settings that the task for the paths gets from the address, and its requests.
+//! The connection between the address of this run and the task for the hosts.
 
 use std::net::SocketAddr;
 
@@ -7,9 +7,9 @@ use tokio::sync::{mpsc, watch};
 
 use super::{AddressState, Inner};
 
-/// Settings for the paths, which follow from the address of this run.
+/// The settings that follow from the address, and the way to request another one.
 #[derive(Debug)]
-pub struct PathSettings {
+pub struct AddressHandle {
     /// The number in the inner address, if this host has one.
     pub(in crate::membership) inner: Option<Number>,
     /// The operator has not fixed the address, and the host can store another one.
@@ -26,7 +26,7 @@ pub struct PathSettings {
 }
 
 /// Why the agent must start again.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(in crate::membership) enum Move {
     /// It takes this inner address.
     To(Inner),

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use networkdb::internal::node::{MemberState, NetworkDb, NodeConfig};
+use networkdb::internal::node::{NetworkDb, NodeConfig};
 use networkdb::{BoxError, Raw, TableName, WriteError};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use tokio::sync::{mpsc, watch};
@@ -21,9 +21,10 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 pub use self::choice::{Address, Choice, HostView, Local, Wanted};
+pub use self::handle::AddressHandle;
 pub(super) use self::handle::Move;
-pub use self::handle::PathSettings;
 pub use self::stored::{AddressFile, Inner, Stored};
+use super::Membership;
 
 /// Pause after a change of the addresses, in which their routes follow. Also the interval between checks while the address is
 /// lost, because routes are not watched.
@@ -195,11 +196,11 @@ impl OwnAddress {
         })
     }
 
-    /// Returns what the paths need. `relay` is the value of `--relay`, and `seeds` are those of `--join`.
-    pub fn for_paths(&self, relay: Option<bool>, seeds: Vec<String>) -> PathSettings {
+    /// Returns the handle for the task for the hosts. `relay` is the value of `--relay`, and `seeds` are those of `--join`.
+    pub fn handle(&self, relay: Option<bool>, seeds: Vec<String>) -> AddressHandle {
         let is_fixed =
             self.settings.bind.is_some() || matches!(self.settings.wanted, Some(Wanted::Ip(_)));
-        PathSettings {
+        AddressHandle {
             inner: self.inner.as_ref().map(|it| it.number),
             may_move: self.machine.file.is_some() && !is_fixed,
             is_new: !self.machine.has_run,
@@ -260,11 +261,11 @@ impl OwnAddress {
     }
 
     /// Watches the host. Returns when the agent must start again.
-    pub async fn outdated(mut self, db: &NetworkDb) -> Restart {
+    pub async fn outdated(mut self, membership: &Membership) -> Restart {
         let mut requested = self.requested.take().expect("only this method takes it");
         let mut lost_for = Duration::ZERO;
         loop {
-            let checked = self.check(db, lost_for >= OVERDUE).await;
+            let checked = self.check(membership, lost_for >= OVERDUE).await;
             let checked =
                 checked.inspect_err(|error| warn!(%error, "cannot check the address of this host"));
             let is_lost = match checked {
@@ -283,7 +284,7 @@ impl OwnAddress {
                     biased;
                     asked = requested.recv() => asked,
                     _ = timeout(period, self.machine.interfaces.changed()) => None,
-                    () = self.await_translation(db) => None,
+                    () = self.await_translation(membership) => None,
                 };
                 match asked {
                     Some(Move::To(inner)) if self.store_inner(inner.clone()) => {
@@ -300,15 +301,15 @@ impl OwnAddress {
     /// Compares the address with the host.
     async fn check(
         &mut self,
-        db: &NetworkDb,
+        membership: &Membership,
         is_overdue: bool,
     ) -> Result<AddressCheck, AddressError> {
-        let members = db.members().await.unwrap_or_default().into_iter();
-        let others = members.filter(|it| it.id != *db.id() && it.state != MemberState::Left);
-        let host = self.view(others.filter_map(|it| Some(it.addr?.ip())))?;
+        let map = membership.map();
+        let others = map.others().filter(|it| !it.has_left());
+        let host = self.view(others.filter_map(|it| Some(it.address()?.ip())))?;
         let wanted = self.settings.wanted.as_ref();
         let last = self.address.as_ref();
-        let choice = match self.new_translation(db, &host).await {
+        let choice = match self.new_translation(membership, &host).await {
             Some(address) => Some(Choice::Usable(address)),
             None => last.and_then(|_| host.choose(wanted, last, is_overdue)),
         };
@@ -359,17 +360,17 @@ impl OwnAddress {
     }
 
     /// Returns the new public address of a host behind a NAT: members see it there, and no longer reach it at the present one.
-    async fn new_translation(&self, db: &NetworkDb, host: &HostView) -> Option<Address> {
+    async fn new_translation(&self, membership: &Membership, host: &HostView) -> Option<Address> {
         let own = self.address.as_ref().filter(|it| it.interface.is_none())?;
         let is_new = |ip: &IpAddr| *ip != own.ip && !ip.is_loopback() && host.find(*ip).is_none();
-        let (ip, members) = (db.seen_at().filter(is_new)?, db.members().await.ok()?);
-        let is_reached = members.iter().any(|it| it.round_trip.is_some());
+        let db = &membership.0.node;
+        let ip = db.seen_at().filter(is_new)?;
         let has_waited = db.status().await.ok()?.uptime >= OVERDUE;
-        (has_waited && !is_reached).then(|| Address { ip, ..own.clone() })
+        (has_waited && membership.map().is_alone()).then(|| Address { ip, ..own.clone() })
     }
 
     /// Waits until a NAT gives this host another address.
-    async fn await_translation(&self, db: &NetworkDb) {
+    async fn await_translation(&self, membership: &Membership) {
         if self
             .address
             .as_ref()
@@ -380,7 +381,7 @@ impl OwnAddress {
         let host = self.state.borrow().host.clone();
         loop {
             sleep(SETTLE).await;
-            if self.new_translation(db, &host).await.is_some() {
+            if self.new_translation(membership, &host).await.is_some() {
                 return;
             }
         }

@@ -48,6 +48,17 @@ pub struct MemberStatus {
     pub clock_ahead_ms: Option<i64>,
 }
 
+/// Summary of the nodes. It changes with the state, the address and the epoch of each, and when a round trip becomes known or unknown.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+#[cfg(feature = "node")]
+pub(crate) struct MemberSummary {
+    node_changes: u64,
+    detector_inputs: u64,
+    /// Sums of the tags of the suspects, and of the nodes with a round trip.
+    suspects: u64,
+    measured: u64,
+}
+
 /// Differences of the members' wall clocks from this node's, in milliseconds.
 pub(super) type ClockDifferences = BTreeMap<NodeTag, i64>;
 
@@ -71,6 +82,25 @@ impl ClusterState {
         let mut members: Vec<_> = statuses.collect();
         members.sort_unstable_by(|one, other| one.id.cmp(&other.id));
         members
+    }
+
+    /// Updates a summary, and returns true if the nodes have changed. Reads them only after the failure detector has had an input.
+    #[cfg(feature = "node")]
+    pub(crate) fn summarize_members(&self, summary: &mut MemberSummary) -> bool {
+        let before = *summary;
+        (summary.node_changes, summary.detector_inputs) =
+            (self.nodes.changes, self.detector_inputs);
+        if *summary == before {
+            return false;
+        }
+        let suspects = self.membership.suspects().into_iter();
+        summary.suspects = suspects.fold(0, |sum, (member, _)| sum ^ member.tag.0);
+        summary.measured = self.round_trips.measured().fold(0, |sum, tag| sum ^ tag.0);
+        *summary
+            != MemberSummary {
+                detector_inputs: summary.detector_inputs,
+                ..before
+            }
     }
 
     fn member_status(&self, node: &Node, detected: Option<&Detected>) -> MemberStatus {

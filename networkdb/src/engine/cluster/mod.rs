@@ -60,6 +60,8 @@ pub(crate) mod trees;
 
 pub use attach::NetworkError;
 pub(crate) use exchange::{LastFrame, Requested};
+#[cfg(feature = "node")]
+pub(crate) use members::MemberSummary;
 pub use members::{MemberState, MemberStatus};
 pub use removal::RemovalError;
 pub(crate) use round_trips::Wait;
@@ -99,6 +101,8 @@ pub(crate) struct ClusterState {
     attachments: Shared<Attachments>,
     sums: Shared<RangeSums>,
     membership: Membership,
+    /// Number of the inputs that it has got.
+    detector_inputs: u64,
     calls: calls::Calls,
     checks: checks::Checks,
     round_trips: RoundTrips,
@@ -158,6 +162,7 @@ impl ClusterState {
             calls: calls::Calls::default(),
             checks: checks::Checks::default(),
             round_trips: RoundTrips::default(),
+            detector_inputs: 0,
             clock_differences: members::ClockDifferences::default(),
             health: health::Health::default(),
             suspicions: suspicion::Suspicions::default(),
@@ -284,6 +289,7 @@ impl ClusterState {
         io: &mut Io,
         call: impl FnOnce(&mut Membership) -> Result<(), SwimError>,
     ) {
+        self.detector_inputs += 1;
         if let Err(error) = call(&mut self.membership) {
             io.stats.swim_errors += 1;
             tracing::debug!(%error, "failure detector refused its input");

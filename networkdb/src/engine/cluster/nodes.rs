@@ -82,6 +82,8 @@ pub(super) struct Nodes {
     all: BTreeMap<NodeTag, Node>,
     /// Nodes that are up or have failed, by their address.
     by_addr: BTreeSet<(SocketAddr, NodeTag)>,
+    /// Number of changes so far.
+    pub(super) changes: u64,
 }
 
 impl Nodes {
@@ -99,11 +101,13 @@ impl Nodes {
             self.by_addr.insert((addr, tag));
         }
         self.all.insert(tag, node);
+        self.changes += 1;
     }
 
     pub(super) fn remove(&mut self, tag: NodeTag) {
         if let Some(removed) = self.all.remove(&tag) {
             self.by_addr.remove(&(removed.signed.addr, tag));
+            self.changes += 1;
         }
     }
 

@@ -177,6 +177,15 @@ impl RoundTrips {
         way.smoothed.or(of_calls)
     }
 
+    /// Returns the nodes that have a [smoothed](Self::smoothed) round trip.
+    #[cfg(feature = "node")]
+    pub(super) fn measured(&self) -> impl Iterator<Item = NodeTag> {
+        self.ways
+            .keys()
+            .copied()
+            .filter(|it| self.smoothed(*it).is_some())
+    }
+
     /// Returns the round trip that is expected of a node.
     pub(super) fn expected(&self, node: NodeTag) -> Duration {
         let samples = self.ways.get(&node).into_iter().flat_map(|way| way.samples);

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
+
+use networkdb::NodeId;
 
 use super::Network;
 use crate::kernel::Kernel;
@@ -11,6 +14,7 @@ use crate::kernel::Kernel;
 #[derive(Debug, Default)]
 pub(super) struct Flooding {
     is_on: bool,
+    present: Arc<BTreeSet<NodeId>>,
     /// `None` until the rows of an earlier run are replaced.
     hosts: Option<BTreeSet<IpAddr>>,
 }
@@ -23,10 +27,28 @@ impl Network {
         }
     }
 
+    /// Sets the nodes whose hosts get copies if they are in the network.
+    pub(in crate::reconcile) fn set_present_hosts(
+        &mut self,
+        nodes: &Arc<BTreeSet<NodeId>>,
+        now: Instant,
+    ) {
+        self.flooding.present = Arc::clone(nodes);
+        if self.flooding.is_on {
+            self.due.get_or_insert(now);
+        }
+    }
+
     /// Makes the kernel follow the hosts. It is read only after a change, or in a full sync of a network with multicast.
     pub(super) fn sync_flooding(&mut self, kernel: &mut dyn Kernel, is_full: bool, now: Instant) {
-        let hosts = self.overlay.vteps().keys().copied();
-        let hosts: BTreeSet<IpAddr> = hosts.take_while(|_| self.flooding.is_on).collect();
+        let hosts = self
+            .overlay
+            .hosts()
+            .iter()
+            .take_while(|_| self.flooding.is_on);
+        let present =
+            hosts.filter(|(_, owners)| owners.keys().any(|it| self.flooding.present.contains(it)));
+        let hosts: BTreeSet<IpAddr> = present.map(|(host, _)| *host).collect();
         let (is_partial, is_off) = (self.is_settling(), !self.flooding.is_on);
         let is_known = self.flooding.hosts.as_ref() == Some(&hosts);
         if is_off && (is_partial || is_known) || is_known && !is_full {

@@ -42,6 +42,7 @@ impl World {
             .net
             .is_forwarded(host)
             .then(|| self.net.outer_address(host));
+        self.complete_seeds(place, &mut settings.seeds);
         self.note(format_args!("# {place} has {settings:?}"));
         let machine = Machine {
             is_on: true,

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use libnetwork::cluster::rotation::{Mismatch, TokenFit};
 use libnetwork::membership::life::lives;
 use networkdb::NodeId;
@@ -13,11 +12,14 @@ use super::World;
 use super::commands::Change;
 use super::machine::{Agent, EPHEMERAL};
 use super::net::Resolver;
-use crate::agent::entries;
+use crate::agent::{entries, now};
 use crate::check::check_upkeep;
 
 /// Time in which hosts find each other and report what they see.
 const SETTLE: Duration = Duration::from_secs(20);
+
+/// Time in which hosts find a path. They look for a host that is down once a minute.
+const SEARCH_MAX: Duration = Duration::from_secs(150);
 
 /// Number of remedies after which all must be well.
 const REMEDIES_MAX: usize = 16;
@@ -31,7 +33,7 @@ enum Finding {
     Refused(IpAddr),
     /// It has seeds or has lost its tables, and knows no other host or only new ones.
     Alone,
-    /// It has no path to another host.
+    /// It has no path to another machine that runs.
     NoPath,
     Down(NodeId),
     Unfinished,
@@ -64,7 +66,6 @@ async fn findings(agent: &Agent) -> Result<Vec<Finding>, String> {
     let is_alone =
         lives.hosts().iter().count() == 1 || agent.definitions.membership.has_only_new_members();
     found.extend(is_alone.then_some(Finding::Alone));
-    found.extend((!agent.path_faults().is_empty()).then_some(Finding::NoPath));
     found.extend(agent.keys.is_unfinished().then_some(Finding::Unfinished));
     Ok(found)
 }
@@ -82,11 +83,7 @@ impl World {
         self.has_mistaken = false;
         self.wait(SETTLE + EPHEMERAL).await?;
         for _ in 0..REMEDIES_MAX {
-            let mut all = self.findings().await?;
-            if all.first().is_none_or(|it| it.0 > Finding::Alone) {
-                self.check_paths().await?;
-                all = self.findings().await?;
-            }
+            let mut all = self.await_paths().await?;
             if self
                 .running()
                 .all(|(_, it)| it.db.cluster_peers().len() == self.machines.len())
@@ -110,16 +107,30 @@ impl World {
         Err("Y1: the remedies do not lead to good".to_owned())
     }
 
+    /// Returns the findings as soon as one names a key or a missing cluster, or the hosts use all paths.
+    async fn await_paths(&mut self) -> Result<BTreeSet<(Finding, String)>, String> {
+        let end = now() + SEARCH_MAX;
+        loop {
+            let all = self.findings().await?;
+            if all.first().is_some_and(|it| it.0 <= Finding::Alone) {
+                return Ok(all);
+            }
+            match self.check_paths().await {
+                Err(_) if now() < end => self.wait(SETTLE / 4).await?,
+                checked => return checked.map(|()| all),
+            }
+        }
+    }
+
     /// Returns the findings of all hosts, each with its place.
     async fn findings(&mut self) -> Result<BTreeSet<(Finding, String)>, String> {
-        while self
-            .running()
-            .any(|(_, it)| it.db.stopped().now_or_never().is_some())
-        {
+        while self.running().any(|(_, it)| it.restart.lock().is_some()) {
             self.wait(SETTLE).await?;
         }
         let mut all = BTreeSet::new();
         for (place, agent) in self.running() {
+            let lacks_path = self.running().any(|(_, other)| agent.lacks_path_to(other));
+            all.extend(lacks_path.then(|| (Finding::NoPath, place.clone())));
             all.extend(
                 findings(agent)
                     .await?
@@ -220,7 +231,8 @@ impl World {
         if !issuers.is_empty() && !issuers.contains(member) {
             return Ok(false);
         }
-        let (ring, seeds) = self.token(member);
+        let (ring, mut seeds) = self.token(member);
+        self.complete_seeds(place, &mut seeds);
         let machine = self.machines.get_mut(place).expect("a known place");
         let own = machine.file.ring.lock().clone();
         let fit = own.fit(&ring);

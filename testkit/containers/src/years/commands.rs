@@ -340,6 +340,7 @@ impl World {
 
     pub(super) async fn autoscale(&mut self, hosts: usize) -> Result<String, String> {
         let first = self.places[0].clone();
+        self.heal();
         for _ in 0..hosts / 4 {
             let mut group = Vec::new();
             for _ in 0..4 {

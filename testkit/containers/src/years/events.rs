@@ -127,15 +127,24 @@ impl World {
         self.excused.push(image.id.name().clone());
         let file = File::new(image.ring, image.address);
         self.add_machine(&place, Some(image.disk), file, image.settings)
-            .await
+            .await?;
+        if self.homes.is_empty() || self.hazards.contains(&Hazard::Twins) {
+            return Ok(());
+        }
+        self.wait(Duration::from_secs(8)).await?;
+        let twins = self
+            .machines
+            .iter()
+            .filter(|(_, it)| *it.agent.db.id() == image.id);
+        if twins.count() > 1 {
+            self.kill(&place).await;
+        }
+        Ok(())
     }
 
     /// Cuts a machine off until another host sees it as down, and runs `node rm` for it there.
     async fn remove_by_mistake(&mut self, place: &str) -> Result<(), String> {
-        self.heal();
-        self.side.push(place.to_owned());
-        self.net.set_cut_off(self.host(place), true);
-        self.note(format_args!("{place} is cut off, and taken for dead"));
+        self.cut_off(place);
         self.wait(Duration::from_secs(12)).await?;
         let id = self.machines[place].agent.db.id().clone();
         if let Some(other) =

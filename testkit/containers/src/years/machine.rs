@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use libnetwork::Fault;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::rotation::{Caller, KeyFile, Keys, Rank, Ring, Step};
@@ -174,7 +173,7 @@ impl Agent {
         };
         let hosts = membership.start(
             Some(tunnels),
-            address.for_paths(settings.relay, settings.seeds.clone()),
+            address.handle(settings.relay, settings.seeds.clone()),
         );
         let agent = Self {
             keys: Keys::new(&definitions, Some(Arc::clone(file) as _)),
@@ -196,21 +195,20 @@ impl Agent {
                     Some(StopReason::DuplicateNodeId { addr }) => Restart::Copy(addr),
                     Some(_) | None => return,
                 },
-                restart = address.outdated(&this.db) => restart,
+                restart = address.outdated(&this.definitions.membership) => restart,
             };
             drop(tasks);
-            this.db.close().await;
             *this.restart.lock() = Some(restart);
             ended.notify_one();
         });
         Ok(agent)
     }
 
-    /// Returns the faults that name a missing path.
-    pub(super) fn path_faults(&self) -> Vec<Fault> {
-        let mut faults = self.definitions.faults.list(|_| true);
-        faults.retain(|it| it.code().starts_with("path-"));
-        faults
+    /// Returns true if a fault names the missing path to another agent.
+    pub(super) fn lacks_path_to(&self, other: &Self) -> bool {
+        let named = format!("at {},", other.db.advertised_addr().ip());
+        let mut faults = self.definitions.faults.list(|_| true).into_iter();
+        faults.any(|it| it.code().starts_with("path-") && it.text.contains(&named))
     }
 
     async fn join_and_serve(self) {

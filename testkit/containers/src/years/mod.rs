@@ -176,6 +176,10 @@ impl World {
         let encrypted = definitions.encrypt_new_networks(true).await;
         encrypted.map_err(|it| it.to_string())?;
         self.create_first_network(&first).await?;
+        // The others may meet each other before they meet the first one.
+        if self.rng.random_bool(0.3) {
+            self.cut_off(&first);
+        }
         for _ in 0..2 {
             let place = self.new_place();
             self.install_with_token(&place, &first, false).await?;
@@ -230,7 +234,7 @@ impl World {
         );
         let (own, contacts) = (
             agent.db.advertised_addr(),
-            agent.definitions.membership.join_addresses(),
+            agent.definitions.membership.map().join_addresses(),
         );
         let others = agent
             .db
@@ -247,7 +251,7 @@ impl World {
         )
     }
 
-    /// Starts a new machine with the token of a member, or with its keys and the name of the first server.
+    /// Starts a new machine with the token of a member, or with its keys and the name of the first server. It may also get the addresses of its neighbours.
     async fn install_with_token(
         &mut self,
         place: &str,
@@ -264,6 +268,13 @@ impl World {
             });
         if is_named && !self.homes.is_empty() {
             seeds = vec![SERVER_NAME.to_owned()];
+        }
+        if self.rng.random_bool(0.3) {
+            let neighbours = self
+                .machines
+                .keys()
+                .filter(|it| self.net.share_a_home(self.host(it), self.host(place)));
+            seeds.extend(neighbours.map(|it| self.net.address(self.host(it)).to_string()));
         }
         let refuses_relays = !self.homes.is_empty() && self.rng.random_bool(0.15);
         let relay = refuses_relays.then_some(false);

@@ -1,38 +1,17 @@
 //! Compares the members and the faults of each host with the paths that the network allows.
 
-use std::time::Duration;
-
 use libnetwork::membership::life::lives;
 
 use super::World;
 
-/// Time in which hosts find a path. They look for a host that is down once a minute.
-const SEARCH_MAX: Duration = Duration::from_secs(150);
-const LOOK_PERIOD: Duration = Duration::from_secs(10);
-
 impl World {
-    /// Checks Y7 and Y9, after the hosts have got a common key and each has met another one.
-    pub(super) async fn check_paths(&mut self) -> Result<(), String> {
-        let mut waited = Duration::ZERO;
-        loop {
-            let checked = self.check_pairs().await;
-            if checked.is_ok() || waited >= SEARCH_MAX {
-                return checked;
-            }
-            self.wait(LOOK_PERIOD).await?;
-            waited += LOOK_PERIOD;
-        }
-    }
-
-    async fn check_pairs(&self) -> Result<(), String> {
+    /// Checks Y7 and Y9.
+    pub(super) async fn check_paths(&self) -> Result<(), String> {
         for (place, agent) in self.running() {
-            let (members, faults) = (agent.db.cluster_peers(), agent.path_faults());
+            let members = agent.db.cluster_peers();
             let lives = lives(&agent.db).await.map_err(|it| it.to_string())?;
             for (other, theirs) in self.running().filter(|(it, _)| *it != place) {
-                let (id, address) = (theirs.db.id(), theirs.db.advertised_addr().ip());
-                let is_named = faults
-                    .iter()
-                    .any(|it| it.text.contains(&format!("at {address},")));
+                let (id, is_named) = (theirs.db.id(), agent.lacks_path_to(theirs));
                 let has_tunnel = self.net.has_tunnel(self.host(place), self.host(other));
                 let is_member = id != agent.db.id() && members.iter().any(|it| it.id == *id);
                 let is_known = lives.of(id).is_some_and(|it| !it.has_ended());
@@ -46,9 +25,8 @@ impl World {
                     ));
                 }
                 if is_known && is_named == has_tunnel {
-                    let faults: Vec<&str> = faults.iter().map(|it| it.text.as_str()).collect();
                     return Err(format!(
-                        "Y9: {place} has a tunnel to {other} at {address}: {has_tunnel}, and reports {faults:?}"
+                        "Y9: {place} has a tunnel to {other}: {has_tunnel}, and reports a missing path: {is_named}"
                     ));
                 }
             }

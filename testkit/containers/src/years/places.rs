@@ -1,6 +1,6 @@
 //! The places of the machines, and the events of the network between them.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use clap::ValueEnum;
 use rand::RngExt as _;
@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
 use super::World;
-use super::net::{Model, Resolver, Translation};
+use super::net::{GOSSIP_PORT, Model, Resolver, SERVER_NAME, Translation};
 
 /// Place of the server that has founded the cluster.
 pub(super) const FIRST: &str = "m0";
@@ -16,11 +16,13 @@ pub(super) const FIRST: &str = "m0";
 /// A situation in which the hosts do not always find each other yet. A seed has none unless it is allowed.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 pub enum Hazard {
-    /// The server that all homes know gets another address.
+    /// The server that all hosts know gets another address.
     MovedServer,
+    /// The seeds of a host lack that server.
+    OtherSeeds,
     /// That server dies, or loses its state.
     LostServer,
-    /// A router that forwards ports lacks a hairpin, or gets another address.
+    /// A router that forwards ports lacks a hairpin, gives those ports to other hosts, or gets another address.
     Forwarding,
     /// A router only filters.
     Filter,
@@ -28,6 +30,8 @@ pub enum Hazard {
     NarrowLine,
     /// Names resolve late, differently or never.
     Names,
+    /// A copy goes on beside its original, in a cluster with hosts behind routers.
+    Twins,
 }
 
 /// Returns the routers of a seed. Without any, all machines are servers.
@@ -48,6 +52,7 @@ pub(super) fn homes(rng: &mut StdRng, hazards: &[Hazard]) -> Vec<Model> {
         Model {
             translation,
             forwards,
+            shares_ports: hazards.contains(&Hazard::Forwarding),
             has_hairpin: if forwards {
                 !lacks_hairpin
             } else {
@@ -92,9 +97,19 @@ impl World {
         place == FIRST && !self.homes.is_empty() && !self.hazards.contains(&hazard)
     }
 
+    /// Adds the first server to the seeds of another machine that lack it, unless that is the hazard.
+    pub(super) fn complete_seeds(&self, place: &str, seeds: &mut Vec<String>) {
+        let first = SocketAddr::new(self.net.address(self.host(FIRST)), GOSSIP_PORT).to_string();
+        let has_first = seeds.iter().any(|it| *it == first || it == SERVER_NAME);
+        if place != FIRST && !has_first && self.is_spared(FIRST, Hazard::OtherSeeds) {
+            seeds.push(first);
+        }
+    }
+
     /// Gives a machine another address.
     pub(super) fn move_machine(&mut self, place: &str) {
-        if !self.is_spared(place, Hazard::MovedServer) {
+        // Without homes, any machine may be the only one that another one knows.
+        if place != FIRST && !self.homes.is_empty() || self.hazards.contains(&Hazard::MovedServer) {
             let address = self.net.move_host(self.host(place));
             self.note(format_args!("{place} gets the address {address}"));
         }
@@ -134,6 +149,14 @@ impl World {
             self.net.set_cut_off(self.host(place), true);
         }
         self.note(format!("{:?} are cut off", self.side));
+    }
+
+    /// Makes a place the only one on its side of the partition.
+    pub(super) fn cut_off(&mut self, place: &str) {
+        self.heal();
+        self.side.push(place.to_owned());
+        self.net.set_cut_off(self.host(place), true);
+        self.note(format_args!("{place} is cut off"));
     }
 
     pub(super) fn heal(&mut self) {

@@ -137,6 +137,11 @@ impl Net {
         let address = state.new_address(home);
         state.host(host).address = address;
         state.host(host).moved.notify_one();
+        if let Some(home) = home.filter(|_| state.host(host).is_forwarded) {
+            // Its operator changes the rule, which ends all flows.
+            state.routers[home] =
+                Router::new(state.routers[home].model, state.routers[home].public);
+        }
         address
     }
 
@@ -169,8 +174,9 @@ impl Net {
         self.0.lock().host(host).is_forwarded
     }
 
-    pub(super) fn is_server(&self, host: IpAddr) -> bool {
-        self.0.lock().host(host).home.is_none()
+    pub(super) fn share_a_home(&self, one: IpAddr, other: IpAddr) -> bool {
+        let state = self.0.lock();
+        state.hosts[&one].home.is_some() && state.hosts[&one].home == state.hosts[&other].home
     }
 
     /// Returns true if one of two machines can begin a flow to the other. Two routers that keep ports may let more pass.
@@ -241,6 +247,7 @@ impl State {
         arrival: &mut Arrival,
     ) -> Option<IpAddr> {
         let (is_tcp, to, size) = (packet.is_stream, packet.to, size(packet, MTU));
+        let is_forwarded = self.hosts[&packet.host].is_forwarded;
         if let Some(router) = home.map(|it| &mut self.routers[it]) {
             let is_hairpin = to.ip() == router.public;
             if size > router.model.mtu || is_hairpin && !router.model.has_hairpin {
@@ -251,7 +258,8 @@ impl State {
                 local: arrival.from,
                 remote: to,
             };
-            arrival.from = router.leave(flow, &mut self.rng, now());
+            let may_keep = is_forwarded || !router.model.forwards || router.model.shares_ports;
+            arrival.from = router.leave(flow, may_keep, &mut self.rng, now());
             arrival.delay += LINE_DELAY;
         }
         let is_public = |it: &Host| {

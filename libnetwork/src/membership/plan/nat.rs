@@ -1,23 +1,20 @@
-//! Decides where a host knocks, whether it needs an inner address, and which of its paths are faults. Does no I/O.
+//! Decides where a host sends join requests, whether it needs an inner address, and which of its paths are faults. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use super::join::JoinResponse;
-use crate::fault::{Coded, codes};
-use crate::sites::{ADDRESSES_MAX, Neighbour, Site, is_public, usual_subnet};
+use networkdb::internal::NodeTag;
+use overlay_sync::relay;
 use overlay_sync::relay::paths::Path;
 
-use super::address::HostView;
+use super::Standing;
+use crate::fault::{Coded, codes};
+use crate::membership::address::{AddressHandle, HostView};
+use crate::membership::join::JoinResponse;
+use crate::sites::{ADDRESSES_MAX, Neighbour, Site, free_number, is_public, usual_subnet};
 
-/// First pause between two attempts at an address, and the longest ones while this host is alone and while it is not.
-const PAUSE: Duration = Duration::from_secs(1);
-const ALONE_PAUSE_MAX: Duration = Duration::from_secs(8);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-
-/// Addresses that are tried at once.
-const ATTEMPTS_MAX: usize = 4;
+/// Endpoints that a fault names.
+const NAMED_MAX: usize = 4;
 
 /// This host.
 pub(super) struct Own<'a> {
@@ -29,7 +26,7 @@ pub(super) struct Own<'a> {
     pub(super) cleared: &'a BTreeSet<SocketAddr>,
 }
 
-/// The consequence of the answer to a knock, for a host without an inner address.
+/// The consequence of the answer to a join request, for a host without an inner address.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) enum Verdict {
     /// Its address is not the obstacle.
@@ -40,43 +37,29 @@ pub(super) enum Verdict {
     Refused(Coded),
 }
 
-/// The number of attempts at each address, and the uptime at the last one.
-#[derive(Debug, Default)]
-pub(super) struct Turns(BTreeMap<SocketAddr, (u32, Duration)>);
-
-impl Turns {
-    /// Returns those of the addresses that are due, and forgets all others.
-    pub(super) fn take(
-        &mut self,
-        all: &BTreeSet<SocketAddr>,
-        uptime: Duration,
-        is_alone: bool,
-    ) -> Vec<SocketAddr> {
-        self.0.retain(|addr, _| all.contains(addr));
-        let longest = if is_alone { ALONE_PAUSE_MAX } else { PAUSE_MAX };
-        let pause = |attempts: u32| longest.min(PAUSE * 2_u32.saturating_pow(attempts - 1));
-        let is_due = |addr: &SocketAddr| {
-            self.0
-                .get(addr)
-                .is_none_or(|(attempts, at)| uptime >= *at + pause(*attempts))
-        };
-        let mut due: Vec<SocketAddr> = all.iter().copied().filter(is_due).collect();
-        due.sort_by_key(|addr| self.0.get(addr).map(|(_, at)| *at));
-        due.truncate(ATTEMPTS_MAX);
-        for addr in &due {
-            let (attempts, at) = self.0.entry(*addr).or_default();
-            (*attempts, *at) = (attempts.saturating_add(1), uptime);
-        }
-        due
-    }
+/// Returns the site of a host that gossips at an address. Its number is a wish, unless its address is made from it.
+pub(in crate::membership) fn site(
+    me: NodeTag,
+    own: SocketAddr,
+    listens_on_all: bool,
+    address: &AddressHandle,
+) -> Option<Site> {
+    let reachable = address.inner.is_none().then_some(own.ip());
+    (!reachable.is_some_and(relay::is_reserved)).then(|| Site {
+        number: address
+            .inner
+            .unwrap_or_else(|| free_number(me, [].into_iter())),
+        is_inner: address.inner.is_some(),
+        relay: address.relay,
+        is_upgraded: address.is_upgraded,
+        addresses: addresses(&address.state.borrow().host, reachable, listens_on_all),
+        gossip_port: own.port(),
+        observed: BTreeMap::new(),
+    })
 }
 
 /// Returns the addresses of a site. `reachable` is the address of a host without an inner one.
-pub(super) fn addresses(
-    host: &HostView,
-    reachable: Option<IpAddr>,
-    listens_on_all: bool,
-) -> Vec<IpAddr> {
+fn addresses(host: &HostView, reachable: Option<IpAddr>, listens_on_all: bool) -> Vec<IpAddr> {
     let mut locals: Vec<_> = host
         .addresses
         .iter()
@@ -104,11 +87,11 @@ pub(super) fn addresses(
     [own].into_iter().chain(others.first().copied()).collect()
 }
 
-/// Returns the addresses at which a host knocks. `live` are those of the other live members.
+/// Returns the addresses to which a host sends join requests. `live` are those of the other live members.
 ///
-/// A host with an inner address knocks where it finds no member. Another one knocks to learn whether it needs such an address. A live member is no
+/// A host with an inner address sends them where it finds no member. Another one does so to learn whether it needs such an address. A live member is no
 /// proof of the contrary, because a relay can lead to it.
-pub(super) fn doors(
+pub(super) fn join_addresses(
     own: &Own<'_>,
     peers: &[Neighbour],
     seeds: &[SocketAddr],
@@ -122,33 +105,35 @@ pub(super) fn doors(
             .iter()
             .filter_map(|it| Some((it.is_up, it.site.as_ref()?)))
     };
-    let is_found = |door: &SocketAddr| {
+    let is_found = |member: &SocketAddr| {
         let mut up = sites().filter(|(is_up, _)| *is_up);
-        live.contains(door)
-            || up.any(|(_, it)| it.addresses.contains(&door.ip()) && it.gossip_port == door.port())
+        live.contains(member)
+            || up.any(|(_, it)| {
+                it.addresses.contains(&member.ip()) && it.gossip_port == member.port()
+            })
     };
-    let is_asked = |door: &SocketAddr| own.is_alone || !is_found(door);
-    let mut doors: BTreeSet<SocketAddr> = seeds.iter().copied().filter(is_asked).collect();
+    let is_asked = |member: &SocketAddr| own.is_alone || !is_found(member);
+    let mut asked: BTreeSet<SocketAddr> = seeds.iter().copied().filter(is_asked).collect();
     if own.site.is_inner {
-        doors.extend(
+        asked.extend(
             sites()
                 .flat_map(|(_, it)| it.join_addresses())
                 .filter(is_asked),
         );
     } else {
-        doors.extend(sites().filter_map(|(_, it)| it.join_addresses().next()));
-        let may_be_hidden = |door: &SocketAddr| {
-            !is_public(*address) && !usual_subnet(*address).contains(&door.ip())
+        asked.extend(sites().filter_map(|(_, it)| it.join_addresses().next()));
+        let may_be_hidden = |member: &SocketAddr| {
+            !is_public(*address) && !usual_subnet(*address).contains(&member.ip())
         };
-        doors.retain(|it| {
+        asked.retain(|it| {
             own.may_move && !own.cleared.contains(it) && (may_be_hidden(it) || own.is_alone)
         });
     }
-    let is_own = |door: &SocketAddr| {
-        own.site.addresses.contains(&door.ip()) && door.port() == own.site.gossip_port
+    let is_own = |member: &SocketAddr| {
+        own.site.addresses.contains(&member.ip()) && member.port() == own.site.gossip_port
     };
-    doors.retain(|it| !is_own(it) && own.site.has_version_of(it.ip()));
-    doors
+    asked.retain(|it| !is_own(it) && own.site.has_version_of(it.ip()));
+    asked
 }
 
 /// Returns the gossip addresses of the peers that have a path, but are no members. The node may have called them before it had one.
@@ -172,33 +157,30 @@ pub(super) fn to_call(
     down.chain(welcomed).filter(works).collect()
 }
 
-/// Judges the answer to a knock. `plain` is a plain network of this host, which an inner address would cut off.
-pub(super) fn verdict(
-    (own, host): (IpAddr, &HostView),
-    welcome: &JoinResponse,
-    plain: Option<&str>,
-) -> Verdict {
+/// Judges the answer to a join request. An inner address would cut a plain network off.
+pub(super) fn verdict(standing: &Standing<'_>, response: &JoinResponse) -> Verdict {
+    let (own, host, plain) = (standing.address.ip(), standing.host, standing.plain);
     // A host that a firewall hides keeps its address, because a rule mends that.
-    let is_hidden = welcome.is_reached == Some(false) && host.find(welcome.source).is_none();
-    if !is_hidden && own.is_ipv4() == welcome.address.is_ipv4() {
+    let is_hidden = response.is_reached == Some(false) && host.find(response.source).is_none();
+    if !is_hidden && own.is_ipv4() == response.address.is_ipv4() {
         return Verdict::Stay;
     }
-    match (&welcome.unable, plain) {
-        (Some(hosts), _) => Verdict::Refused(codes::inner_address_refused(hosts, welcome.source)),
+    match (&response.unable, plain) {
+        (Some(hosts), _) => Verdict::Refused(codes::inner_address_refused(hosts, response.source)),
         (None, Some(network)) => Verdict::Refused(codes::inner_address_needs_encryption(
-            welcome.address.ip(),
+            response.address.ip(),
             network,
         )),
         (None, None) => Verdict::Move,
     }
 }
 
-/// Returns the faults of the paths. `is_welcome` says that a member has answered a knock since this host is alone.
+/// Returns the faults of the paths. `is_answered` says that a member has answered a join request since this host is alone.
 pub(super) fn troubles(
     own: &Own<'_>,
     peers: &[Neighbour],
     paths: &BTreeMap<IpAddr, Path>,
-    is_welcome: bool,
+    is_answered: bool,
 ) -> Vec<Coded> {
     let is_broken = |peer: &&Neighbour| {
         paths
@@ -209,14 +191,14 @@ pub(super) fn troubles(
         .iter()
         .filter(is_broken)
         .filter_map(|it| Some((it, it.site.as_ref()?)));
-    if is_welcome && paths.values().all(|it| it.works != Some(true)) {
+    if is_answered && paths.values().all(|it| it.works != Some(true)) {
         let ports = sites.flat_map(|(peer, site)| {
             site.join_addresses()
                 .map(|it| SocketAddr::new(it.ip(), peer.tunnel.port()))
         });
         let ports = ports
             .filter(|it| own.site.has_version_of(it.ip()))
-            .take(ATTEMPTS_MAX);
+            .take(NAMED_MAX);
         let ports: Vec<String> = ports.map(|it| it.to_string()).collect();
         return Vec::from_iter((!ports.is_empty()).then(|| codes::udp_blocked(ports.join(" or "))));
     }
@@ -302,7 +284,7 @@ mod tests {
             ("2001:db8::9", true, true, true, &none, &[]),
         ] {
             let site = &host(address, is_inner, true).site.unwrap();
-            let found = doors(
+            let found = join_addresses(
                 &Own {
                     site,
                     may_move,
@@ -335,12 +317,14 @@ mod tests {
                      is_reached: Option<bool>,
                      unable: Option<&str>,
                      plain| {
-            let welcome = json!({"address": address, "source": source, "is_reached": is_reached, "unable": unable, "attestations": []});
-            verdict(
-                (own, &host),
-                &serde_json::from_value(welcome).unwrap(),
+            let response = json!({"address": address, "source": source, "is_reached": is_reached, "unable": unable, "attestations": []});
+            let standing = Standing {
+                address: SocketAddr::new(own, 1),
+                host: &host,
+                may_move: true,
                 plain,
-            )
+            };
+            verdict(&standing, &serde_json::from_value(response).unwrap())
         };
         let (server, router) = ("203.0.113.1:1", "198.51.100.1");
         assert_eq!(
@@ -435,21 +419,5 @@ mod tests {
             ],
             [2, 1, 1]
         );
-    }
-
-    #[test]
-    fn all_addresses_get_their_turn_at_a_bounded_rate() {
-        let all: BTreeSet<SocketAddr> = (1..=10)
-            .map(|port| ([203, 0, 113, 1], port).into())
-            .collect();
-        let mut turns = Turns::default();
-        let mut take = |seconds: std::ops::Range<u64>| {
-            seconds
-                .flat_map(|it| turns.take(&all, Duration::from_secs(it), false))
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(BTreeSet::from_iter(take(0..3)), all);
-        take(3..600);
-        assert_eq!(take(600..1_200).len(), 100);
     }
 }

@@ -1,0 +1,303 @@
+//! The picture of the hosts that all parts of an agent share. Does no I/O.
+//!
+//! A map is a snapshot. Its entries are shared with the next one while they are equal, so a reader finds the changes without comparing
+//! their contents.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use networkdb::internal::NodeTag;
+use networkdb::internal::engine::{MemberState, MemberStatus};
+use networkdb::{NetworkId, NodeId};
+use overlay_sync::relay::paths::Path;
+use tokio::sync::watch;
+
+use crate::hosts::{Hosts, is_up};
+use crate::life::{Life, Lives};
+use crate::peers::{Conflict, Tunnel};
+use crate::sites::{Neighbour, OwnSite, Site};
+
+/// A round trip is replaced when it differs by a quarter and by this time, and the difference of a clock when it does by that one.
+const ROUND_TRIP_STEP: Duration = Duration::from_millis(1);
+const CLOCK_STEP_MS: u64 = 100;
+
+/// All hosts, this one and those that have ended included, by the tags of their nodes.
+#[derive(Clone, Debug)]
+pub struct HostMap {
+    pub(super) me: NodeId,
+    pub(super) entries: BTreeMap<NodeTag, Arc<HostEntry>>,
+    pub(super) lives: Arc<Lives>,
+    /// `None` until this host has the table of the keys.
+    pub(super) keys: Option<Arc<Peers>>,
+    /// `None` if this host cannot reach hosts with inner addresses.
+    pub(super) own_site: Option<OwnSite>,
+}
+
+/// The peers of this host's WireGuard device.
+#[derive(Debug, Default, Eq, PartialEq)]
+pub(super) struct Peers {
+    pub(super) neighbours: Vec<Neighbour>,
+    pub(super) conflicts: Vec<Conflict>,
+    /// Another host has the primary gossip key of this one, and more keys than this one.
+    pub(super) has_lagging_keys: bool,
+}
+
+/// One host, as this one sees it.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct HostEntry {
+    /// Its node, with the gossip address and the round trip. `None` if only its key or its revocation is known.
+    pub member: Option<MemberStatus>,
+    /// `None` if the node is not attached to the tables of the cluster.
+    pub life: Option<Life>,
+    /// The address that others send VXLAN packets to. It stays when the host has ended.
+    pub tunnel: Option<IpAddr>,
+    /// Its key and port, if it is a peer of the WireGuard device.
+    pub(super) wireguard: Option<Tunnel>,
+    /// It had the primary gossip key of this host when it last published its keys.
+    pub(super) has_primary_key: Option<bool>,
+    pub site: Option<Site>,
+    /// `None` if it has only the direct path.
+    pub path: Option<Path>,
+    /// Its agent is down, and its containers answer.
+    pub is_forwarding: bool,
+    /// The networks in which it answers no probe of the tunnel.
+    pub broken_tunnels: BTreeSet<NetworkId>,
+    /// The address that it had when it was removed for good.
+    pub revoked_at: Option<IpAddr>,
+}
+
+/// The difference of one host between two maps.
+#[derive(Clone, Debug)]
+pub struct Change {
+    pub before: Option<Arc<HostEntry>>,
+    pub after: Option<Arc<HostEntry>>,
+}
+
+/// Follows the map.
+#[derive(Debug)]
+pub struct HostWatch {
+    receiver: watch::Receiver<Arc<HostMap>>,
+    seen: Arc<HostMap>,
+}
+
+impl HostEntry {
+    #[must_use]
+    pub fn id(&self) -> Option<&NodeId> {
+        Some(&self.member.as_ref()?.id)
+    }
+
+    /// Returns its gossip address.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.member.as_ref()?.addr
+    }
+
+    /// Returns the round trip. It is known only after the agent has reached this host at its address, and has answered.
+    #[must_use]
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.member.as_ref()?.round_trip
+    }
+
+    /// Returns true if its agent is a live member.
+    #[must_use]
+    pub fn is_up(&self) -> bool {
+        self.member.as_ref().is_some_and(is_up)
+    }
+
+    /// Returns true if it has left, was removed or was replaced.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.member
+            .as_ref()
+            .is_some_and(|it| it.state == MemberState::Left)
+    }
+
+    /// Returns true if its containers run, with or without an agent.
+    #[must_use]
+    pub fn is_present(&self) -> bool {
+        self.is_up() || self.is_forwarding
+    }
+
+    /// Returns true if the packets of a network reach its containers.
+    #[must_use]
+    pub fn is_reachable_in(&self, network: &NetworkId) -> bool {
+        self.is_present() && !self.broken_tunnels.contains(network)
+    }
+
+    /// Returns true if its address exists only inside the tunnels.
+    #[must_use]
+    pub fn is_inner(&self) -> bool {
+        self.site.as_ref().is_some_and(|it| it.is_inner)
+    }
+
+    /// Keeps the measurements of an earlier entry that have hardly changed, because each change wakes all readers.
+    pub(super) fn smooth(&mut self, before: &Self) {
+        let Some((new, old)) = self.member.as_mut().zip(before.member.as_ref()) else {
+            return;
+        };
+        let trips = new.round_trip.zip(old.round_trip);
+        if trips.is_some_and(|(new, old)| new.abs_diff(old) < ROUND_TRIP_STEP.max(old / 4)) {
+            new.round_trip = old.round_trip;
+        }
+        let clocks = new.clock_ahead_ms.zip(old.clock_ahead_ms);
+        if clocks.is_some_and(|(new, old)| new.abs_diff(old) < CLOCK_STEP_MS) {
+            new.clock_ahead_ms = old.clock_ahead_ms;
+        }
+    }
+}
+
+impl HostMap {
+    pub fn iter(&self) -> impl Iterator<Item = &HostEntry> + Clone {
+        self.entries.values().map(|it| &**it)
+    }
+
+    /// Returns all hosts but this one.
+    pub fn others(&self) -> impl Iterator<Item = &HostEntry> + Clone {
+        let others = self
+            .entries
+            .iter()
+            .filter(|(tag, _)| **tag != self.me.tag());
+        others.map(|(_, it)| &**it)
+    }
+
+    #[must_use]
+    pub fn get(&self, node: &NodeId) -> Option<&HostEntry> {
+        self.entries.get(&node.tag()).map(|it| &**it)
+    }
+
+    #[must_use]
+    pub fn is_up(&self, node: &NodeId) -> bool {
+        self.get(node).is_some_and(HostEntry::is_up)
+    }
+
+    /// Returns true if no other host answers the probes of this one.
+    #[must_use]
+    pub fn is_alone(&self) -> bool {
+        self.others().all(|it| it.round_trip().is_none())
+    }
+
+    /// Returns true if a host is down, and may return.
+    #[must_use]
+    pub fn has_down_hosts(&self) -> bool {
+        self.lives.down().next().is_some()
+    }
+
+    #[must_use]
+    pub fn lives(&self) -> &Lives {
+        &self.lives
+    }
+
+    /// Returns the nodes, sorted by id.
+    #[must_use]
+    pub fn members(&self) -> Vec<MemberStatus> {
+        let mut members: Vec<_> = self.iter().filter_map(|it| it.member.clone()).collect();
+        members.sort_by(|one, other| one.id.cmp(&other.id));
+        members
+    }
+
+    /// Returns the members and the hosts that are down, with their versions.
+    #[must_use]
+    pub fn hosts(&self) -> Hosts {
+        self.lives.hosts()
+    }
+
+    /// Returns the addresses at which a new host can join, those of this host and of live ones first.
+    #[must_use]
+    pub fn join_addresses(&self) -> Vec<SocketAddr> {
+        let mut peers: Vec<&Neighbour> = self.neighbours().iter().collect();
+        peers.sort_by_key(|it| !it.is_up);
+        let sites = self
+            .site()
+            .into_iter()
+            .chain(peers.iter().filter_map(|it| it.site.as_ref()));
+        sites.flat_map(Site::join_addresses).collect()
+    }
+
+    /// Returns the site that this host publishes.
+    pub(super) fn site(&self) -> Option<&Site> {
+        Some(&self.own_site.as_ref()?.site)
+    }
+
+    pub(super) fn neighbours(&self) -> &[Neighbour] {
+        self.keys.as_ref().map_or(&[], |it| &it.neighbours)
+    }
+
+    /// Lists the live members that cannot reach a host with an inner address, if there are any.
+    pub(super) fn without_site(&self, except: Option<NodeTag>) -> Option<String> {
+        const NAMED_MAX: usize = 16;
+        let unable = self
+            .entries
+            .iter()
+            .filter(|(tag, it)| it.is_up() && it.site.is_none() && Some(**tag) != except);
+        let named = unable.filter_map(|(_, it)| Some(it.address()?.ip().to_string()));
+        let named: Vec<String> = named.take(NAMED_MAX).collect();
+        (!named.is_empty()).then(|| named.join(", "))
+    }
+
+    /// Returns true if both have the very same parts.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.lives, &other.lives)
+            && (&self.keys, &self.own_site) == (&other.keys, &other.own_site)
+            && self.changes_since(other).is_empty()
+    }
+
+    fn changes_since(&self, earlier: &Self) -> Vec<Change> {
+        let changed = self.entries.iter().filter_map(|(tag, after)| {
+            let before = earlier.entries.get(tag);
+            before
+                .is_none_or(|it| !Arc::ptr_eq(it, after))
+                .then(|| Change {
+                    before: before.cloned(),
+                    after: Some(Arc::clone(after)),
+                })
+        });
+        let gone = earlier
+            .entries
+            .iter()
+            .filter(|(tag, _)| !self.entries.contains_key(tag));
+        let gone = gone.map(|(_, it)| Change {
+            before: Some(Arc::clone(it)),
+            after: None,
+        });
+        changed.chain(gone).collect()
+    }
+}
+
+impl HostWatch {
+    pub(super) fn new(mut receiver: watch::Receiver<Arc<HostMap>>) -> Self {
+        let seen = Arc::clone(&receiver.borrow_and_update());
+        Self { receiver, seen }
+    }
+
+    /// Returns the map after the last changes that were reported.
+    #[must_use]
+    pub fn map(&self) -> &HostMap {
+        &self.seen
+    }
+
+    /// Waits until hosts have changed, and returns them. It is safe to cancel.
+    pub async fn changed(&mut self) -> Vec<Change> {
+        loop {
+            if self.receiver.changed().await.is_err() {
+                return pending().await;
+            }
+            let new = Arc::clone(&self.receiver.borrow_and_update());
+            let changes = new.changes_since(&self.seen);
+            self.seen = new;
+            if !changes.is_empty() {
+                return changes;
+            }
+        }
+    }
+
+    /// Waits until the part of a host that matters to the caller has changed. A host without such a part counts as a missing one.
+    pub async fn changed_in<T: PartialEq>(&mut self, part: impl Fn(&HostEntry) -> Option<T>) {
+        let differs = |it: &Change| {
+            it.before.as_deref().and_then(&part) != it.after.as_deref().and_then(&part)
+        };
+        while !self.changed().await.iter().any(differs) {}
+    }
+}

@@ -1,0 +1,292 @@
+//! Makes the [`HostMap`] from the nodes, the tables and the observations of the data path. Nothing else writes it.
+//!
+//! It reads the tables only after they or the states of the nodes have changed, and verifies each signature once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use networkdb::internal::engine::{Digest, MemberState, MemberStatus};
+use networkdb::internal::{Epoch, NetworkDb, NodeTag};
+use networkdb::{Closed, Keyring, NodeId};
+
+use super::keys::{Attestations, KEYS, Revocations};
+use super::life::{self, ENDS, PROFILES};
+use super::map::{HostEntry, HostMap, Peers};
+use super::{Membership, PERIOD, records};
+use crate::life::Lives;
+use crate::peers::{self, Candidate, Selection};
+use crate::sites::{self, Neighbour, OwnSite};
+use crate::tables::{SECURITY, cluster, lease_table, table_name};
+
+/// How closely a map follows the measurements.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Precision {
+    /// It has all of them, as a command shows them.
+    Exact,
+    /// It keeps round trips that have hardly changed, and looks for the containers of stopped agents once in a period.
+    Smoothed,
+}
+
+/// The state between two maps.
+#[derive(Debug, Default)]
+pub(super) struct Owner {
+    /// The sources of `stored`.
+    sources: Option<Sources>,
+    /// The parts of the entries that follow from the tables.
+    stored: BTreeMap<NodeTag, HostEntry>,
+    attestations: Attestations,
+    selection: Selection,
+    /// The hosts that are down and whose containers answer, and the uptime at which they were searched.
+    forwarding: BTreeSet<NodeId>,
+    searched_at: Duration,
+}
+
+/// All that the lives and the peers depend on, in a form that is cheap to compare.
+#[derive(Debug, PartialEq)]
+struct Sources {
+    tables: [Option<Digest>; 5],
+    nodes: Vec<Node>,
+    attached: usize,
+    leases: Option<Digest>,
+    introduced: Vec<(NodeTag, Vec<u8>)>,
+    keyring: Option<Keyring>,
+    has_tunnels: bool,
+}
+
+#[derive(Debug, PartialEq)]
+struct Node {
+    tag: NodeTag,
+    state: MemberState,
+    epoch: Epoch,
+    address: Option<IpAddr>,
+}
+
+impl Membership {
+    /// Publishes the map if it has changed, and returns it.
+    pub(super) async fn update_map(
+        &self,
+        precision: Precision,
+        uptime: Duration,
+    ) -> Result<Arc<HostMap>, Closed> {
+        let (db, mut owner) = (&self.0.node, self.0.owner.lock().await);
+        let members = db.members().await?;
+        let (before, sources) = (self.map(), self.sources(&members, uptime));
+        let (mut lives, mut keys) = (Arc::clone(&before.lives), before.keys.clone());
+        let is_new = owner.sources.as_ref() != Some(&sources);
+        if is_new {
+            lives = Arc::new(life::read(db, records::known_records(db), members.clone()).await?);
+            keys = owner
+                .read_tables(self, &sources, &lives, &members)
+                .map(Arc::new)
+                .or(keys);
+            owner.sources = Some(sources);
+        }
+        if is_new || precision == Precision::Exact || uptime >= owner.searched_at + PERIOD / 2 {
+            owner.forwarding = life::forwarding(db, &lives).into_keys().collect();
+            owner.searched_at = uptime;
+        }
+        let own_site = keys
+            .as_ref()
+            .and_then(|it| self.own_site(&owner.selection, it, &before));
+        let entries = owner.entries(self, lives.members(members), own_site.as_ref());
+        let entries = entries
+            .into_iter()
+            .map(|(tag, new)| (tag, shared(new, before.entries.get(&tag), precision)));
+        let map = HostMap {
+            me: db.id().clone(),
+            entries: entries.collect(),
+            lives,
+            keys,
+            own_site,
+        };
+        if map.is_same(&before) {
+            return Ok(before);
+        }
+        let map = Arc::new(map);
+        self.0.map.send_replace(Arc::clone(&map));
+        Ok(map)
+    }
+
+    fn sources(&self, members: &[MemberStatus], uptime: Duration) -> Sources {
+        let (db, cluster) = (&self.0.node, cluster());
+        let [keys, security, profiles, ends] = [KEYS, SECURITY, PROFILES, ENDS].map(table_name);
+        let nodes = members.iter().map(|it| Node {
+            tag: it.id.tag(),
+            state: it.state,
+            epoch: it.epoch,
+            address: it.addr.map(|it| it.ip()),
+        });
+        Sources {
+            tables: [keys, security, profiles, ends, records::table()]
+                .map(|it| db.table_digest(&cluster, &it)),
+            nodes: nodes.collect(),
+            attached: db.peers(&cluster).len(),
+            leases: db.table_digest(&cluster, &lease_table()),
+            introduced: self.introductions(uptime),
+            keyring: db.keyring().borrow().clone(),
+            has_tunnels: self.0.tunnels.get().is_some(),
+        }
+    }
+
+    fn own_site(&self, selection: &Selection, peers: &Peers, before: &HostMap) -> Option<OwnSite> {
+        let (me, wanted) = (self.0.node.id().tag(), self.wanted_site()?);
+        self.0.node.keyring().borrow().as_ref()?;
+        // The record of the last run has the number, and the endpoints at which hosts wait after a reboot of this one.
+        let mut site = match before.site().or_else(|| selection.sites.get(&me)) {
+            Some(last) => wanted.continuing(last),
+            None => wanted,
+        };
+        site.observed
+            .extend(self.device()?.observed().borrow().iter());
+        Some(sites::settle(me, site, &peers.neighbours, &selection.sites))
+    }
+}
+
+impl Owner {
+    /// Reads the parts of the entries that the tables have. Returns the peers, unless this host lacks the table of the keys.
+    fn read_tables(
+        &mut self,
+        membership: &Membership,
+        sources: &Sources,
+        lives: &Lives,
+        members: &[MemberStatus],
+    ) -> Option<Peers> {
+        let (db, revoked) = (&membership.0.node, Revocations::read(&membership.0.node));
+        // Without the table, all peers would seem to have left.
+        let peers = db.is_attached(&cluster()).then(|| {
+            self.attestations.read(db, &sources.introduced);
+            // A host that was removed while it was cut off comes back with a join request.
+            let is_introduced = |tag| sources.introduced.iter().any(|it| it.0 == tag);
+            let ended = lives
+                .iter()
+                .filter(|(id, life)| life.has_ended() && !is_introduced(id.tag()));
+            let out: BTreeSet<NodeTag> = ended
+                .map(|(id, _)| id.tag())
+                .chain(revoked.tags().map(|it| it.0))
+                .collect();
+            self.select_peers(membership, sources, members, &out)
+        });
+        self.stored.clear();
+        for (id, life) in lives.iter() {
+            let entry = self.stored.entry(id.tag()).or_default();
+            (entry.life, entry.tunnel) = (Some(life), lives.tunnel_of(id));
+            let attestation = self
+                .attestations
+                .get(id.tag())
+                .zip(sources.keyring.as_ref());
+            entry.has_primary_key = attestation.map(|(it, keyring)| it.proves(keyring.primary()));
+        }
+        for (tag, tunnel) in &self.selection.peers {
+            let entry = self.stored.entry(*tag).or_default();
+            (entry.wireguard, entry.tunnel) = (Some(*tunnel), Some(tunnel.endpoint.ip()));
+            entry.site = self.selection.sites.get(tag).cloned();
+        }
+        for (tag, address) in revoked.tags() {
+            self.stored.entry(tag).or_default().revoked_at = address;
+        }
+        peers
+    }
+
+    fn select_peers(
+        &mut self,
+        membership: &Membership,
+        sources: &Sources,
+        members: &[MemberStatus],
+        out: &BTreeSet<NodeTag>,
+    ) -> Peers {
+        let db: &NetworkDb = &membership.0.node;
+        let members: BTreeMap<NodeTag, &MemberStatus> =
+            members.iter().map(|it| (it.id.tag(), it)).collect();
+        let is_up = |tag: NodeTag| members.get(&tag).copied().is_some_and(crate::hosts::is_up);
+        let valid = self
+            .attestations
+            .iter()
+            .filter(|(it, _)| !out.contains(&it.tag()));
+        let Some(keyring) = &sources.keyring else {
+            return Peers::default();
+        };
+        let has_lagging_keys = valid
+            .clone()
+            .any(|(it, _)| it.key_count() > keyring.keys().count() && it.proves(keyring.primary()));
+        if let Some(own) = membership.own_tunnel() {
+            let candidates = valid.map(|(attestation, time)| Candidate {
+                attestation,
+                is_up: is_up(attestation.tag()),
+                address: members
+                    .get(&attestation.tag())
+                    .and_then(|it| Some(it.addr?.ip())),
+                is_introduced: sources
+                    .introduced
+                    .iter()
+                    .any(|it| it.0 == attestation.tag()),
+                time,
+            });
+            self.selection =
+                peers::select(candidates, (db.id().tag(), own), keyring, &self.selection);
+        }
+        let neighbours = self.selection.peers.iter().map(|(tag, it)| Neighbour {
+            tag: *tag,
+            tunnel: it.endpoint,
+            is_up: is_up(*tag),
+            site: self.selection.sites.get(tag).cloned(),
+        });
+        Peers {
+            neighbours: neighbours.collect(),
+            conflicts: self.selection.conflicts.clone(),
+            has_lagging_keys,
+        }
+    }
+
+    /// Adds the nodes and the observations to the stored parts.
+    fn entries(
+        &self,
+        membership: &Membership,
+        members: Vec<MemberStatus>,
+        own: Option<&OwnSite>,
+    ) -> BTreeMap<NodeTag, HostEntry> {
+        let (mut entries, broken) = (self.stored.clone(), membership.0.broken_tunnels.lock());
+        for member in members {
+            let entry = entries.entry(member.id.tag()).or_default();
+            entry.is_forwarding = self.forwarding.contains(&member.id);
+            entry.broken_tunnels = broken.get(&member.id).cloned().unwrap_or_default();
+            entry.member = Some(member);
+        }
+        let paths = membership
+            .device()
+            .map(|it| it.paths().borrow().clone())
+            .unwrap_or_default();
+        for entry in entries.values_mut() {
+            entry.path = entry
+                .wireguard
+                .and_then(|it| paths.get(&it.endpoint.ip()).copied());
+        }
+        entries
+            .entry(membership.0.node.id().tag())
+            .or_default()
+            .site = own.map(|it| it.site.clone());
+        entries
+    }
+}
+
+/// Returns the earlier entry of a host if the new one is equal.
+fn shared(
+    mut new: HostEntry,
+    before: Option<&Arc<HostEntry>>,
+    precision: Precision,
+) -> Arc<HostEntry> {
+    let Some(before) = before else {
+        return Arc::new(new);
+    };
+    // The records of a host are deleted when it ends.
+    new.tunnel = new.tunnel.or(before.tunnel.filter(|_| new.has_left()));
+    if precision == Precision::Smoothed {
+        new.smooth(before);
+    }
+    if new == **before {
+        Arc::clone(before)
+    } else {
+        Arc::new(new)
+    }
+}

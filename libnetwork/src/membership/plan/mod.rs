@@ -1,0 +1,302 @@
+//! Decides what this host does about itself and the others, from the [map](HostMap). Does no I/O.
+//!
+//! | file | decides |
+//! |---|---|
+//! | this one | the record and the key to publish, the entries about other hosts, and the lost hosts to call |
+//! | `joining` | where this host sends join requests, and whether it takes an inner address or is a copy |
+//! | `nat` | the rules for that, and the paths that are faults |
+//! | `wireguard` | the configuration of the device |
+
+mod joining;
+pub(super) mod nat;
+mod wireguard;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use networkdb::NodeId;
+use networkdb::internal::Epoch;
+use networkdb::internal::node::NodeStatus;
+use overlay_sync::relay::Number;
+
+pub(super) use self::joining::{Joining, Standing};
+pub(super) use self::wireguard::{DeviceFacts, plan_device};
+use super::PERIOD;
+use super::address::Move;
+use super::join::JoinResponse;
+use super::map::HostMap;
+use crate::fault::Coded;
+use crate::life;
+use crate::schedule::{self, Pace};
+
+/// Time for which a record must be stale before it is deleted. Its host usually replaces it.
+const STALE_TIME: Duration = Duration::from_secs(10);
+
+/// Interval between two calls to a host that the database does not reach by itself, and the number of such hosts from which it grows.
+const CALL_PERIOD: Duration = Duration::from_secs(5);
+const CALLS_PER_PERIOD: usize = 4;
+
+/// The pace of a step that only looks whether something has changed.
+const EACH_PERIOD: Pace = Pace {
+    first: PERIOD,
+    longest: PERIOD,
+};
+
+/// The state of this host that the map lacks.
+#[derive(Debug)]
+pub(super) struct Facts<'a> {
+    pub(super) map: &'a HostMap,
+    pub(super) status: &'a NodeStatus,
+    /// It is attached, and has read the tables of the hosts that answer.
+    pub(super) is_ready: bool,
+    /// It knows that these are the tables of its cluster.
+    pub(super) has_tables: bool,
+    pub(super) is_leaving: bool,
+    pub(super) can_expire: bool,
+    pub(super) is_record_outdated: bool,
+    pub(super) key: KeyState,
+    /// The address of the host that it was a copy of.
+    pub(super) original: Option<SocketAddr>,
+    /// `None` unless it is an agent with a site.
+    pub(super) standing: Option<Standing<'a>>,
+}
+
+/// The state of the attestation of this host.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum KeyState {
+    /// The table has it, or this host publishes none.
+    Current,
+    Outdated,
+    /// The host is revoked, and still has gossip keys of the cluster.
+    Revoked,
+}
+
+/// An action of this host.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Step {
+    /// Finds out whether this host has the tables of its cluster.
+    CheckTables,
+    PublishRecord,
+    PublishKey,
+    /// Replaces the gossip keys by one that no other host has.
+    Isolate,
+    /// Sends a request to all hosts. One that has held up a change counts as silent until it replies to another one.
+    AskSilentHosts,
+    /// Deletes the record of a host, which has an earlier epoch than its node. A host that does not know that would trust it.
+    DeleteRecord(NodeId, Epoch),
+    Life(life::Step),
+    /// Has the database call a host, at first after some time.
+    Call(SocketAddr, Duration, Pace),
+    LookUpSeeds,
+    /// Asks members whether another process has the key of this one.
+    CheckCopy(Vec<SocketAddr>),
+    Join(SocketAddr, Pace),
+    Restart(Move),
+}
+
+/// The result of a step.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    TablesChecked,
+    Seeds(Vec<SocketAddr>),
+    /// Another process has the key of this one, or no member has said so.
+    IsCopy(bool),
+    /// A member has answered a join request, and has named hosts with these numbers.
+    Answered(SocketAddr, JoinResponse, Vec<Number>),
+    Unanswered(SocketAddr),
+    /// The disk has not taken the inner address, so this run goes on.
+    NotRestarted,
+}
+
+/// The steps by their keys, and the faults of the paths.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) steps: BTreeMap<String, Step>,
+    pub(super) faults: Vec<Coded>,
+}
+
+/// The memory between two plans.
+#[derive(Debug)]
+pub(super) struct Planner {
+    lives: life::Planner,
+    /// The first check of the tables has ended. The record of this host has its result.
+    has_checked_tables: bool,
+    pub(super) joining: Joining,
+}
+
+impl Planner {
+    pub(super) fn new(joining: Joining) -> Self {
+        Self {
+            lives: life::Planner::default(),
+            has_checked_tables: false,
+            joining,
+        }
+    }
+
+    pub(super) fn plan(&mut self, facts: &Facts<'_>) -> Plan {
+        let mut plan = Plan::default();
+        match facts.key {
+            KeyState::Current => {}
+            KeyState::Outdated => plan.add(Step::PublishKey),
+            KeyState::Revoked => plan.add(Step::Isolate),
+        }
+        if facts.is_ready {
+            self.plan_records(facts, &mut plan);
+        }
+        if facts.is_ready && !facts.is_leaving {
+            let forwarding = facts.map.iter().filter(|it| it.is_forwarding);
+            let forwarding = forwarding.filter_map(|it| it.id().cloned()).collect();
+            let steps = self
+                .lives
+                .plan(facts.map.lives(), &forwarding, facts.status.uptime);
+            steps.into_iter().for_each(|it| plan.add(Step::Life(it)));
+            call_lost_hosts(facts, &mut plan);
+        }
+        if let Some(standing) = &facts.standing {
+            self.joining.plan(facts.map, standing, &mut plan);
+        }
+        plan
+    }
+
+    /// Takes the result of a step, for the next plan.
+    pub(super) fn note(&mut self, outcome: Outcome) {
+        match matches!(outcome, Outcome::TablesChecked) {
+            true => self.has_checked_tables = true,
+            false => self.joining.note(outcome),
+        }
+    }
+
+    /// Returns true if no step waits for its time.
+    pub(super) fn is_idle(&self) -> bool {
+        self.lives.is_idle()
+    }
+
+    fn plan_records(&self, facts: &Facts<'_>, plan: &mut Plan) {
+        if !facts.has_tables {
+            plan.add(Step::CheckTables);
+        }
+        if facts.is_record_outdated && (facts.has_tables || self.has_checked_tables) {
+            plan.add(Step::PublishRecord);
+        }
+        if !facts.status.silent.is_empty() {
+            plan.add(Step::AskSilentHosts);
+        }
+        for (id, epoch) in facts.map.lives().stale_records() {
+            plan.add(Step::DeleteRecord(id.clone(), epoch));
+        }
+    }
+}
+
+impl Plan {
+    /// Adds a step, in place of an earlier one for the same purpose.
+    fn add(&mut self, step: Step) {
+        let key = match &step {
+            Step::Call(address, ..) => format!("call/{address}"),
+            Step::Join(address, _) => format!("join/{address}"),
+            Step::Life(step) => format!("life/{}", step.key()),
+            Step::CheckCopy(_) => "copy".to_owned(),
+            Step::Restart(_) => "restart".to_owned(),
+            Step::CheckTables
+            | Step::PublishRecord
+            | Step::PublishKey
+            | Step::Isolate
+            | Step::AskSilentHosts
+            | Step::DeleteRecord(..)
+            | Step::LookUpSeeds => format!("{step:?}"),
+        };
+        self.steps.insert(key, step);
+    }
+}
+
+impl Step {
+    /// Returns the end of the sentence "this host cannot", if a failure of the step is a fault.
+    pub(super) fn task(&self) -> Option<&'static str> {
+        match self {
+            Self::PublishRecord => Some("publish its own record"),
+            Self::PublishKey | Self::Isolate => Some("publish its key"),
+            Self::DeleteRecord(..) => Some("delete an outdated record of a host"),
+            Self::Life(_) => Some("store which hosts are members"),
+            Self::CheckTables
+            | Self::AskSilentHosts
+            | Self::Call(..)
+            | Self::LookUpSeeds
+            | Self::CheckCopy(_)
+            | Self::Join(..)
+            | Self::Restart(_) => None,
+        }
+    }
+}
+
+impl schedule::Step for Step {
+    fn after(&self) -> Duration {
+        if let Self::Call(_, after, _) = self {
+            return *after;
+        }
+        if matches!(self, Self::DeleteRecord(..)) {
+            STALE_TIME
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    fn is_report(&self) -> bool {
+        false
+    }
+
+    fn is_like(&self, _: &Self) -> bool {
+        true
+    }
+
+    fn pace(&self) -> Option<Pace> {
+        match self {
+            Self::Call(.., pace) | Self::Join(_, pace) => Some(*pace),
+            Self::CheckTables | Self::AskSilentHosts | Self::LookUpSeeds => Some(EACH_PERIOD),
+            Self::PublishRecord
+            | Self::PublishKey
+            | Self::Isolate
+            | Self::DeleteRecord(..)
+            | Self::Life(_)
+            | Self::CheckCopy(_)
+            | Self::Restart(_) => None,
+        }
+    }
+}
+
+/// Calls the hosts that the database has forgotten, the original of a copy, and those whose key is outdated: only a stream shows that
+/// they refuse this one.
+fn call_lost_hosts(facts: &Facts<'_>, plan: &mut Plan) {
+    let (map, lives) = (facts.map, facts.map.lives());
+    let is_due = |id: &NodeId| {
+        lives.is_forgotten(id)
+            || map
+                .get(id)
+                .is_some_and(|it| it.has_primary_key == Some(false))
+    };
+    let mut all: Vec<SocketAddr> = lives
+        .down()
+        .filter(|(id, _)| is_due(id))
+        .filter_map(|it| it.1)
+        .collect();
+    if facts.can_expire && lives.may_be_expired() {
+        all.extend(lives.expired());
+    }
+    all.extend(facts.original.or_else(|| lives.origin_to_call()));
+    all.retain(|address| {
+        !map.iter()
+            .any(|it| it.is_up() && it.address() == Some(*address))
+    });
+    // Another pace makes all of them due, so it changes in large steps.
+    let turns = all.len().div_ceil(CALLS_PER_PERIOD).next_power_of_two();
+    let pause = CALL_PERIOD * u32::try_from(turns).unwrap_or(u32::MAX);
+    for address in all {
+        plan.add(Step::Call(
+            address,
+            CALL_PERIOD,
+            Pace {
+                first: pause,
+                longest: pause,
+            },
+        ));
+    }
+}

@@ -1,0 +1,380 @@
+//! The task for the hosts. After each change it updates the map, makes a [plan](super::plan), and starts the steps that are due.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, select_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use networkdb::internal::node::NodeStatus;
+use networkdb::{Closed, Mirror, Raw, WriteError};
+use overlay_sync::kernel::wireguard::WireGuardError;
+use overlay_sync::pace::{calm_factor, until_beat};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::address::AddressHandle;
+use super::bootstrap::encrypts_new_networks;
+use super::keys::{KEYS, OwnKey};
+use super::life::{ENDS, PROFILES};
+use super::map::HostMap;
+use super::owner::Precision;
+use super::plan::{
+    DeviceFacts, Facts, Joining, KeyState, Outcome, Planner, Standing, Step, nat, plan_device,
+};
+use super::{Membership, PERIOD, join, records};
+use crate::definitions::{NetworkDefinition, Networks};
+use crate::fault::{Coded, Subject, codes};
+use crate::schedule::Schedule;
+use crate::tables::{NETWORKS, SECURITY, cluster, table, table_name};
+
+/// Time after which a run goes on that has requested a restart.
+const RESTART_MAX: Duration = Duration::from_secs(10);
+
+/// The key of a step, and its result.
+type Ended = (String, Result<Option<Outcome>, WriteError>);
+
+/// State of the task.
+pub(super) struct Task {
+    membership: Membership,
+    /// `None` unless this is an agent. Another program publishes no key, and keeps its address.
+    address: Option<Arc<AddressHandle>>,
+    key: OwnKey,
+    planner: Planner,
+    schedule: Schedule<Step>,
+    running: FuturesUnordered<BoxFuture<'static, Ended>>,
+    networks: Networks,
+    /// The map that the device has got, and whether the cluster encrypted then.
+    configured: Option<(Arc<HostMap>, bool)>,
+}
+
+/// The sources of changes.
+struct Signals {
+    members: watch::Receiver<()>,
+    networks: Mirror<Vec<u8>>,
+    tables: Vec<Mirror<Vec<u8>>>,
+    /// Each waits for the next value of a channel.
+    values: Vec<Box<dyn Changes>>,
+}
+
+/// A channel whose changes wake the task.
+trait Changes: Send {
+    fn next(&mut self) -> BoxFuture<'_, ()>;
+}
+
+impl<T: Send + Sync> Changes for watch::Receiver<T> {
+    fn next(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if self.changed().await.is_err() {
+                pending().await
+            }
+        })
+    }
+}
+
+impl Task {
+    pub(super) fn new(membership: &Membership, address: Option<AddressHandle>) -> Self {
+        let address = address.map(Arc::new);
+        let has_site = address.as_ref().is_some_and(|it| set_site(membership, it));
+        let joining = match address.as_ref().filter(|_| has_site) {
+            Some(it) => Joining::new(
+                it.inner.is_some(),
+                it.is_new && it.may_move && !it.seeds.is_empty(),
+            ),
+            None => Joining::new(false, false),
+        };
+        Self {
+            membership: membership.clone(),
+            address,
+            key: OwnKey::default(),
+            planner: Planner::new(joining),
+            schedule: Schedule::default(),
+            running: FuturesUnordered::new(),
+            networks: Networks::default(),
+            configured: None,
+        }
+    }
+
+    /// Runs until the node stops.
+    pub(super) async fn run(mut self) -> Result<(), Closed> {
+        let (mut signals, shared) = (self.signals().await?, Arc::clone(&self.membership.0));
+        self.networks = self.membership.known_networks();
+        loop {
+            let pause = self.round().await?;
+            let tables = select_all(signals.tables.iter_mut().map(|it| Box::pin(it.changed())));
+            let values = select_all(signals.values.iter_mut().map(|it| it.next()));
+            tokio::select! {
+                biased;
+                Some(ended) = self.running.next() => self.finish(ended).await?,
+                changed = signals.members.changed() => changed.map_err(|_| Closed)?,
+                changed = signals.networks.changed() => {
+                    changed?;
+                    self.networks = self.membership.known_networks();
+                }
+                (changed, ..) = tables => changed?,
+                _ = values => {}
+                () = shared.wake.notified() => {}
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    async fn signals(&mut self) -> Result<Signals, Closed> {
+        let db = &self.membership.0.node;
+        let mut tables = Vec::new();
+        for name in [KEYS, SECURITY, PROFILES, ENDS]
+            .map(table_name)
+            .into_iter()
+            .chain([records::table()])
+        {
+            tables.push(db.typed_table::<Raw>(&cluster(), &name).mirror("").await?);
+        }
+        let mut values: Vec<Box<dyn Changes>> = vec![Box::new(db.keyring())];
+        values.extend(
+            self.address
+                .iter()
+                .map(|it| Box::new(it.state.clone()) as _),
+        );
+        if let Some(device) = self.membership.device() {
+            values.extend([
+                Box::new(device.paths()) as _,
+                Box::new(device.observed()) as _,
+            ]);
+        }
+        Ok(Signals {
+            members: db.member_changes().await?,
+            networks: table(db, NETWORKS).mirror("").await?,
+            tables,
+            values,
+        })
+    }
+
+    /// Plans, starts the steps that are due, and reports the faults. Returns the time until the next round.
+    async fn round(&mut self) -> Result<Duration, Closed> {
+        let membership = self.membership.clone();
+        let (shared, db) = (&membership.0, &membership.0.node);
+        let address = self.address.clone().filter(|it| set_site(&membership, it));
+        let status = db.status().await?;
+        let map = membership
+            .update_map(Precision::Smoothed, status.uptime)
+            .await?;
+        let state = address.as_ref().map(|it| it.state.borrow().clone());
+        let plain = self
+            .networks
+            .iter()
+            .find(|it| !it.is_encrypted() && db.is_attached(&it.id()));
+        let has_tables = shared.knowledge.lock().has_tables;
+        let can_expire = shared.settings.lock().expiry.is_some();
+        let facts = Facts {
+            map: &map,
+            status: &status,
+            is_ready: membership.is_ready(&status),
+            has_tables,
+            is_leaving: shared.is_leaving.load(Ordering::Relaxed),
+            can_expire,
+            is_record_outdated: membership.outdated_record(&status).is_some(),
+            key: match self.address.is_some() {
+                true => self.key.update(&membership, &map),
+                false => KeyState::Current,
+            },
+            original: membership.original(&map),
+            standing: address
+                .as_ref()
+                .zip(state.as_ref())
+                .map(|(address, state)| Standing {
+                    address: db.advertised_addr(),
+                    host: &state.host,
+                    may_move: address.may_move,
+                    plain: plain.map(|it| it.name.as_str()),
+                }),
+        };
+        let plan = self.planner.plan(&facts);
+        for (key, step) in self.schedule.update(plan.steps, status.uptime) {
+            self.start(key, step, &map, &status);
+        }
+        self.configure_device(&map);
+        self.report_faults(plan.faults);
+        let is_calm = self.planner.is_idle() && !map.has_down_hosts();
+        let beat = PERIOD
+            * if is_calm {
+                calm_factor(map.entries.len())
+            } else {
+                1
+            };
+        let due = self
+            .schedule
+            .next_due()
+            .map(|it| it.saturating_sub(status.uptime));
+        Ok(until_beat(db.unix_time(), beat).min(due.unwrap_or(Duration::MAX)))
+    }
+
+    fn configure_device(&mut self, map: &Arc<HostMap>) {
+        let (shared, db) = (&self.membership.0, &self.membership.0.node);
+        let Some(tunnels) = shared.tunnels.get().filter(|_| map.keys.is_some()) else {
+            return;
+        };
+        if db.keyring().borrow().is_none() {
+            return tunnels.device.configure(Err(WireGuardError::NoGossipKey));
+        }
+        let has_networks = self.networks.iter().any(NetworkDefinition::is_encrypted);
+        let is_known = |(known, had_networks): &(Arc<HostMap>, bool)| {
+            Arc::ptr_eq(known, map) && *had_networks == has_networks
+        };
+        if self.configured.as_ref().is_some_and(is_known) {
+            return;
+        }
+        let facts = DeviceFacts {
+            key: self.membership.wireguard_key(),
+            local: tunnels.endpoint,
+            encrypts: has_networks || encrypts_new_networks(db),
+        };
+        let Some(plan) = plan_device(map, &facts) else {
+            return;
+        };
+        self.report("wireguard", "WireGuard", plan.faults);
+        if !self.planner.joining.pauses_device() {
+            tunnels.device.configure(Ok(plan.config));
+            self.configured = Some((Arc::clone(map), has_networks));
+        }
+    }
+
+    fn report_faults(&self, of_paths: Vec<Coded>) {
+        let errors = self
+            .membership
+            .device()
+            .into_iter()
+            .flat_map(|it| it.errors());
+        self.report(
+            "paths",
+            "WireGuard",
+            errors.map(codes::relay_failed).chain(of_paths),
+        );
+        let failed = self
+            .schedule
+            .faults()
+            .filter_map(|(key, step, ..)| Some((step.task()?, self.schedule.error(key)?)));
+        let failed: BTreeMap<&str, &str> = failed.collect();
+        self.report(
+            "hosts",
+            "agent",
+            failed
+                .into_iter()
+                .map(|(task, error)| codes::upkeep_failed(task, error)),
+        );
+    }
+
+    fn report(&self, part: &str, program: &str, causes: impl IntoIterator<Item = Coded>) {
+        let faults = causes
+            .into_iter()
+            .map(|it| (it.of(Subject::Program(program.to_owned())), Duration::ZERO));
+        self.membership.0.faults.replace(part, faults);
+    }
+
+    fn start(&mut self, key: String, step: Step, map: &Arc<HostMap>, status: &NodeStatus) {
+        let action = Action {
+            membership: self.membership.clone(),
+            address: self.address.clone(),
+            map: Arc::clone(map),
+            status: status.clone(),
+            key: self.key.clone(),
+        };
+        self.running
+            .push(Box::pin(async move { (key, action.run(step).await) }));
+    }
+
+    async fn finish(&mut self, (key, result): Ended) -> Result<(), Closed> {
+        let uptime = self.membership.0.node.status().await?.uptime;
+        let result = result.map(|outcome| outcome.into_iter().for_each(|it| self.planner.note(it)));
+        let result =
+            result.inspect_err(|error| debug!(step = key, %error, "step failed; trying again"));
+        self.schedule
+            .finish(&key, result.map_err(|it| it.to_string()), uptime);
+        Ok(())
+    }
+}
+
+/// All that a step needs.
+struct Action {
+    membership: Membership,
+    address: Option<Arc<AddressHandle>>,
+    map: Arc<HostMap>,
+    status: NodeStatus,
+    key: OwnKey,
+}
+
+impl Action {
+    async fn run(self, step: Step) -> Result<Option<Outcome>, WriteError> {
+        let (membership, db) = (&self.membership, &self.membership.0.node);
+        let seeds = self.address.as_ref().map_or(&[][..], |it| &it.seeds);
+        match step {
+            Step::CheckTables => {
+                membership
+                    .check_tables()
+                    .await
+                    .map_err(|Closed| WriteError::Closed)?;
+                return Ok(Some(Outcome::TablesChecked));
+            }
+            Step::PublishRecord => membership.publish_host(&self.status).await?,
+            Step::PublishKey => self.key.publish(db).await?,
+            Step::Isolate => self.key.isolate(db).await?,
+            Step::AskSilentHosts => membership.call_silent_hosts().await,
+            Step::DeleteRecord(id, _) => records::delete(db, &id).await?,
+            Step::Life(step) => membership.make_step(step, self.map.lives()).await?,
+            Step::Call(address, ..) => db.call(address).await,
+            Step::LookUpSeeds => return Ok(Some(Outcome::Seeds(join::look_up(db, seeds).await))),
+            Step::CheckCopy(members) => {
+                return Ok(Some(Outcome::IsCopy(
+                    join::is_copy(db, members, seeds).await,
+                )));
+            }
+            Step::Join(address, _) => return Ok(Some(self.join(address).await)),
+            Step::Restart(request) => {
+                // An error means that the agent stops anyway.
+                if let Some(address) = &self.address
+                    && address.moves.send(request).await.is_ok()
+                {
+                    sleep(RESTART_MAX).await;
+                }
+                return Ok(Some(Outcome::NotRestarted));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn join(&self, address: SocketAddr) -> Outcome {
+        match self
+            .membership
+            .request_to_join(address, self.key.attestation())
+            .await
+        {
+            Ok(response) => {
+                let numbers = self.membership.accept(&response);
+                Outcome::Answered(address, response, numbers)
+            }
+            Err(error) => {
+                debug!(%address, error, "no answer to a join request");
+                Outcome::Unanswered(address)
+            }
+        }
+    }
+}
+
+/// Sets the site that follows from the address of this host. Returns false if it can have none.
+fn set_site(membership: &Membership, address: &AddressHandle) -> bool {
+    let (shared, db) = (&membership.0, &membership.0.node);
+    let own = db.advertised_addr();
+    // Inside the tunnels a host has one address, for containers and for gossip.
+    let is_able = shared
+        .tunnels
+        .get()
+        .is_some_and(|it| it.endpoint.ip() == own.ip());
+    let listens_on_all = db.gossip_addr().ip().is_unspecified();
+    let site = nat::site(db.id().tag(), own, listens_on_all, address).filter(|_| is_able);
+    let has_site = site.is_some();
+    shared.settings.lock().site = site;
+    has_site
+}

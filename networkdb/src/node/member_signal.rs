@@ -1,0 +1,66 @@
+//! Signals each change of the nodes. A watch reports only that a member has come or gone.
+
+use tokio::sync::watch;
+
+use super::driver::Command;
+use super::shared::SharedEngine;
+use super::{Closed, NetworkDb};
+use crate::engine::MemberSummary;
+
+/// The driver's end of the signal.
+#[derive(Debug, Default)]
+pub(super) struct MemberSignal {
+    sender: watch::Sender<()>,
+    summary: MemberSummary,
+}
+
+impl NetworkDb {
+    /// Returns a signal for changes of [`NetworkDb::members`]: of a state, an address or an epoch, and for a round trip that becomes known
+    /// or unknown. It is closed when the node stops.
+    pub async fn member_changes(&self) -> Result<watch::Receiver<()>, Closed> {
+        self.request(Command::MemberChanges).await
+    }
+}
+
+impl MemberSignal {
+    pub(super) fn subscribe(&self) -> watch::Receiver<()> {
+        self.sender.subscribe()
+    }
+
+    pub(super) fn send_if_changed(&mut self, engine: &SharedEngine) {
+        if !self.sender.is_closed() && engine.lock().summarize_members(&mut self.summary) {
+            self.sender.send_replace(());
+        }
+    }
+}
+
+#[cfg(all(test, feature = "test-util"))]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::{sleep, timeout};
+
+    use crate::engine::MemberState;
+    use crate::node::test::Cluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn suspicion_is_signalled_and_a_calm_cluster_is_not() {
+        let (cluster, minute) = (Cluster::new(1), Duration::from_secs(60));
+        let a = cluster.start("a").await.into_node();
+        let _b = cluster.start("b").await;
+        let mut changes = a.member_changes().await.unwrap();
+        sleep(minute).await;
+        changes.mark_unchanged();
+        assert!(timeout(minute, changes.changed()).await.is_err());
+        cluster.cut("a", "b");
+        let mut states = Vec::new();
+        while let Ok(Ok(())) = timeout(minute, changes.changed()).await {
+            states.push(a.members().await.unwrap()[1].state);
+        }
+        states.dedup();
+        assert!(
+            states.ends_with(&[MemberState::Suspect, MemberState::Down]),
+            "{states:?}"
+        );
+    }
+}
