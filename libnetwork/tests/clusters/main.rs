@@ -4,4 +4,5 @@ mod addresses;
 mod changes;
 mod definitions;
 mod encryption;
+mod host_map;
 mod leases;

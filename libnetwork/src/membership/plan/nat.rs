@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn host_knocks_only_where_it_may_be_hidden() {
+    fn host_sends_join_requests_only_where_it_may_be_hidden() {
         let peers = [
             host("203.0.113.1", false, true),
             host("203.0.113.2", false, false),

@@ -142,7 +142,7 @@ impl World {
     }
 
     async fn mend(&mut self, place: &str, finding: Finding) -> Result<(), String> {
-        let own = &self.machines[place];
+        let (own, issuers) = (&self.machines[place], self.token_issuers().await);
         // Several machines can be behind one router. The operator finds the one with other keys.
         let at = |ip| {
             let is_there = |place: &str| {
@@ -156,7 +156,12 @@ impl World {
             };
             let keys = own.file.ring.lock().lines();
             let there = self.machines.iter().filter(|(it, _)| is_there(it));
-            let found = there.max_by_key(|(_, it)| it.file.ring.lock().lines() != keys);
+            let found = there.max_by_key(|(place, it)| {
+                (
+                    it.file.ring.lock().lines() != keys,
+                    issuers.contains(*place),
+                )
+            });
             found
                 .map(|(place, _)| place.clone())
                 .ok_or(format!("Y1: no machine has {ip}"))
@@ -168,7 +173,6 @@ impl World {
                 at(ip)
             }
         };
-        let issuers = self.token_issuers().await;
         let largest = self.running().filter(|(it, _)| *it != place);
         let largest = largest
             .max_by_key(|(it, agent)| (issuers.contains(*it), agent.db.cluster_peers().len()));
