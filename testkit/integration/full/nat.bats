@@ -54,7 +54,6 @@ power_on() {
     eventually gets_no_reply c3 10.50.0.12
     eventually gets_no_reply c3 "10.50.0.1$other"
     eventually works_without 3 1 2 4
-    # It still knocks.
     gets_no_reply c3 10.50.0.12
 }
 

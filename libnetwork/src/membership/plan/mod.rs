@@ -141,6 +141,10 @@ impl Planner {
             KeyState::Outdated => plan.add(Step::PublishKey),
             KeyState::Revoked => plan.add(Step::Isolate),
         }
+        // Members would report its requests, which come from the address of its router.
+        if facts.map.lives().is_revoked(&facts.map.me) {
+            return plan;
+        }
         if facts.is_ready {
             self.plan_records(facts, &mut plan);
         }
