@@ -12,9 +12,9 @@ use networkdb::test::Disk;
 use rand::RngExt as _;
 use tokio::time::timeout;
 
+use super::World;
 use super::machine::{Agent, File, Machine, Settings, Start};
 use super::net::{GOSSIP_PORT, Interface, WireGuard};
-use super::{DAY, World};
 use crate::agent::now;
 
 impl World {
@@ -99,8 +99,8 @@ impl World {
             keyring: Some(file.ring.lock().keyring()),
             join: settings.seeds.clone(),
             protocol: Config {
-                reap_interval: DAY / 2,
-                node_reap_interval: DAY,
+                reap_interval: self.day / 2,
+                node_reap_interval: self.day,
                 ..Config::lan()
             },
             ..NodeConfig::default()

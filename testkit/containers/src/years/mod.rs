@@ -50,6 +50,9 @@ use crate::agent::now;
 /// Time for which the database keeps the entries of a failed node. Agents have 24 h.
 const DAY: Duration = Duration::from_secs(50);
 
+/// The same in every third seed. Its nodes forget nothing, which would end some faults.
+const LONG_DAY: Duration = Duration::from_secs(3_600);
+
 /// Number of events between two checks.
 const ROUND: usize = 20;
 
@@ -57,6 +60,7 @@ const ROUND: usize = 20;
 struct World {
     cluster: Cluster,
     net: Arc<Net>,
+    day: Duration,
     homes: Vec<Model>,
     hazards: Vec<Hazard>,
     /// Gets a signal when an agent must start again.
@@ -98,7 +102,7 @@ pub fn run_years(seed: u64, steps: usize, hazards: &[Hazard]) -> Result<String, 
                     world.check().await?;
                 }
             }
-            let days = (now() - world.started - world.dark).as_secs() / DAY.as_secs();
+            let days = (now() - world.started - world.dark).as_secs() / world.day.as_secs();
             let days = days + world.dark.as_secs() / 86_400;
             let (machines, homes) = (world.places.len(), world.homes.len());
             Ok(format!(
@@ -132,6 +136,11 @@ fn simulate(
             let mut world = World {
                 cluster: Cluster::with_fabric(seed, Arc::clone(&net) as _),
                 net,
+                day: if seed.is_multiple_of(3) {
+                    LONG_DAY
+                } else {
+                    DAY
+                },
                 homes,
                 hazards,
                 ended: Arc::default(),
