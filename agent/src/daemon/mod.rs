@@ -404,24 +404,12 @@ async fn serve_containers(
     let controller = Controller::start_in(db, drivers, shim, Arc::new(OfKernel), faults).await?;
     let balances = *path.balancing() == Balancing::On;
     let services = controller.follow_cluster(definitions, balances);
+    let (socket, labels) = (parts.socket.as_deref(), *image_labels);
     let docker = of_docker.map(|(shim, held)| {
-        (
-            Docker::new(
-                &controller,
-                definitions,
-                shim,
-                parts.socket.clone(),
-                *image_labels,
-            ),
-            held,
-        )
+        let docker = Docker::new(&controller, definitions, shim, parts.socket.clone(), labels);
+        (docker, held)
     });
-    let plugged = Plugged::new(
-        &controller,
-        definitions,
-        parts.socket.as_deref(),
-        *image_labels,
-    );
+    let plugged = Plugged::new(&controller, definitions, socket, labels);
     started.send_modify(|it| {
         it.plugged = Some(plugged.clone());
         it.controller = Some(controller.clone());
@@ -438,11 +426,7 @@ async fn serve_containers(
         named("services", services),
         named(
             "discovery",
-            Discovery::run(
-                controller.clone(),
-                definitions.clone(),
-                parts.socket.as_deref()
-            )
+            Discovery::run(controller.clone(), definitions.clone(), socket)
         ),
         named(
             "drivers",

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::{Addresses, Disconnected};
 use libnetwork::cluster::{Definitions, NetworkSettings, NewNetwork};
 use libnetwork::definitions::NetworkOptions;

@@ -200,7 +200,7 @@ pub(super) async fn exchange(
     read(&mut stream, |length| budget.for_answer(length)).await
 }
 
-/// Reads a message, which follows its length. Fails unless `admit` returns something for that length, and holds that meanwhile.
+/// Reads a message, which follows its length. Fails unless `admit` returns something for that length, and holds that while it reads.
 pub(super) async fn read<T>(
     stream: &mut (impl AsyncRead + Unpin),
     admit: impl FnOnce(usize) -> Option<T>,

@@ -187,7 +187,7 @@ impl Membership {
         seeds
     }
 
-    /// Stores the operator's choice for new networks. With `false`, this host goes on with the tables that it has.
+    /// Stores the operator's choice for new networks. With `false`, this host continues with the tables that it has.
     pub(crate) fn choose_encryption(&self, is_on: bool) {
         let mut known = self.0.knowledge.lock();
         if !is_on {

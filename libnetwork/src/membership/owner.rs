@@ -20,7 +20,7 @@ use crate::peers::{self, Candidate, Selection};
 use crate::sites::{self, Neighbour, OwnSite};
 use crate::tables::{SECURITY, cluster, lease_table, table_name};
 
-/// How closely a map follows the measurements.
+/// The precision of the measurements in a map.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Precision {
     /// It has all of them, as a command shows them.

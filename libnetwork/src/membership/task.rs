@@ -32,7 +32,7 @@ use crate::fault::{Coded, Subject, codes};
 use crate::schedule::Schedule;
 use crate::tables::{NETWORKS, SECURITY, cluster, table, table_name};
 
-/// Time after which a run goes on that has requested a restart.
+/// Time after which a run continues that has requested a restart.
 const RESTART_MAX: Duration = Duration::from_secs(10);
 
 /// The key of a step, and its result.

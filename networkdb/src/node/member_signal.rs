@@ -1,4 +1,4 @@
-//! Signals each change of the nodes. A watch reports only that a member has come or gone.
+//! Signals each change of the nodes. A watch reports only that a member has joined or left.
 
 use tokio::sync::watch;
 

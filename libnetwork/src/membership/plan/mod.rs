@@ -105,7 +105,7 @@ pub(super) enum Outcome {
     /// A member has answered a join request, and has named hosts with these numbers.
     Answered(SocketAddr, JoinResponse, Vec<Number>),
     Unanswered(SocketAddr),
-    /// The disk has not taken the inner address, so this run goes on.
+    /// The disk has not taken the inner address, so this run continues.
     NotRestarted,
 }
 

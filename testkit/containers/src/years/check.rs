@@ -142,37 +142,8 @@ impl World {
     }
 
     async fn mend(&mut self, place: &str, finding: Finding) -> Result<(), String> {
-        let (own, issuers) = (&self.machines[place], self.token_issuers().await);
-        // Several machines can be behind one router. The operator finds the one with other keys.
-        let at = |ip| {
-            let is_there = |place: &str| {
-                let host = self.host(place);
-                [
-                    self.machines[place].agent.db.advertised_addr().ip(),
-                    self.net.address(host),
-                    self.net.outer_address(host),
-                ]
-                .contains(&ip)
-            };
-            let keys = own.file.ring.lock().lines();
-            let there = self.machines.iter().filter(|(it, _)| is_there(it));
-            let found = there.max_by_key(|(place, it)| {
-                (
-                    it.file.ring.lock().lines() != keys,
-                    issuers.contains(*place),
-                )
-            });
-            found
-                .map(|(place, _)| place.clone())
-                .ok_or(format!("Y1: no machine has {ip}"))
-        };
-        let at = |ip| {
-            if ip == own.agent.db.advertised_addr().ip() {
-                Ok(place.to_owned())
-            } else {
-                at(ip)
-            }
-        };
+        let issuers = self.token_issuers().await;
+        let at = |ip| self.machine_at(ip, place, &issuers);
         let largest = self.running().filter(|(it, _)| *it != place);
         let largest = largest
             .max_by_key(|(it, agent)| (issuers.contains(*it), agent.db.cluster_peers().len()));
@@ -217,6 +188,42 @@ impl World {
             Finding::Unfinished => self.rotate_with(place, false).await?,
         }
         self.wait(SETTLE).await
+    }
+
+    /// Returns the machine that an address in a finding of `place` stands for. Of several behind one router, it is one with other keys.
+    fn machine_at(
+        &self,
+        ip: IpAddr,
+        place: &str,
+        issuers: &BTreeSet<String>,
+    ) -> Result<String, String> {
+        let own = &self.machines[place];
+        if ip == own.agent.db.advertised_addr().ip() {
+            return Ok(place.to_owned());
+        }
+        let is_there = |place: &str| {
+            let (host, gossip) = (
+                self.host(place),
+                self.machines[place].agent.db.advertised_addr(),
+            );
+            [
+                gossip.ip(),
+                self.net.address(host),
+                self.net.outer_address(host),
+            ]
+            .contains(&ip)
+        };
+        let keys = own.file.ring.lock().lines();
+        let there = self.machines.iter().filter(|(it, _)| is_there(it));
+        let found = there.max_by_key(|(place, it)| {
+            (
+                it.file.ring.lock().lines() != keys,
+                issuers.contains(*place),
+            )
+        });
+        found
+            .map(|(place, _)| place.clone())
+            .ok_or(format!("Y1: no machine has {ip}"))
     }
 
     async fn join_either(&mut self, one: &str, other: &str) -> Result<(), String> {

@@ -34,7 +34,7 @@ const JOIN_WAIT: Duration = Duration::from_secs(1);
 
 type Answer = Result<Vec<Rank>, String>;
 
-/// The files of a machine beside its database: the gossip keys and the address.
+/// The files of a machine in addition to its database: the gossip keys and the address.
 #[derive(Debug)]
 pub(super) struct File {
     pub ring: Mutex<Ring>,

@@ -30,7 +30,7 @@ pub enum Hazard {
     NarrowLine,
     /// Names resolve late, differently or never.
     Names,
-    /// A copy goes on beside its original, in a cluster with hosts behind routers.
+    /// A copy keeps running alongside its original, in a cluster with hosts behind routers.
     Twins,
 }
 

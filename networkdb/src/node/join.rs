@@ -1,0 +1,98 @@
+//! Joins a cluster on request of a program.
+
+use std::io;
+use std::net::SocketAddr;
+
+use super::driver::Command;
+use super::seeds::Seed;
+use super::{Closed, JoinError, JoinFailure, NetworkDb};
+
+impl NetworkDb {
+    /// Joins a cluster through the given members, each as `HOST[:PORT]`. Succeeds if at least one of them answers, other than
+    /// this node itself. Returns when all attempts have ended. The default port is that of this node, and then [`GOSSIP_PORT`](super::GOSSIP_PORT).
+    ///
+    /// If a member resolves, they replace those of [`NodeConfig::join`](super::NodeConfig::join). On an error, nothing else has changed.
+    pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
+        let mut attempts = tokio::task::JoinSet::new();
+        let mut addrs = Vec::new();
+        let mut failures = Vec::new();
+        for (index, member) in members.iter().enumerate() {
+            match Seed::resolve(&self.host, member, self.own_port).await {
+                Ok(resolved) => {
+                    addrs.extend(&resolved.first);
+                    let (db, member) = (self.clone(), member.clone());
+                    attempts.spawn(async move { (index, db.join_one(member, resolved).await) });
+                }
+                Err(error) => failures.push((
+                    index,
+                    JoinFailure {
+                        member: member.clone(),
+                        addr: None,
+                        reason: error.to_string(),
+                    },
+                )),
+            }
+        }
+        if !addrs.is_empty() {
+            self.seeds.send_replace(members.to_vec());
+            // This fails only if the node is closed, which every attempt reports.
+            drop(self.commands.send(Command::SetBootstrap(addrs)).await);
+        }
+        let mut joined = false;
+        for (index, result) in attempts.join_all().await {
+            match result {
+                Ok(()) => joined = true,
+                Err(failure) => failures.push((index, failure)),
+            }
+        }
+        if joined {
+            return Ok(());
+        }
+        failures.sort_by_key(|(index, _)| *index);
+        Err(JoinError {
+            failures: failures.into_iter().map(|(_, failure)| failure).collect(),
+        })
+    }
+
+    /// Returns the addresses that [`Self::join`] tries first for a member.
+    pub async fn resolve_member(&self, member: &str) -> io::Result<Vec<SocketAddr>> {
+        Ok(Seed::resolve(&self.host, member, self.own_port)
+            .await?
+            .first)
+    }
+
+    async fn join_one(&self, member: String, seed: Seed) -> Result<(), JoinFailure> {
+        let Err(mut failure) = self.join_at(member.clone(), seed.first).await else {
+            return Ok(());
+        };
+        match self.join_at(member, seed.second).await {
+            Ok(()) => return Ok(()),
+            Err(JoinFailure {
+                addr: Some(addr),
+                reason,
+                ..
+            }) if !failure.is_own_address() => {
+                failure.reason = format!("{}; {addr}: {reason}", failure.reason);
+            }
+            Err(_) => {}
+        }
+        Err(failure)
+    }
+
+    async fn join_at(&self, member: String, addrs: Vec<SocketAddr>) -> Result<(), JoinFailure> {
+        let mut failure = JoinFailure {
+            member,
+            addr: None,
+            reason: Closed.to_string(),
+        };
+        for addr in addrs {
+            match self.request(|to| Command::Join(addr, to)).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(reason)) => failure.reason = reason,
+                Err(Closed) => {}
+            }
+            failure.addr = Some(addr);
+        }
+        Err(failure)
+    }
+}
