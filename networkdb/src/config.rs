@@ -4,6 +4,9 @@ use std::num::{NonZeroU32, NonZeroUsize};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Smallest limit on the size of datagrams, in bytes.
+pub(crate) const DATAGRAM_BYTES_MIN: usize = 576;
+
 /// Protocol settings. Start from a preset, change fields, then call [`Config::check`].
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -319,7 +322,7 @@ impl Config {
             let value = format!("{} bytes long", self.cluster.len());
             return invalid("cluster", value, "1 to 255 bytes long");
         }
-        if !(576..=65_000).contains(&self.datagram_bytes_max) {
+        if !(DATAGRAM_BYTES_MIN..=65_000).contains(&self.datagram_bytes_max) {
             let value = self.datagram_bytes_max.to_string();
             return invalid("datagram_bytes_max", value, "between 576 and 65000");
         }

@@ -352,7 +352,7 @@ impl Engine {
             })
         };
         let mut message = response(decision);
-        if message.encode().len() > self.io.message_bytes_max() {
+        if message.encode().len() > self.io.reply_bytes_max {
             let reason = "the answer of the node does not fit into a datagram";
             message = response(Decision::Reject(reason.to_owned()));
         }

@@ -105,6 +105,8 @@ pub(crate) struct Io {
     outputs: VecDeque<Output>,
     events: Vec<Event>,
     message_bytes_max: usize,
+    /// The same by the configuration, without the limit of a path.
+    pub(super) reply_bytes_max: usize,
 }
 
 impl Io {
@@ -125,6 +127,7 @@ impl Io {
             outputs: VecDeque::new(),
             events: Vec::new(),
             message_bytes_max: config.datagram_bytes_max - DATAGRAM_OVERHEAD - 1,
+            reply_bytes_max: config.datagram_bytes_max - DATAGRAM_OVERHEAD - 1,
         }
     }
 
@@ -236,6 +239,13 @@ impl Io {
     /// Returns the largest encoded message that fits into a datagram.
     pub(crate) fn message_bytes_max(&self) -> usize {
         self.message_bytes_max
+    }
+
+    /// Sets the largest datagram, within the limits of the configuration.
+    #[cfg(feature = "node")]
+    pub(super) fn limit_datagrams(&mut self, bytes: usize) {
+        let message = bytes.max(crate::config::DATAGRAM_BYTES_MIN) - DATAGRAM_OVERHEAD - 1;
+        self.message_bytes_max = message.min(self.reply_bytes_max);
     }
 
     /// Draws a random node of a scope other than this one.

@@ -85,6 +85,12 @@ impl Engine {
         self.cluster.seen_at()
     }
 
+    /// Sets the largest datagram, within the limits of the configuration. Larger records take streams.
+    #[cfg(feature = "node")]
+    pub(crate) fn limit_datagrams(&mut self, bytes: usize) {
+        self.io.limit_datagrams(bytes);
+    }
+
     /// Lists the nodes attached to a network, sorted by id. Includes failed ones, which may return.
     #[must_use]
     pub fn attached_nodes(&self, network: &NetworkId) -> Vec<NodeId> {

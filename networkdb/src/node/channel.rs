@@ -6,6 +6,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,8 +54,14 @@ pub struct ChannelRequest {
 
 /// Why a request got no response. The other node may have received it.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct ChannelError(String);
+#[error("{reason}")]
+pub struct ChannelError {
+    reason: String,
+    /// The other host has accepted the connection.
+    is_accepted: bool,
+    /// The two nodes differ in their gossip keys, their clusters or their versions.
+    is_refused: bool,
+}
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -83,6 +90,8 @@ impl NetworkDb {
         with_tunnel: bool,
     ) -> Result<Channel, ChannelError> {
         let context = self.request(Command::Context).await.map_err(failed)?;
+        let is_accepted = AtomicBool::new(false);
+        let accept = || is_accepted.store(true, Ordering::Relaxed);
         let (mut socket, mut seals): (Box<dyn Socket>, Seals) = match &context.host {
             Host::System => {
                 let connecting = async {
@@ -90,13 +99,18 @@ impl NetworkDb {
                         true => context.source.connect(addr).await,
                         false => context.source.connect_outside(addr).await,
                     }
+                    .inspect(|_| accept())
                 };
                 let opened = tcp::open(connecting, tag, &context).await;
                 opened.map(|(socket, seals)| (Box::new(socket) as _, seals))
             }
             #[cfg(feature = "test-util")]
             Host::Memory(host) => {
-                let opened = tcp::open(host.connect(addr, with_tunnel), tag, &context).await;
+                let connecting = async {
+                    let connected = host.connect(addr, with_tunnel, &context.source).await;
+                    connected.inspect(|_| accept())
+                };
+                let opened = tcp::open(connecting, tag, &context).await;
                 opened.map(|(socket, seals)| (Box::new(socket) as _, seals))
             }
         }
@@ -104,11 +118,16 @@ impl NetworkDb {
             // A host whose tunnels have ended with its key learns that only here.
             if let ConnectionError::Seal(error) = error
                 && !with_tunnel
+                && tag == NodeTag::default()
             {
                 context.refusals.report(addr, *error, now());
             }
         })
-        .map_err(failed)?;
+        .map_err(|error| ChannelError {
+            is_accepted: is_accepted.load(Ordering::Relaxed),
+            is_refused: matches!(error, ConnectionError::Seal(_)),
+            reason: error.to_string(),
+        })?;
         let opening = seals.0.seal(OPENING);
         socket.write_all(&opening).await.map_err(failed)?;
         Ok(Channel {
@@ -145,6 +164,21 @@ impl Channel {
     }
 }
 
+#[doc(hidden)]
+impl ChannelError {
+    /// Returns true if no connection has come about.
+    #[must_use]
+    pub fn is_unconnected(&self) -> bool {
+        !self.is_accepted
+    }
+
+    /// Returns true if another node than the expected one has answered, such as one of another cluster.
+    #[must_use]
+    pub fn is_refused(&self) -> bool {
+        self.is_refused
+    }
+}
+
 impl ChannelRequest {
     /// Sends the response. One above [`Channel::BYTES_MAX`] closes the channel.
     pub fn respond(self, body: Bytes) {
@@ -162,7 +196,11 @@ impl fmt::Debug for Channel {
 }
 
 fn failed(error: impl ToString) -> ChannelError {
-    ChannelError(error.to_string())
+    ChannelError {
+        reason: error.to_string(),
+        is_accepted: true,
+        is_refused: false,
+    }
 }
 
 /// Passes the requests of a channel to the program, until either side or the node ends it.

@@ -1,8 +1,11 @@
 //! Joins a cluster on request of a program.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
+use tokio::task::JoinSet;
+
+use super::address::split_host;
 use super::driver::Command;
 use super::seeds::Seed;
 use super::{Closed, JoinError, JoinFailure, NetworkDb};
@@ -13,30 +16,52 @@ impl NetworkDb {
     ///
     /// If a member resolves, they replace those of [`NodeConfig::join`](super::NodeConfig::join). On an error, nothing else has changed.
     pub async fn join(&self, members: &[String]) -> Result<(), JoinError> {
-        let mut attempts = tokio::task::JoinSet::new();
-        let mut addrs = Vec::new();
-        let mut failures = Vec::new();
+        let (mut attempts, mut lookups) = (JoinSet::new(), JoinSet::new());
+        let (mut found, mut addrs, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (index, member) in members.iter().enumerate() {
-            match Seed::resolve(&self.host, member, self.own_port).await {
-                Ok(resolved) => {
-                    addrs.extend(&resolved.first);
-                    let (db, member) = (self.clone(), member.clone());
-                    attempts.spawn(async move { (index, db.join_one(member, resolved).await) });
-                }
-                Err(error) => failures.push((
-                    index,
-                    JoinFailure {
-                        member: member.clone(),
-                        addr: None,
-                        reason: error.to_string(),
-                    },
-                )),
+            let (db, seed) = (self.clone(), member.clone());
+            let lookup = async move { (index, Seed::resolve(&db.host, &seed, db.own_port).await) };
+            // A name server that does not answer must not delay the other members.
+            match split_host(member).is_ok_and(|(host, _)| host.parse::<IpAddr>().is_err()) {
+                true => drop(lookups.spawn(lookup)),
+                false => found.push(lookup.await),
             }
         }
-        if !addrs.is_empty() {
-            self.seeds.send_replace(members.to_vec());
-            // This fails only if the node is closed, which every attempt reports.
-            drop(self.commands.send(Command::SetBootstrap(addrs)).await);
+        loop {
+            let count = addrs.len();
+            for (index, seed) in std::mem::take(&mut found) {
+                let (db, member) = (self.clone(), members[index].clone());
+                match seed {
+                    Ok(seed) => {
+                        addrs.extend(&seed.first);
+                        attempts.spawn(async move { (index, db.join_one(member, seed).await) });
+                    }
+                    Err(error) => {
+                        let (addr, reason) = (None, error.to_string());
+                        failures.push((
+                            index,
+                            JoinFailure {
+                                member,
+                                addr,
+                                reason,
+                            },
+                        ));
+                    }
+                }
+            }
+            if addrs.len() > count {
+                self.seeds.send_replace(members.to_vec());
+                // This fails only if the node is closed, which every attempt reports.
+                drop(
+                    self.commands
+                        .send(Command::SetBootstrap(addrs.clone()))
+                        .await,
+                );
+            }
+            match lookups.join_next().await {
+                Some(ended) => found.push(crate::tasks::joined(ended).await),
+                None => break,
+            }
         }
         let mut joined = false;
         for (index, result) in attempts.join_all().await {

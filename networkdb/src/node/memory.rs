@@ -24,7 +24,7 @@ use super::address::{resolve, split_host};
 use super::driver::{now, sleep_until};
 use super::fabric::{Arrival, Fabric, Packet};
 use super::host::{Listener, Stream};
-use super::source::SMALL_SEGMENT;
+use super::source::{SMALL_SEGMENT, Source};
 use super::state_dir::State as NodeState;
 use crate::engine::TableRecord;
 use crate::identity::NodeKey;
@@ -376,11 +376,7 @@ impl MemoryHost {
             to,
             is_stream: false,
             is_tunnelled: fabric.is_some_and(|it| it.is_tunnelled(self.addr.ip(), to.ip())),
-            bytes: if with_tunnel {
-                usize::MAX
-            } else {
-                SMALL_SEGMENT as usize
-            },
+            bytes: usize::MAX,
         };
         End {
             node: self.addr,
@@ -456,9 +452,15 @@ impl MemoryHost {
         &self,
         to: SocketAddr,
         with_tunnel: bool,
+        source: &Source,
     ) -> io::Result<DuplexStream> {
         let mut from = self.end(to, with_tunnel);
         from.packet.is_stream = true;
+        let segment = match from.packet.is_tunnelled || !with_tunnel {
+            true => Some(SMALL_SEGMENT),
+            false => *source.segment.lock(),
+        };
+        from.packet.bytes = segment.map_or(usize::MAX, |it| it as usize);
         if self.switch.fabric.get().is_some() {
             from.packet.source_port = self.switch.state.lock().rng.random_range(STREAM_PORTS);
         }

@@ -7,9 +7,12 @@
 //! there. So the default port is left alone once a member is found at the other one.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -25,6 +28,9 @@ use crate::sync::Mutex;
 
 /// Factor by which the interval between lookups is longer while other members are up.
 const CONNECTED_FACTOR: u32 = 10;
+
+/// Longest wait for the lookups of a round. The result of a slower one counts in a later round.
+const LOOKUP_WAIT: Duration = Duration::from_secs(1);
 
 /// The addresses of a seed.
 #[derive(Clone, Debug)]
@@ -130,23 +136,38 @@ async fn keep_resolved_by<F: Future<Output = io::Result<Vec<SocketAddr>>>>(
     pause: impl Fn() -> Duration,
 ) {
     let mut known = Vec::new();
-    let mut unresolved: Vec<String> = Vec::new();
-    loop {
+    let mut running: BTreeMap<String, Pin<Box<F>>> = BTreeMap::new();
+    // `None` stands for a failed lookup.
+    let mut results: BTreeMap<String, Option<Vec<SocketAddr>>> = BTreeMap::new();
+    // A program can keep the handle of a closed node.
+    while commands.upgrade().is_some_and(|it| !it.is_closed()) {
         let members = seeds.borrow_and_update().clone();
-        let mut addrs = Vec::new();
-        let mut failed = Vec::new();
+        running.retain(|member, _| members.contains(member));
+        results.retain(|member, _| members.contains(member));
         for member in members {
-            match lookup(member.clone()).await {
-                Ok(found) => addrs.extend(found),
-                Err(error) => {
-                    if !unresolved.contains(&member) {
-                        tracing::warn!(%member, %error, "cannot resolve a member to join, trying again");
-                    }
-                    failed.push(member);
-                }
-            }
+            let entry = running.entry(member.clone());
+            entry.or_insert_with(|| Box::pin(lookup(member)));
         }
-        unresolved = failed;
+        let all = poll_fn(|context| {
+            running.retain(|member, lookup| {
+                let Poll::Ready(result) = lookup.as_mut().poll(context) else {
+                    return true;
+                };
+                if let Err(error) = &result
+                    && results.get(member) != Some(&None)
+                {
+                    tracing::warn!(%member, %error, "cannot resolve a member to join, trying again");
+                }
+                results.insert(member.clone(), result.ok());
+                false
+            });
+            match running.is_empty() {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        });
+        timeout(LOOKUP_WAIT, all).await.unwrap_or_default();
+        let mut addrs: Vec<SocketAddr> = results.values().flatten().flatten().copied().collect();
         addrs.sort_unstable();
         addrs.dedup();
         // A lookup can take seconds. The node may have left the cluster in the meantime.
@@ -202,6 +223,26 @@ mod tests {
             drop(seeds);
         };
         tokio::join!(resolving, receiving);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn name_without_an_answer_delays_no_other_seed() {
+        let lookup = |member: String| async move {
+            if member == "a" {
+                std::future::pending::<()>().await;
+            }
+            Ok(vec![addr(1)])
+        };
+        let (_seeds, changes) = watch::channel(vec!["a".to_owned(), "b".to_owned()]);
+        let (commands, mut received) = mpsc::channel(9);
+        tokio::spawn(keep_resolved_by(
+            lookup,
+            changes,
+            commands.downgrade(),
+            || LOOKUP_WAIT,
+        ));
+        let command = timeout(LOOKUP_WAIT * 2, received.recv()).await.unwrap();
+        assert!(matches!(command, Some(Command::SetBootstrap(addrs)) if addrs == [addr(1)]));
     }
 
     #[tokio::test]

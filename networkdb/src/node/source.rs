@@ -23,8 +23,8 @@ const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 /// Limit on the peers that are remembered to need the address of the route. Further ones get datagrams from the advertised address.
 const FALLBACKS_MAX: usize = 1_024;
 
-/// Bytes of a TCP segment that fits the smallest MTU of IPv6.
-pub(super) const SMALL_SEGMENT: u32 = 1_220;
+/// Bytes of a TCP segment that fits the smallest MTU of IPv4 (RFC 9293). The line of a home may drop large ones without an error.
+pub(super) const SMALL_SEGMENT: u32 = 536;
 
 /// The addresses from which a node sends.
 #[derive(Debug)]
@@ -36,6 +36,8 @@ pub(crate) struct Source {
     /// Peers whose last connection has come about only from the address of the route.
     fallbacks: Mutex<BTreeSet<IpAddr>>,
     pub(super) tunnel: RwLock<Option<OpenTunnel>>,
+    /// Limit on the segments of the other connections, in bytes.
+    pub(super) segment: Mutex<Option<u32>>,
 }
 
 impl Source {
@@ -45,6 +47,7 @@ impl Source {
             advertised,
             fallbacks: Mutex::default(),
             tunnel: RwLock::new(None),
+            segment: Mutex::default(),
         }
     }
 
@@ -63,13 +66,14 @@ impl Source {
 
     /// Opens a connection.
     pub(crate) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        let segment = *self.segment.lock();
         match self.tunnel_to(to) {
             Some(tunnel) => tunnel.connect(to).await,
-            None => self.connect_with(to, None).await,
+            None => self.connect_with(to, segment).await,
         }
     }
 
-    /// Opens a connection that takes no tunnel. Its segments are small, because a home's line may drop large ones without an error.
+    /// Opens a connection that takes no tunnel. Its segments are small.
     pub(super) async fn connect_outside(&self, to: SocketAddr) -> io::Result<TcpStream> {
         self.connect_with(to, Some(SMALL_SEGMENT)).await
     }

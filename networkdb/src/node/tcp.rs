@@ -318,7 +318,7 @@ pub(crate) async fn connect(
         }
         #[cfg(feature = "test-util")]
         Host::Memory(host) => {
-            let connecting = host.connect(called.0, true);
+            let connecting = host.connect(called.0, true, &context.source);
             run_outgoing(id, called, connecting, queue, &context).await;
         }
     }

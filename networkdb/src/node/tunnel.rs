@@ -13,11 +13,14 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
 use super::driver::Command;
 use super::host::DatagramSocket;
-use super::source::Source;
-use super::{NetworkDb, tcp, udp};
+use super::source::{SMALL_SEGMENT, Source};
+use super::{Closed, NetworkDb, tcp, udp};
 
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 128;
+
+/// Bytes of a TCP segment that fits the smallest MTU of IPv6. A new node has not learned of a narrow path yet.
+const SAFE_SEGMENT: u32 = 1_220;
 
 /// Another network stack, such as a namespace with a WireGuard device.
 pub trait Tunnel: fmt::Debug + Send + Sync {
@@ -47,9 +50,8 @@ impl NetworkDb {
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         let addr = SocketAddr::new(any, self.bound.port());
-        let open = |kind| tunnel.socket(Domain::for_address(addr), kind);
-        let udp = udp::bind_socket(open(Type::DGRAM)?, addr)?;
-        let listener = listen(open(Type::STREAM)?, addr)?;
+        let udp = udp::bind_socket(tunnel.socket(Domain::for_address(addr), Type::DGRAM)?, addr)?;
+        let listener = listen(stream_socket(&*tunnel, addr)?, addr)?;
         let receiver = DatagramSocket::Udp(UdpSocket::from_std(udp.try_clone()?.into())?);
         let udp = Arc::new(udp);
         *context.source.tunnel.write() = Some(OpenTunnel { tunnel, udp });
@@ -75,6 +77,17 @@ impl NetworkDb {
         self.context().await?.source.connect(to).await
     }
 
+    /// Makes the packets of this node fit a path with an MTU, as far as the protocol allows.
+    #[doc(hidden)]
+    pub async fn fit_path(&self, mtu: u32) -> Result<(), Closed> {
+        let ip = if self.advertised.is_ipv4() { 20 } else { 40 };
+        let (datagram, segment) = (mtu.saturating_sub(ip + 8), mtu.saturating_sub(ip + 20));
+        let context = self.request(Command::Context).await?;
+        *context.source.segment.lock() = Some(segment.clamp(SMALL_SEGMENT, SAFE_SEGMENT));
+        self.engine.lock().limit_datagrams(datagram as usize);
+        Ok(())
+    }
+
     async fn context(&self) -> io::Result<Arc<tcp::Context>> {
         let context = self.request(Command::Context).await;
         context.map_err(io::Error::other)
@@ -93,7 +106,7 @@ impl OpenTunnel {
     }
 
     pub(super) async fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        let socket = self.tunnel.socket(Domain::for_address(to), Type::STREAM)?;
+        let socket = stream_socket(&*self.tunnel, to)?;
         socket.set_nonblocking(true)?;
         TcpSocket::from_std_stream(socket.into()).connect(to).await
     }
@@ -103,6 +116,14 @@ impl Drop for InUse<'_> {
     fn drop(&mut self) {
         *self.0.tunnel.write() = None;
     }
+}
+
+/// Creates a socket with small segments. The limit holds for both directions, so also for a peer of an earlier release.
+fn stream_socket(tunnel: &dyn Tunnel, addr: SocketAddr) -> io::Result<Socket> {
+    let socket = tunnel.socket(Domain::for_address(addr), Type::STREAM)?;
+    #[cfg(unix)]
+    socket.set_tcp_mss(SMALL_SEGMENT)?;
+    Ok(socket)
 }
 
 fn listen(socket: Socket, addr: SocketAddr) -> io::Result<TcpListener> {
