@@ -28,12 +28,13 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 pub use self::events::{Event, Events};
 use crate::access::REQUESTED_WITH;
+use crate::restart;
 use crate::tls::{ClientFiles, TlsError, client_config};
 use crate::unix::GROUP;
 use crate::v1::Problem;
@@ -313,10 +314,24 @@ impl Client {
             "application/json"
         };
         let method = call.method.clone();
-        let answer = self
-            .send(method, &call.target, media_type, call.body.clone())
-            .await?;
-        call.parse(answer.status, &answer.body)
+        loop {
+            let sent = self.send(method.clone(), &call.target, media_type, call.body.clone());
+            match sent.await.and_then(|it| call.parse(it.status, &it.body)) {
+                Err(error) if method == Method::GET && self.is_restart(&error) => {
+                    sleep(restart::PAUSE).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns true if a request has failed because the agent is starting again. It may have had its effect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_restart(&self, error: &ClientError) -> bool {
+        let is_closed = matches!(error, ClientError::Refused(it) if it.code() == "closed");
+        (is_closed || matches!(error, ClientError::Broken { .. }))
+            && matches!(&self.server, ServerAddr::Unix(path) if restart::is_expected(path))
     }
 
     /// Sends a GET request for a path with optional query.
@@ -370,9 +385,16 @@ impl Client {
                 return Ok(connection);
             }
         }
-        let connected = timeout(CONNECT_TIMEOUT, self.connect())
-            .await
-            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let connected = loop {
+            // An agent that is back has removed its file, so that is read first.
+            let is_expected =
+                matches!(&self.server, ServerAddr::Unix(it) if restart::is_expected(it));
+            match timeout(CONNECT_TIMEOUT, self.connect()).await {
+                Ok(Err(_)) if is_expected => sleep(restart::PAUSE).await,
+                Ok(connected) => break connected,
+                Err(_) => break Err(io::ErrorKind::TimedOut.into()),
+            }
+        };
         let stream = connected.map_err(|reason| ClientError::Connect {
             addr: self.server.clone(),
             reason,

@@ -47,6 +47,8 @@ pub mod logfmt;
 mod metrics;
 mod params;
 mod reply;
+#[doc(hidden)]
+pub mod restart;
 mod routes;
 mod server;
 mod service;

@@ -14,10 +14,14 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::client::ServerAddr;
+use crate::restart;
 use crate::server::BACKLOG;
 
 /// The socket of an agent that runs as root.
 const SYSTEM_SOCKET: &str = "/run/networkdb/networkdb.sock";
+
+/// Number of pauses in which a service manager starts a crashed agent again.
+const CRASH_PAUSES: u32 = 40;
 
 /// Members of this group may use the socket of root.
 pub const GROUP: &str = "networkdb";
@@ -69,8 +73,10 @@ impl UnixSocket {
             }
             Err(TryLockError::Error(reason)) => return Err(io(reason)),
         }
+        let listener = listen(path).map_err(io)?;
+        restart::end(path);
         Ok(Self {
-            listener: listen(path).map_err(io)?,
+            listener,
             path: path.to_owned(),
             lock,
         })
@@ -155,13 +161,16 @@ pub fn default_socket() -> Option<PathBuf> {
 
 /// Finds an agent on this host: the socket of this user's agent, that of root's, or the TCP port.
 pub(crate) fn find_agent(port: u16) -> ServerAddr {
-    let mut denied = None;
+    let (mut denied, mut restarting) = (None, None);
     for path in default_socket().into_iter().chain([SYSTEM_SOCKET.into()]) {
         match StdStream::connect(&path) {
             Ok(_) => return ServerAddr::Unix(path),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => denied = Some(path),
-            Err(_) => {}
+            Err(error) => restarting = restarting.or(is_restarting(&path, &error).then_some(path)),
         }
+    }
+    if let Some(path) = restarting {
+        return ServerAddr::Unix(path);
     }
     match denied {
         // The error for this socket names the group that may use it.
@@ -170,6 +179,16 @@ pub(crate) fn find_agent(port: u16) -> ServerAddr {
         }
         Some(_) | None => ServerAddr::tcp("127.0.0.1", port),
     }
+}
+
+/// Returns true if an agent is expected at a socket that has not answered. Waits a moment for one that has crashed.
+fn is_restarting(path: &Path, error: &io::Error) -> bool {
+    let is_back = |_| {
+        std::thread::sleep(restart::PAUSE);
+        StdStream::connect(path).is_ok()
+    };
+    restart::is_expected(path)
+        || error.kind() == io::ErrorKind::ConnectionRefused && (0..CRASH_PAUSES).any(is_back)
 }
 
 #[cfg(test)]
