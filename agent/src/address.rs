@@ -1,6 +1,6 @@
 //! Gives the [address of this host](libnetwork::membership::address) the interfaces, the routes and the file of this machine.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -38,6 +38,11 @@ struct InDirectory(PathBuf);
 impl Interfaces for OfKernel {
     fn read(&self, members: &[IpAddr]) -> Result<HostView, BoxError> {
         read_host(members.iter().copied()).map_err(|error| format!("{error:#}").into())
+    }
+
+    fn look_up(&self, name: &str) -> Vec<IpAddr> {
+        let found = (name, 0).to_socket_addrs();
+        found.into_iter().flatten().map(|it| it.ip()).collect()
     }
 
     async fn changed(&self) {

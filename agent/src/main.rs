@@ -85,12 +85,12 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Hello(args)) => demo::hello(&args)?,
         Some(Command::Agent(flags)) => {
             let identity = duplicate::Identity::read(&flags);
-            let original = match block_on(daemon::run(&flags)) {
+            match block_on(daemon::run(&flags)) {
                 Ok(daemon::End::Stopped) => return Ok(ExitCode::SUCCESS),
-                Ok(daemon::End::Moved) => None,
-                Err(error) => Some(identity.renew_after(error)?),
-            };
-            return Err(daemon::start_again(original));
+                Ok(daemon::End::Moved) => {}
+                Err(error) => identity.renew_after(error)?,
+            }
+            return Err(daemon::start_again());
         }
         Some(Command::Up(args)) => return block_on(host::up(&args)),
         Some(Command::Down) => return host::down(),

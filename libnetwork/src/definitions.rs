@@ -438,7 +438,9 @@ impl Networks {
             let lower = || self.0.range::<NetworkId, _>(..id).map(|(_, other)| other);
             let name = lower().find_map(|other| network.name_conflict(other));
             let vni = lower().find_map(|other| network.vni_conflict(other));
-            let found = name.into_iter().chain(vni);
+            let mut others = lower().filter(|other| other.name != network.name);
+            let subnet = others.find_map(|other| network.subnet_conflict(other));
+            let found = name.into_iter().chain(vni).chain(subnet);
             conflicts.extend(found.map(|conflict| (id.clone(), conflict)));
         }
         conflicts

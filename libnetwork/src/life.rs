@@ -16,7 +16,6 @@ use std::net::{IpAddr, SocketAddr};
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::{Epoch, LamportTime, NodeTag};
 use networkdb::{NodeId, NodeName};
-use overlay_sync::relay;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::plan::{Planner, Step};
@@ -119,10 +118,6 @@ impl Facts {
         known.or_else(|| self.profile()?.address)
     }
 
-    fn is_inner(&self) -> bool {
-        self.address().is_some_and(|it| relay::is_inner(it.ip()))
-    }
-
     fn has_moved(&self) -> bool {
         let origin = self.profile().and_then(|it| it.origin);
         origin.is_some_and(|origin| Some(origin) != self.address())
@@ -146,13 +141,13 @@ impl Lives {
             let others = || all.iter().filter(|(other, _)| *other != id);
             let is_there = |it: &Facts| it.address().is_some() && it.address() == facts.address();
             let replaces = |(other, it): (&NodeId, &Facts)| {
-                it.is_up() && (other.name() == id.name() || is_there(it) && !it.has_moved())
+                let has_its_id = other.name() == id.name() && !facts.is_restored;
+                it.is_up() && (has_its_id || is_there(it) && !it.has_moved())
             };
             // The database also gives up a node whose address a member has got, for example from DHCP.
             let is_displaced = || others().any(|(_, it)| is_there(it) && it.has_moved());
-            // It takes a node back only when that answers. Through a tunnel it cannot, while the host counts as removed.
-            let needs_tunnel = || facts.is_inner() || all.get(&me).is_some_and(Facts::is_inner);
-            let may_be_member = || is_displaced() || facts.is_restored && needs_tunnel();
+            // It takes a node back only when that answers. Through a tunnel or a relay it cannot, while the host counts as removed.
+            let may_be_member = || is_displaced() || facts.is_restored;
             match facts.end {
                 Some(End::Replaced) => Life::Replaced,
                 Some(End::Removed | End::Expired { .. }) => Life::Removed,

@@ -19,6 +19,9 @@ const OBSERVERS_MAX: usize = 3;
 pub const ADDRESSES_MAX: usize = 4;
 const ENDPOINTS_MAX: usize = 6;
 
+/// Limit on the further addresses of a host, and on its former ones.
+const MORE_MAX: usize = 3;
+
 /// Addresses that the Internet does not route: those of RFC 1918, 3927, 4193, 4291 and 6598.
 const PRIVATE: [IpNet; 8] = [
     v4(10, 0, 8),
@@ -36,8 +39,11 @@ const PRIVATE: [IpNet; 8] = [
 pub struct Site {
     /// Its number.
     pub number: Number,
-    /// Its address is an inner one.
+    /// Others cannot connect to it, so its gossip takes the tunnels. Its address is an inner one, unless it is `hidden`.
     pub is_inner: bool,
+    /// It has kept its own address, although it `is_inner`. Release 0.1.3 does not need the difference.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hidden: bool,
     /// Its setting `--relay`.
     pub relay: Option<bool>,
     /// It has run a release without relays, whose users were promised that no member reads the traffic of others.
@@ -49,6 +55,15 @@ pub struct Site {
     /// The endpoints from which hosts reach it, by their inner addresses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub observed: BTreeMap<IpAddr, SocketAddr>,
+    /// The name that its operator has given for its address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Other addresses that lead to it: one of its LAN, and those at which hosts have called it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub further: Vec<IpAddr>,
+    /// Its earlier addresses, the latest one first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<IpAddr>,
 }
 
 /// A host with a WireGuard device.
@@ -73,23 +88,89 @@ pub(crate) struct OwnSite {
 }
 
 impl Site {
-    /// Returns the site with the observations of an earlier one, and with its number unless the address is made from that.
-    pub(crate) fn continuing(self, last: &Self) -> Self {
+    /// Returns the site of a host that others reach at some addresses.
+    pub(crate) fn new(number: Number, addresses: Vec<IpAddr>, gossip_port: u16) -> Self {
         Self {
-            number: if self.is_inner {
-                self.number
-            } else {
-                last.number
-            },
-            observed: last.observed.clone(),
-            ..self
+            number,
+            is_inner: false,
+            is_hidden: false,
+            relay: None,
+            is_upgraded: false,
+            addresses,
+            gossip_port,
+            observed: BTreeMap::new(),
+            name: None,
+            further: Vec::new(),
+            former: Vec::new(),
         }
     }
 
-    /// Returns the addresses at which the host accepts join requests.
+    /// Returns the site with all that an earlier one has observed, and with its number unless the address is made from that.
+    pub(crate) fn continuing(mut self, last: &Self) -> Self {
+        let merged = |first: &[IpAddr], second: &[IpAddr]| {
+            let mut known = BTreeSet::from_iter(self.addresses.iter().copied());
+            let all = first.iter().chain(second).copied();
+            all.filter(|it| known.insert(*it)).take(MORE_MAX).collect()
+        };
+        let left = Vec::from_iter(last.outer().take(1).filter(|_| !last.has_inner_address()));
+        (self.further, self.former) = (
+            merged(&self.further, &last.further),
+            merged(&left, &last.former),
+        );
+        self.observed.clone_from(&last.observed);
+        if !self.is_inner {
+            self.number = last.number;
+            self.set_hidden(last.is_hidden && self.addresses.first() == last.addresses.first());
+        }
+        self
+    }
+
+    /// Lets the gossip of a host with its own address take the tunnels, or ends that.
+    pub(crate) fn set_hidden(&mut self, is_hidden: bool) {
+        if !self.has_inner_address() {
+            (self.is_inner, self.is_hidden) = (is_hidden, is_hidden);
+        }
+    }
+
+    /// Returns true if the address of the host exists only inside the tunnels.
+    #[must_use]
+    pub fn has_inner_address(&self) -> bool {
+        self.is_inner && !self.is_hidden
+    }
+
+    /// Returns the addresses at which the host accepts join requests. A hidden one may accept those of some hosts.
     pub fn join_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let addresses = self.outer().filter(|_| !self.is_inner);
+        let addresses = self.outer().filter(|_| !self.has_inner_address());
         addresses.map(|ip| SocketAddr::new(ip, self.gossip_port))
+    }
+
+    /// Returns its name with the port for gossip.
+    pub(crate) fn named_address(&self) -> Option<String> {
+        Some(format!("{}:{}", self.name.as_ref()?, self.gossip_port))
+    }
+
+    /// Returns the other addresses at which the host may answer one with the site `own`. `observed` are the sources of its packets.
+    pub(crate) fn possible_addresses(
+        &self,
+        own: &Self,
+        observed: impl Iterator<Item = IpAddr>,
+    ) -> impl Iterator<Item = SocketAddr> {
+        let public = self.outer().chain(observed).filter(|it| is_public(*it));
+        let former = self.former.iter().copied().take(MORE_MAX);
+        let all = self.further_for(own).chain(former).chain(public);
+        all.map(|ip| SocketAddr::new(ip, self.gossip_port))
+    }
+
+    /// Returns the further addresses, without the private ones of another site.
+    fn further_for(&self, own: &Self) -> impl Iterator<Item = IpAddr> {
+        let all = self.further.iter().copied().take(MORE_MAX);
+        all.filter(|ip| is_public(*ip) || own.is_near(*ip))
+    }
+
+    /// Returns true if an address is probably on a LAN of the host.
+    pub(crate) fn is_near(&self, ip: IpAddr) -> bool {
+        let mut own = self.outer().chain(self.further.iter().copied());
+        own.any(|it| usual_subnet(it).contains(&ip))
     }
 
     /// Returns true if the host has an address of the same IP version.
@@ -120,7 +201,7 @@ pub(crate) fn settle(
     observed.retain(|peer, at| known.contains(peer) && observes((me, &site), peers, at.ip()));
     site.observed = observed;
     let number = number((me, &site), sites.iter().map(|(tag, it)| (*tag, it)));
-    if !site.is_inner {
+    if !site.has_inner_address() {
         site.number = number;
     }
     OwnSite {
@@ -155,14 +236,16 @@ fn observes((me, own): (NodeTag, &Site), peers: &[Neighbour], endpoint: IpAddr) 
     let sites = peers.iter().filter(|it| it.is_up && it.tag < me);
     let before = sites.filter_map(|it| it.site.as_ref());
     let before = before.filter(|it| !it.is_inner && it.has_version_of(endpoint));
-    !own.is_inner && before.count() < OBSERVERS_MAX
+    !own.has_inner_address() && before.count() < OBSERVERS_MAX
 }
 
-/// Returns what the paths of a host need to know. `tunnel` is its tunnel address with the port of WireGuard.
+/// Returns what the paths of a host need to know. `tunnel` is its tunnel address with the port of WireGuard. `answered` has the
+/// addresses at which peers have answered join requests, by their tunnel addresses.
 pub(crate) fn topology(
     (me, own): (NodeTag, &Site),
     tunnel: SocketAddr,
     peers: &[Neighbour],
+    answered: &BTreeMap<IpAddr, IpAddr>,
 ) -> Topology {
     let sites = || peers.iter().filter_map(|it| Some((it, it.site.as_ref()?)));
     let all = || sites().map(|(it, site)| (it.tag, site)).chain([(me, own)]);
@@ -199,6 +282,7 @@ pub(crate) fn topology(
                 (own, &public),
                 (site, peer.tunnel.port()),
                 observed(peer.tunnel.ip()),
+                answered.get(&peer.tunnel.ip()).copied(),
             ),
         };
         (peer.tunnel.ip(), found)
@@ -225,19 +309,20 @@ fn endpoints(
     (own, public): (&Site, &[IpAddr]),
     (peer, port): (&Site, u16),
     observed: Vec<SocketAddr>,
+    answered: Option<IpAddr>,
 ) -> Vec<SocketAddr> {
     let shares_router = observed.iter().any(|it| public.contains(&it.ip()));
     // Packets for the private addresses of another site would look like a scan of this one.
-    let is_near =
-        |ip: &IpAddr| shares_router || own.outer().any(|it| usual_subnet(it).contains(ip));
-    let local = peer
-        .outer()
-        .filter(|ip| !peer.is_inner || is_public(*ip) || is_near(ip));
+    let is_usable = |ip: &IpAddr| {
+        !peer.has_inner_address() || is_public(*ip) || shares_router || own.is_near(*ip)
+    };
+    let local = peer.outer().filter(is_usable).chain(peer.further_for(own));
     let local = local.filter(|ip| !own.addresses.contains(ip));
     let local: Vec<SocketAddr> = local.map(|ip| SocketAddr::new(ip, port)).collect();
+    let answered = Vec::from_iter(answered.map(|ip| SocketAddr::new(ip, port)));
     let all = match shares_router || !peer.is_inner {
-        true => [local, observed].concat(),
-        false => [observed, local].concat(),
+        true => [answered, local, observed].concat(),
+        false => [answered, observed, local].concat(),
     };
     let mut known = BTreeSet::new();
     let usable = all
@@ -290,13 +375,8 @@ mod tests {
             addresses[0]
         };
         let site = Site {
-            number,
             is_inner,
-            relay: None,
-            is_upgraded: false,
-            addresses,
-            gossip_port: 7_947,
-            observed: BTreeMap::new(),
+            ..Site::new(number, addresses, 7_947)
         };
         Neighbour {
             tag,
@@ -313,7 +393,28 @@ mod tests {
     fn view(from: usize, all: &[Neighbour]) -> Topology {
         let mut peers = all.to_vec();
         let own = peers.remove(from);
-        topology((own.tag, &own.site.unwrap()), own.tunnel, &peers)
+        topology(
+            (own.tag, &own.site.unwrap()),
+            own.tunnel,
+            &peers,
+            &BTreeMap::new(),
+        )
+    }
+
+    #[test]
+    fn site_remembers_its_addresses_and_stays_hidden_only_at_the_same_one() {
+        let at = |address| host(1, &[address]).site.unwrap();
+        let mut last = at("203.0.113.1");
+        last.set_hidden(true);
+        assert!(at("203.0.113.1").continuing(&last).is_hidden);
+        for address in ["203.0.113.2", "203.0.113.3", "203.0.113.3", "203.0.113.2"] {
+            last = at(address).continuing(&last);
+        }
+        assert!(!last.is_inner);
+        assert_eq!(
+            last.former,
+            [3, 1].map(|it| IpAddr::from([203, 0, 113, it]))
+        );
     }
 
     #[test]

@@ -48,6 +48,12 @@ pub struct Contacts {
     /// True if this host is new, and has reached none of the members that it was given. It is then no way into their cluster.
     #[serde(default)]
     pub never_joined: bool,
+    /// The addresses of members in a token of this host. An inner address says that no reachable member is up.
+    #[serde(default)]
+    pub members: Vec<String>,
+    /// The names and the further addresses in such a token, each with a port.
+    #[serde(default)]
+    pub further: Vec<String>,
 }
 
 impl Contacts {

@@ -5,7 +5,6 @@
 
 mod settings;
 
-use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -63,6 +62,10 @@ const STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// Longest wait for a member before the networks are attached. Joining first provides the clocks of the cluster.
 const JOIN_WAIT: Duration = Duration::from_secs(1);
 
+/// Time in which a service manager restarts an agent, and that in which the agent starts again by itself.
+const RESTART_MAX: Duration = Duration::from_secs(3);
+const OWN_RESTART_MAX: Duration = Duration::from_secs(20);
+
 /// A running agent.
 #[derive(Debug)]
 struct Agent {
@@ -74,6 +77,8 @@ struct Agent {
     membership: Membership,
     data_path: Option<RunningDataPath>,
     monitor: Monitor,
+    /// The Unix socket.
+    socket: Option<PathBuf>,
     /// The parts that run as tasks. They end with the node.
     running: JoinSet<()>,
 }
@@ -86,13 +91,11 @@ pub(crate) enum End {
     Moved,
 }
 
-/// Replaces this process by a new agent with the same arguments. A copy passes the address of its `original`. Returns only if that fails.
-pub(crate) fn start_again(original: Option<SocketAddr>) -> anyhow::Error {
+/// Replaces this process by a new agent with the same arguments. Returns only if that fails.
+pub(crate) fn start_again() -> anyhow::Error {
     let mut args = std::env::args_os();
     let mut again = Command::new("/proc/self/exe");
     again.arg0(args.next().unwrap_or_default()).args(args);
-    again.env_remove(duplicate::ORIGINAL);
-    again.envs(original.map(|it| (duplicate::ORIGINAL, it.to_string())));
     anyhow!(again.exec()).context("cannot start the agent again")
 }
 
@@ -124,7 +127,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let db = NetworkDb::start(settings.node).await.map_err(name_flags)?;
     print_line(&format!("gossip listening on {}", db.gossip_addr()));
     let path = settings.data_path.as_ref();
-    let tunnel = path.map(|path| path.tunnel_addr(&db));
+    let (has_path, tunnel) = (path.is_some(), path.map(|it| it.tunnel_addr(&db)));
     let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
     duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
@@ -160,12 +163,12 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let rpc = Rpc::new(&parts, &monitor);
     running.spawn(named("host-requests", rpc.clone().serve()));
     let extras = routes::all(&info, &monitor, &parts, &Survey::new(&rpc));
-    let has_data_path = data_path.is_some();
-    let diagnostics = DiagnosticServer::start(db.clone(), extras, has_data_path, socket, server);
+    let diagnostics = DiagnosticServer::start(db.clone(), extras, has_path, socket, server);
     let mut agent = Agent {
         diagnostics,
         data_path,
         monitor,
+        socket: parts.socket.clone(),
         running,
         db,
         log,
@@ -201,9 +204,6 @@ async fn open_definitions(
     if has_lost_state {
         definitions.membership.note_lost_state();
     }
-    if let Some(original) = duplicate::original() {
-        definitions.membership.note_original(original);
-    }
     definitions.membership.set_expiry(expiry);
     Ok(definitions.with_version(env!("NETWORKDB_VERSION")))
 }
@@ -229,6 +229,9 @@ impl Agent {
                     Restart::Copy(addr) => Err(StopReason::DuplicateNodeId { addr }.into()),
                 },
                 reason = self.db.stopped() => {
+                    if matches!(reason, Some(StopReason::DuplicateNodeId { .. })) {
+                        self.announce_restart(OWN_RESTART_MAX);
+                    }
                     self.stop_data_path().await;
                     self.diagnostics.stop().await;
                     if let Some(reason) = reason {
@@ -242,12 +245,29 @@ impl Agent {
                 }
             }
         };
+        let is_stopped = matches!(end, Ok(End::Stopped));
+        self.announce_restart(if is_stopped {
+            RESTART_MAX
+        } else {
+            OWN_RESTART_MAX
+        });
         tokio::select! {
             () = self.stop() => end,
             () = signals.stop_again() => match end {
                 Ok(End::Moved) => Ok(End::Stopped),
                 Ok(End::Stopped) | Err(_) => bail!("interrupted by a second signal while stopping"),
             },
+        }
+    }
+
+    /// Lets commands wait for the next agent.
+    fn announce_restart(&self, within: Duration) {
+        if let Some(Err(error)) = self
+            .socket
+            .as_ref()
+            .map(|it| diagnostic::restart::announce(it, within))
+        {
+            warn!(%error, "commands will not wait for the next start");
         }
     }
 

@@ -19,6 +19,8 @@ pub(super) struct AddressFacts {
     pub(super) seen_at: Option<IpAddr>,
     /// A member has answered a probe during this run. It does so only after it has reached the advertised address.
     pub(super) was_reached: bool,
+    /// It has kept its address, but gossips in the tunnels.
+    pub(super) is_hidden: bool,
     pub(super) state: AddressState,
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use libnetwork::cluster::rotation::Mismatch;
 use networkdb::internal::node::MemberStatus;
 use overlay_sync::record::Protocol;
+use overlay_sync::relay::is_inner;
 
 use super::codes;
 use super::facts::{Facts, is_silent};
@@ -60,11 +61,23 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     let seeds: Vec<String> = seeds.chain(unresolved).collect();
     if let Some(refusal) = facts.node.refusal {
         causes.push(Cause::new("", codes::join_refused(refusal.to_string())));
+    } else if others.is_empty()
+        && refused == 0
+        && facts.seeds.iter().any(|it| is_inner(it.ip()))
+        && !facts.address.state.is_inner
+    {
+        causes.push(Cause::new(
+            "",
+            codes::members_behind_nat(facts.address.advertised.to_string()),
+        ));
     } else if others.is_empty() && !seeds.is_empty() && refused == 0 {
         let request = join_request(facts.seeds.first().copied());
         causes.push(Cause::new("", codes::not_joined(seeds.join(", "), request)));
     } else if others.len() > 1 && others.iter().all(is_gone) {
-        causes.push(Cause::new("", codes::no_member_reached(others.len())));
+        causes.push(Cause::new(
+            "",
+            codes::no_member_reached(others.len(), search_advice(&others, facts)),
+        ));
     } else {
         let causes_of = others
             .iter()
@@ -79,7 +92,11 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
                 .map(|(it, _)| it.id.as_str())
                 .collect();
             let named = format!("{} and {} more", named.join(", "), dead.len() - DOWN_MAX);
-            causes.push(Cause::new("hosts", codes::hosts_down(dead.len(), named)));
+            let advice = search_advice(&Vec::from_iter(dead.iter().map(|it| it.0)), facts);
+            causes.push(Cause::new(
+                "hosts",
+                codes::hosts_down(dead.len(), named, advice),
+            ));
         } else {
             causes.extend(dead.into_iter().map(|(_, cause)| cause));
         }
@@ -88,6 +105,33 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     silent(facts, causes);
     shared_ids(&others, facts, causes);
     clocks(&others, facts.address.advertised.ip(), causes);
+}
+
+/// Returns the way to find hosts again that may run, but at addresses that their members do not know.
+fn search_advice(missing: &[&MemberStatus], facts: &Facts) -> String {
+    let is_behind_nat = |it: &&MemberStatus| it.addr.is_some_and(|it| is_inner(it.ip()));
+    let is_translated = facts
+        .address
+        .state
+        .host
+        .find(facts.address.advertised.ip())
+        .is_none();
+    let advice = match (
+        facts.address.state.is_inner,
+        missing.iter().all(is_behind_nat),
+    ) {
+        (false, true) if is_translated => {
+            "If the public address of this host has changed, run `networkdb up --advertise-addr NEW` and `networkdb token` here, and the printed command there"
+        }
+        (false, true) => {
+            "If the address of this host has changed, run `networkdb token` here, and the printed command there"
+        }
+        (true, true) => "If the server has changed, run `networkdb up --peer SERVER` there",
+        (_, false) => {
+            "If an address has changed, run `networkdb token` there, behind a NAT after `networkdb up --advertise-addr NEW`, and the printed command here"
+        }
+    };
+    advice.to_owned()
 }
 
 /// Returns the command that joins the cluster of a member.
@@ -144,7 +188,13 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
         let cause = codes::gossip_port_blocked(id, ip, open, closed, port, advice);
         (cause, vec![port])
     };
+    // Inside the tunnels no port is closed. Their paths have findings of their own.
+    let is_tunnelled = facts.tunnelled.contains(&member.id);
     let (cause, ports) = match (facts.tcp.get(&addr), is_silent(member)) {
+        (Some(TcpAnswer::Answers), true) if is_tunnelled => {
+            (codes::host_returning(id, ip), Vec::new())
+        }
+        (_, false) if is_tunnelled => return None,
         (Some(TcpAnswer::Answers), true) => blocked(Protocol::Udp, Protocol::Tcp),
         _ if is_unreachable(member, facts) => (codes::member_unreachable(id, ip, port), vec![port]),
         (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
@@ -153,7 +203,10 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
         (Some(TcpAnswer::Answers | TcpAnswer::Hangs) | None, false) => return None,
         (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip), Vec::new()),
         (Some(TcpAnswer::Hangs), true) => (codes::agent_hangs(id, ip), Vec::new()),
-        (Some(TcpAnswer::Silent) | None, true) => (codes::host_down(id, ip), Vec::new()),
+        (Some(TcpAnswer::Silent) | None, true) => (
+            codes::host_down(id, ip, search_advice(&[member], facts)),
+            Vec::new(),
+        ),
     };
     Some(Cause::new(format!("{:?}", member.id), cause).about(Some(ip), &ports))
 }
@@ -250,10 +303,10 @@ pub(super) fn database(facts: &Facts, causes: &mut Vec<Cause>) {
         add(limit, codes::writes_refused(limit, request(metrics)));
     }
     for (network, sync) in facts.syncs.iter().filter(|(_, it)| it.elapsed >= SYNC_TIME) {
-        let (id, port) = (network.as_str(), facts.address.advertised.port());
+        let id = network.as_str();
         add(
             id,
-            codes::first_sync_slow(id, sync.elapsed.as_secs(), sync.records, port),
+            codes::first_sync_slow(id, sync.elapsed.as_secs(), sync.records),
         );
     }
     let differing = facts.differing.iter();

@@ -27,13 +27,17 @@ libnetwork::codes! {
         "here run `networkdb token`, and on that host the command that it prints";
     not_joined(members: Text, request: Command) in "alone" after 10:
         "this node is alone: no member answers at {members}", "for the reason, run: {request}";
+    members_behind_nat(own: Text) in "alone" after 10:
+        "this node is alone: it reaches no member, and those behind a NAT have not called it",
+        "if they can reach this host, on one of them run: networkdb up --peer {own}";
     only_new_members() in "alone" after 30:
         "this host may lack the networks and settings of its cluster, because it reaches only hosts that have not joined it either",
         "start the other peers, or give one of these hosts the token of a member; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
     join_refused(reason: Text) in "alone": "this node cannot join: {reason}",
         "on one of those nodes that is not needed, run: networkdb leave";
-    no_member_reached(count: Number) in "alone" after 10:
-        "this host reaches none of the {count} other members", "if they will not return, `networkdb node prune` removes them; else check the network of this host, run: ip -br addr; ip route";
+    no_member_reached(count: Number, advice: Text) in "alone" after 10:
+        "this host reaches none of the {count} other members",
+        "start them. {advice}. Only if they will not return, `networkdb node prune` removes them. To check the network of this host, run: ip -br addr; ip route";
     member_silent(host: Id) in "silent":
         "{host} is up but does not answer requests, so no network and no service can be created, and hosts get no more addresses",
         "on {host} run: networkdb down && networkdb up";
@@ -60,12 +64,14 @@ libnetwork::codes! {
         "{host} at {address} is down: its host answers, but no agent runs there", "on {host} run: networkdb up";
     agent_hangs(host: Id, address: Ip) in "down" after 10:
         "{host} at {address} is down: its agent hangs", "on {host} run: networkdb down && networkdb up";
-    host_down(host: Id, address: Ip) in "down" after 10: "{host} at {address} is down: its host does not answer",
-        "if it will not return, `networkdb node rm {address}` removes it; else check the machine and the network, run: ping -c 3 {address}";
+    host_down(host: Id, address: Ip, advice: Text) in "down" after 10: "{host} at {address} is down: its host does not answer",
+        "check the machine and its network. {advice}. Only if it will not return, `networkdb node rm {address}` removes it";
+    host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers through WireGuard, but is no member yet",
+        "if this lasts, on {host} run: networkdb status";
     host_missing(host: Id, id: Word) in "down" after 10: "{host} is down, and its address is not known",
         "start it, or if it will not return, run: networkdb node rm {id}";
-    hosts_down(count: Number, hosts: Text) in "down" after 10: "{count} hosts are down and do not answer: {hosts}",
-        "start them, or if they will not return, run: networkdb node prune";
+    hosts_down(count: Number, hosts: Text, advice: Text) in "down" after 10: "{count} hosts are down and do not answer: {hosts}",
+        "start them. {advice}. Only if they will not return, run: networkdb node prune";
     containers_without_agent(host: Id) in "down" after 15:
         "{host} is down: its containers run, but no agent", "on its host, run: networkdb up";
     own_flapping(host: Id, count: Number) in "flapping":
@@ -116,9 +122,9 @@ libnetwork::codes! {
         "delete entries, or on all hosts raise \"memory-max\" in /var/lib/networkdb/agent.json and run: networkdb down && networkdb up";
     writes_refused(limit: Text, request: Command) in "limit":
         "writes are refused, because a limit is reached: {limit}", "find the network that grows, run: {request}";
-    first_sync_slow(network: Id, seconds: Number, records: Number, port: Number) in "sync":
+    first_sync_slow(network: Id, seconds: Number, records: Number) in "sync":
         "network {network}: the first sync is not done after {seconds}s and {records} records",
-        "if the number does not grow, open TCP port {port} between the hosts";
+        "if the number does not grow, mend the other findings of all hosts, run: networkdb status --all";
     peer_differs(network: Id, seconds: Number, request: Command) in "differs":
         "network {network}: a peer has held different data for {seconds}s", "run: {request}";
     record_invalid(network: Id, table: Text, key: Id, request: Command) in "record":
@@ -213,6 +219,9 @@ libnetwork::codes! {
     cannot_encrypt(error: Text, advice: Command) in "tunnel" after 2:
         "this host cannot encrypt, so it refuses the containers of encrypted networks and sends none of their packets: {error}",
         "{advice}";
+    containers_unreachable(network: Id, host: Text) in "tunnel" after 10:
+        "network {network}: the containers of {host} answer no probe",
+        "mend the findings about its path; if there are none, on {host} run: networkdb status";
     wireguard_key_missing(network: Id, host: Text) in "tunnel" after 5:
         "network {network}: the containers of {host} cannot be reached: this host has no valid WireGuard key of it",
         "on {host} run: networkdb status";
@@ -236,6 +245,9 @@ libnetwork::codes! {
     firewall_closes_services(firewall: Text, clients: Text, range: Net, advice: Command) in "service":
         "the firewall of this host ({firewall}) closes the ports of services to {clients}: it drops {range}, to which this host translates them",
         "{advice}";
+    host_hidden() in "note":
+        "a member cannot connect to this host at its address, or this host to a member, so its gossip takes WireGuard. Plain networks may not work here",
+        "nothing is needed for encrypted networks; this ends when the firewall or the VPN between them does";
     docker_rules_missing() in "note":
         "no rule of this host translates the addresses of Docker's containers, so they may not reach the outside",
         "if the firewall was reloaded, run: systemctl restart docker";

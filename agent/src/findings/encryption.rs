@@ -43,6 +43,14 @@ pub(super) fn tunnel(
     let (host, peer) = (facts.host(ip), path.wireguard.peers.get(&ip));
     let cause = match peer {
         None => codes::wireguard_key_missing(network, host),
+        // Its gossip passes WireGuard, or nothing answers at its address.
+        Some(_)
+            if facts.others().any(|it| {
+                it.addr.is_some_and(|it| it.ip() == ip) && facts.tunnelled.contains(&it.id)
+            }) =>
+        {
+            codes::containers_unreachable(network, host)
+        }
         Some(peer) => {
             let ports = match peer.port == path.wireguard_port {
                 true => format!("UDP port {} is blocked between it and this host", peer.port),

@@ -75,6 +75,8 @@ pub(super) struct Facts {
     pub(super) mismatches: BTreeMap<IpAddr, Mismatch>,
     /// Number of times that each node was declared down and came back within the last minutes.
     pub(super) returns: BTreeMap<NodeId, usize>,
+    /// Members with which this host gossips inside the tunnels.
+    pub(super) tunnelled: BTreeSet<NodeId>,
     /// Results of connections to gossip ports.
     pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
     /// Other nodes through which this one should join its cluster.
@@ -299,8 +301,10 @@ impl Reader {
                 advertised: self.db.advertised_addr(),
                 seen_at: self.db.seen_at(),
                 was_reached: self.was_reached,
+                is_hidden: map.needs_tunnels() && !state.is_inner,
                 state,
             },
+            tunnelled: map.tunnelled().cloned().collect(),
             tcp: tcp.unwrap_or_default(),
             seeds: self.seeds.clone(),
             syncs,
@@ -336,19 +340,19 @@ impl Reader {
         syncs
     }
 
-    /// Looks up the members to join while there is no other member.
+    /// Reads the addresses of the members to join while there is no other member.
     async fn resolve_seeds(&mut self, is_alone: bool) {
-        if !is_alone {
-            self.seeds.clear();
-            self.unresolved.clear();
-        } else if self.seeds.is_empty() {
-            self.unresolved.clear();
-            for member in &self.join {
-                let found = timeout(DATA_PATH_TIMEOUT, self.db.resolve_member(member)).await;
-                let found = found.ok().and_then(Result::ok).unwrap_or_default();
+        self.seeds.clear();
+        self.unresolved.clear();
+        if is_alone {
+            let own = [self.db.advertised_addr(), self.db.gossip_addr()];
+            for (member, found) in self
+                .join
+                .iter()
+                .zip(self.membership.addresses_of(&self.join).await)
+            {
                 self.unresolved
                     .extend(found.is_empty().then(|| member.clone()));
-                let own = [self.db.advertised_addr(), self.db.gossip_addr()];
                 self.seeds
                     .extend(found.into_iter().filter(|addr| !own.contains(addr)));
             }

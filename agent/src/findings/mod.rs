@@ -168,6 +168,25 @@ impl Watcher {
                 causes.extend(self.limits.causes(source, users, is_full).await);
             }
         }
+        // A host that has not met its cluster is never good, even for a moment.
+        if is_full
+            && self
+                .host
+                .as_ref()
+                .is_some_and(|it| it.definitions.membership.is_searching())
+        {
+            let is_about_members = |it: &Cause| ["alone", "down"].contains(&it.coded.code.kind);
+            causes = causes
+                .into_iter()
+                .map(|it| {
+                    if is_about_members(&it) {
+                        it.after(0)
+                    } else {
+                        it
+                    }
+                })
+                .collect();
+        }
         let directory = directory::current();
         let named = |text: &str| match &self.host {
             Some(host) => directory.rename(text, |key| host.endpoint_name(key)),
@@ -198,6 +217,7 @@ impl Watcher {
         let notes = notes.into_iter().map(|it| (it.code(), it.text, it.remedy));
         let of_facts = datapath::notes(&facts)
             .chain(firewall::note(&facts))
+            .chain(facts.address.is_hidden.then(codes::host_hidden))
             .map(|it| (it.code.name(), it.text(), it.remedy()));
         status
             .notes

@@ -1,6 +1,5 @@
 //! Handles an agent that has stopped on its own, because another process has its identity.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, bail};
@@ -16,14 +15,6 @@ use crate::settings::read_config;
 /// Number of further attempts to change the state directory, and the pause before each.
 const ATTEMPTS: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// Variable in which a copy passes the address of its original to its next run.
-pub(crate) const ORIGINAL: &str = "NETWORKDB_ORIGINAL";
-
-/// Returns the address of the original, if the last run of this process has ended as a copy.
-pub(crate) fn original() -> Option<SocketAddr> {
-    std::env::var(ORIGINAL).ok()?.parse().ok()
-}
 
 /// Replaces an error by the reason for which the node has stopped, if it has.
 pub(crate) fn or_stopped<T>(db: &NetworkDb, result: Result<T, impl Into<Error>>) -> Result<T> {
@@ -53,9 +44,8 @@ impl Identity {
         Self { args, resumes }
     }
 
-    /// Gives a copy of another host an identity of its own, with which it must start again. Returns the address of the original,
-    /// or any other error of the agent.
-    pub(crate) fn renew_after(&self, error: Error) -> Result<SocketAddr> {
+    /// Gives a copy of another host an identity of its own, with which it must start again. Returns any other error of the agent.
+    pub(crate) fn renew_after(&self, error: Error) -> Result<()> {
         let Some(StopReason::DuplicateNodeId { addr }) = error.downcast_ref() else {
             return Err(error);
         };
@@ -75,9 +65,9 @@ impl Identity {
         let node = node
             .with_context(|| format!("{error}, and this copy cannot become a node of its own"))?;
         let mut stored = read_stored(dir);
-        stored.forget_node();
+        stored.become_copy(*addr);
         write_stored(dir, &stored)?;
         warn!(original = %addr, %node, "this host is a copy of another one; starting again as a node of its own");
-        Ok(*addr)
+        Ok(())
     }
 }

@@ -84,6 +84,9 @@ async fn get_contacts(State(rpc): State<Rpc>) -> Result<Json<Contacts>, Problem>
         .iter()
         .map(ToString::to_string)
         .collect();
+    let of_token = membership.token_addresses();
+    contacts.members = of_token.members.iter().map(ToString::to_string).collect();
+    contacts.further = of_token.further;
     contacts.never_joined = !membership.has_cluster().await?;
     Ok(Json(contacts))
 }

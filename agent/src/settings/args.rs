@@ -45,9 +45,9 @@ pub(crate) struct AgentArgs {
     /// UDP and TCP port for gossip; 0 selects a free port [default: 7946]
     #[arg(long, value_name = "PORT")]
     pub(crate) bind_port: Option<u16>,
-    /// Address at which other nodes reach this node, or the interface or subnet that has it. With --state-dir the node keeps its
+    /// Address or DNS name at which other nodes reach this node, or the interface or subnet that has it. With --state-dir the node keeps its
     /// address while the host has it, and follows a change [default: the listen address; for 0.0.0.0 that of the default route]
-    #[arg(long, value_name = "IP|INTERFACE|CIDR")]
+    #[arg(long, value_name = "IP|NAME|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
     /// Members through which to join the cluster; retried until one responds [default port: that of --bind-port, then 7946]
     #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',')]

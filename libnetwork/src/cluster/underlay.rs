@@ -47,41 +47,36 @@ pub(crate) struct Local {
     pub(crate) outside_mtu: Option<u32>,
 }
 
-/// The way on which the other hosts reach this one.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum Reach {
-    Direct,
-    /// It has an inner address. WireGuard leaves from the outer one, if there is any.
-    Tunnelled {
-        outer: Option<IpAddr>,
-    },
-}
-
 impl Local {
-    /// Reads the kernel. `peers` are the tunnel addresses of the other hosts, and `subnets` those of all networks.
+    /// Reads the kernel. The MTU is that of the routes which the packets for the other hosts take, also at an inner address.
+    ///
+    /// `peers` are the tunnel addresses of the other hosts, and `subnets` those of all networks.
     fn read(
         vxlan: SocketAddr,
-        reach: Reach,
+        is_inner: bool,
         peers: &BTreeSet<IpAddr>,
         subnets: &[IpNet],
     ) -> Result<Self, KernelError> {
         let (address, mut routes) = (vxlan.ip(), Routes::open()?);
-        let (own, outside) = (routes.mtu_of(address), routes.default_mtu());
-        let peers = peers
+        let (own, outside) = (
+            routes.mtu_of(address).filter(|_| !is_inner),
+            routes.default_mtu(),
+        );
+        let outer = peers
             .iter()
             .filter(|it| !relay::is_inner(**it))
             .take(PEERS_MAX);
-        let to_peers = peers.filter_map(|peer| routes.mtu_to(*peer, Some(address)));
+        let to_peers = outer.filter_map(|peer| routes.mtu_to(*peer, Some(address)));
         // An address on the loopback device says nothing about the way to future members.
         let first = outside.filter(|_| own.is_none_or(|own| own > u16::MAX.into()));
         let mut smallest = to_peers.min().or(first).into_iter().chain(own).min();
-        if let Reach::Tunnelled { outer } = reach {
-            // The reader subtracts the overhead of the cluster's IP version.
-            let (link, overhead) = (
-                outer.and_then(|it| routes.mtu_of(it)),
-                wireguard::overhead(address.is_ipv6()),
+        if is_inner {
+            // The routers of other such hosts are outside. The reader subtracts the overhead of the cluster's IP version.
+            let to_routers = outside.filter(|_| peers.iter().any(|it| relay::is_inner(*it)));
+            let path = smallest.into_iter().chain(to_routers).min();
+            smallest = Some(
+                relay::inner_mtu(path.unwrap_or(u32::MAX)) + wireguard::overhead(address.is_ipv6()),
             );
-            smallest = Some(relay::inner_mtu(link.or(outside).unwrap_or(u32::MAX)) + overhead);
         }
         let inside = |mtu| overlay_mtu(mtu, address.is_ipv6(), 0);
         let mut underlay = Underlay {
@@ -93,7 +88,7 @@ impl Local {
         underlay.set_routes(&routes.list()?, subnets);
         Ok(Self {
             underlay,
-            implied_mtu: own.filter(|_| reach == Reach::Direct).map(inside),
+            implied_mtu: own.map(inside),
             outside_mtu: outside.or(smallest),
         })
     }
@@ -207,13 +202,13 @@ impl Definitions {
         }
     }
 
-    /// Lowers the default MTUs that do not fit this host, if it has an inner address. Each such host needs the same, small one.
+    /// Lowers the default MTUs that do not fit this host, if others reach it only through the tunnels.
     pub(super) async fn fit_networks(&self) -> Result<(), WriteError> {
         let Some(local) = self
             .local
             .borrow()
             .clone()
-            .filter(|_| self.membership.is_inner())
+            .filter(|_| self.membership.map().needs_tunnels())
         else {
             return Ok(());
         };
@@ -287,13 +282,8 @@ impl Definitions {
         networks: &Networks,
     ) -> Result<Local, KernelError> {
         let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();
-        let reach = match self.membership.wanted_site().filter(|it| it.is_inner) {
-            Some(site) => Reach::Tunnelled {
-                outer: site.addresses.first().copied(),
-            },
-            None => Reach::Direct,
-        };
-        blocking(move || Local::read(vxlan, reach, &peers, &subnets)).await
+        let is_inner = self.membership.is_inner();
+        blocking(move || Local::read(vxlan, is_inner, &peers, &subnets)).await
     }
 }
 

@@ -229,7 +229,10 @@ fn container_cannot_be_in_two_networks_with_overlapping_subnets() {
         network("db", 5_001, "10.0.0.0/16"),
     );
     let networks: Networks = [app.clone(), db.clone()].into_iter().collect();
-    assert_eq!(networks.conflicts(), []);
+    assert!(matches!(
+        networks.conflicts()[..],
+        [(_, Conflict::Subnet { .. })]
+    ));
     assert_eq!(networks.attach_conflict(&app, &[app.id()]), None);
     let conflict = networks.attach_conflict(&app, &[db.id()]);
     assert_eq!(conflict, app.subnet_conflict(&db));

@@ -70,6 +70,12 @@ crate::codes! {
     udp_blocked(endpoints: Text) in "port" after 5:
         "a member answers this host over TCP, but WireGuard gets no answer from {endpoints}",
         "open that UDP port on the member, and let the network of this host send UDP to it";
+    caller_without_tunnel(address: Ip, port: Number) in "port" after 0:
+        "a host at {address} reaches this one over TCP and wants to join, but WireGuard gets no answer from it",
+        "let it reach UDP port {port} of this host; for its own findings, on it run: networkdb status";
+    member_address_unreachable(answered: Ip, advertised: Ip) in "address" after 5:
+        "a member answers this host at {answered}, but not at {advertised}, the address that it advertises",
+        "if all hosts reach it at {answered}, on that member run: networkdb up --advertise-addr {answered}";
     path_needs_relay(address: Ip) in "tunnel" after 10:
         "this host has no direct path to the one at {address}, and one of the two has --relay=false",
         "on that one of them run: networkdb up --relay";

@@ -69,27 +69,14 @@ fn host_is_down_with_its_version_until_it_is_removed() {
 
 #[test]
 fn host_that_has_returned_to_others_is_down_until_it_answers_through_its_tunnel() {
-    let inner = relay::Number::wrapping(1).inner_address(false);
-    for (inner_host, is_restored, expected) in [
-        (1, true, Life::Down),
-        (2, true, Life::Down),
-        (2, false, Life::Removed),
-        (0, true, Life::Removed),
-    ] {
+    for (is_restored, expected) in [(true, Life::Down), (false, Life::Removed)] {
         let all = [(1, MemberState::Alive), (2, MemberState::Left)].map(|(number, state)| {
             let mut facts = facts(number, Some(state), number);
             facts.is_restored = is_restored;
-            if number == inner_host {
-                facts.member.as_mut().unwrap().addr = Some((inner, 7_947).into());
-            }
             (host(number.into()), facts)
         });
         let lives = Lives::new(host(1), all.into(), [].into());
-        assert_eq!(
-            lives.of(&host(2)),
-            Some(expected),
-            "{inner_host} {is_restored}"
-        );
+        assert_eq!(lives.of(&host(2)), Some(expected), "{is_restored}");
     }
 }
 

@@ -21,12 +21,9 @@ pub(crate) const DEFAULT: &str = "encrypted";
 /// Time after which a live host without a record is one of release 0.1.1.
 const RECORD_TIME: Duration = Duration::from_secs(2);
 
-/// Longest wait for the address of a seed.
-const LOOKUP_MAX: Duration = Duration::from_secs(1);
-
-/// Pause between two looks while the tables arrive, and their number.
+/// Pause between two looks while the tables arrive, and the longest wait for them.
 const PAUSE: Duration = Duration::from_millis(50);
-const LOOKS: u32 = 100;
+const TABLES_MAX: Duration = Duration::from_secs(5);
 
 /// This host's knowledge of its cluster.
 #[derive(Debug)]
@@ -86,14 +83,27 @@ impl Membership {
             && !encrypts_new_networks(&self.0.node)
     }
 
+    /// Returns true if this host is new, and has not found the members that it was given.
+    #[must_use]
+    pub fn is_searching(&self) -> bool {
+        self.0.knowledge.lock().bootstrap == Bootstrap::Searching
+    }
+
     /// Returns false if a host that joins this one would be in no cluster, and the two could found one by mistake.
     pub async fn has_cluster(&self) -> Result<bool, Closed> {
         // The last host of a cluster looks new after an upgrade.
         Ok(!self.has_never_joined().await? || self.known_networks().iter().next().is_some())
     }
 
+    /// Returns true if this host still waits for the tables of its cluster, and no operator has chosen to go on without them.
+    pub(crate) async fn awaits_cluster(&self) -> Result<bool, Closed> {
+        self.await_tables().await?;
+        let is_new = self.is_searching() && !encrypts_new_networks(&self.0.node);
+        Ok(is_new || self.misses_lost_tables() || self.has_never_joined().await?)
+    }
+
     /// Returns true if this host is new, and has reached none of its seeds.
-    pub(crate) async fn has_never_joined(&self) -> Result<bool, Closed> {
+    async fn has_never_joined(&self) -> Result<bool, Closed> {
         self.check_tables().await?;
         Ok(self.0.knowledge.lock().bootstrap == Bootstrap::Searching
             && self.0.node.cluster_peers().len() <= 1)
@@ -101,14 +111,16 @@ impl Membership {
 
     /// Returns true as soon as this host has the tables of its cluster. Does not wait while it is alone.
     pub(crate) async fn await_tables(&self) -> Result<bool, Closed> {
-        for _ in 0..LOOKS {
-            let has_tables = self.check_tables().await?;
-            if has_tables || self.0.node.cluster_peers().len() <= 1 {
-                return Ok(has_tables);
+        let wait = async {
+            loop {
+                let has_tables = self.check_tables().await?;
+                if has_tables || self.0.node.cluster_peers().len() <= 1 {
+                    return Ok(has_tables);
+                }
+                sleep(PAUSE).await;
             }
-            sleep(PAUSE).await;
-        }
-        Ok(false)
+        };
+        timeout(TABLES_MAX, wait).await.unwrap_or(Ok(false))
     }
 
     pub(super) async fn check_tables(&self) -> Result<bool, Closed> {
@@ -130,6 +142,18 @@ impl Membership {
         let (hosts, uptime) = (self.hosts().await?, node.status().await?.uptime);
         let records = known_records(node);
         let sync = node.join_progress(&cluster()).await;
+        let differs = node
+            .timings()
+            .await?
+            .differing
+            .iter()
+            .any(|it| it.0 == cluster());
+        let answering = node
+            .members()
+            .await?
+            .into_iter()
+            .filter(|it| it.round_trip.is_some());
+        let answering: Vec<NodeId> = answering.map(|it| it.id).collect();
         let mut known = self.0.knowledge.lock();
         known.bootstrap = match known.bootstrap {
             Bootstrap::Found | Bootstrap::Searching if has_found_seeds => Bootstrap::Found,
@@ -139,8 +163,11 @@ impl Membership {
         let attached = node.peers(&cluster());
         let others = members.iter().filter(|peer| peer.id != *node.id());
         let live = others.map(|peer| {
-            let since = *known.unpublished.entry(peer.id.clone()).or_insert(uptime);
-            let is_old = uptime >= since + RECORD_TIME;
+            // A member that does not reach this host sends it no record, whatever its version is.
+            let since = answering
+                .contains(&peer.id)
+                .then(|| *known.unpublished.entry(peer.id.clone()).or_insert(uptime));
+            let is_old = !differs && since.is_some_and(|it| uptime >= it + RECORD_TIME);
             let is_attached = attached.iter().any(|it| it.id == peer.id);
             match (is_attached, records.get(&peer.id)) {
                 (true, Some(record)) => record.bootstrap.unwrap_or(Bootstrap::Done),
@@ -173,9 +200,7 @@ impl Membership {
                 || is_local && addr.port() == bound.port()
         };
         let mut seeds = Vec::new();
-        for seed in node.seeds() {
-            let addrs = timeout(LOOKUP_MAX, node.resolve_member(&seed)).await;
-            let mut addrs = addrs.ok().and_then(Result::ok).unwrap_or_default();
+        for mut addrs in self.addresses_of(&node.seeds()).await {
             let names_this_host = addrs.iter().any(is_own);
             if names_this_host {
                 // One name can stand for all hosts. Those have the IP version of this one.

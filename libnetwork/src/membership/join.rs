@@ -1,13 +1,14 @@
-//! The first contact of a host that the members do not reach.
+//! The request with which a host looks for members, and learns whether they reach it.
 //!
-//! Such a host sends a *join request*: it opens a channel to a member, which proves the gossip key, and sends its attestation. The member
-//! returns some of those that it has. Both then have each other as peers of WireGuard, until the table of the keys takes over.
+//! A *join request* takes no tunnel: the host opens a channel to an address, which proves the gossip key, and sends its attestation. The
+//! member tries to connect back, and returns the result with some attestations. If either needs the tunnels, both then have each other as
+//! peers of WireGuard, until the table of the keys takes over.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::{OptionFuture, select_ok};
 use networkdb::internal::identity::Attestation;
 use networkdb::internal::node::Peer;
 use networkdb::internal::{NetworkDb, NodeTag};
@@ -18,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Membership;
 use super::keys::{KEYS, Revocations};
+use super::map::HostMap;
 use crate::peers::Statement;
 use crate::sites::Neighbour;
 use crate::tables::table;
@@ -28,15 +30,18 @@ const REQUEST_MAX: Duration = Duration::from_secs(10);
 /// Time in which a host that starts learns whether it is a copy.
 const COPY_MAX: Duration = Duration::from_secs(3);
 
-/// Longest wait for the addresses of a seed.
-const LOOKUP_MAX: Duration = Duration::from_secs(2);
-
 /// Limits on the attestations in an answer, and on those of all join requests that a host holds.
 const SENT_MAX: usize = 16;
 const INTRODUCED_MAX: usize = 1_024;
 
 /// Time for which an attestation of a join request counts.
 const INTRODUCTION_TIME: Duration = Duration::from_secs(60);
+
+/// Time in which such a host should have become a member.
+const WAITING_MAX: Duration = Duration::from_secs(25);
+
+/// Time in which a host repeats a join request.
+const CALLER_TIME: Duration = Duration::from_secs(10);
 
 /// Pause between two looks for a new peer of the device, and their number.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -59,6 +64,12 @@ pub struct JoinRequest {
     attestation: Vec<u8>,
     /// Its gossip address.
     address: SocketAddr,
+    /// The address to which it has sent the request. Release 0.1.3 has none.
+    #[serde(default)]
+    called: Option<IpAddr>,
+    /// A router has its gossip address, and may have got another one.
+    #[serde(default)]
+    is_translated: bool,
 }
 
 /// The answer of a member.
@@ -73,6 +84,35 @@ pub(super) struct JoinResponse {
     /// The members that could not reach a host with an inner address, if there are any.
     pub(super) unable: Option<String>,
     attestations: Vec<Vec<u8>>,
+    /// The member has reached the host at the source address. Release 0.1.3 lacks this and the next two.
+    #[serde(default)]
+    pub(super) is_reached_at_source: bool,
+    /// The cluster has an encrypted network, or encrypts the next one.
+    #[serde(default)]
+    pub(super) encrypts: bool,
+    /// The member's device has not taken the host as a peer.
+    #[serde(default)]
+    pub(super) lacks_peer: bool,
+}
+
+/// A response, with all that the host has found out about it.
+#[derive(Clone, Debug)]
+pub(super) struct Answer {
+    /// The address to which the request went.
+    pub(super) at: SocketAddr,
+    pub(super) response: JoinResponse,
+    /// The numbers of the hosts in it.
+    pub(super) numbers: Vec<Number>,
+    /// The member does not answer this host at its gossip address.
+    pub(super) is_astray: bool,
+}
+
+/// Why a join request has no response.
+#[derive(Debug)]
+pub(super) struct NoAnswer {
+    pub(super) reason: String,
+    /// A node with other keys, or of another cluster, has the address.
+    pub(super) is_refused: bool,
 }
 
 /// The attestations of join requests and of their answers.
@@ -84,8 +124,24 @@ pub(super) struct Introduction {
     value: Vec<u8>,
     /// The record that it replaces. It ends with the next one.
     replaced: Option<Vec<u8>>,
+    /// The tunnel address in it.
+    address: IpAddr,
+    origin: Origin,
+    /// Uptime at the first of the requests since which its host has been no member.
+    waiting_since: Option<Duration>,
     /// Uptime at its first use.
     since: Option<Duration>,
+}
+
+/// The sender of an attestation.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Origin {
+    /// Its own host, in a request with this source.
+    Request(IpAddr),
+    /// Its own host.
+    Response,
+    /// Another host, whose record may be outdated.
+    Hearsay,
 }
 
 impl Membership {
@@ -100,7 +156,7 @@ impl Membership {
         answer.expect("numbers and addresses are JSON")
     }
 
-    /// Answers a join request. A host with an inner address is a peer of the device when this returns.
+    /// Answers a join request. If either host needs the tunnels, the other one is a peer of the device when this returns.
     async fn answer_join(
         &self,
         request: JoinRequest,
@@ -109,22 +165,48 @@ impl Membership {
         let (db, address) = (&self.0.node, self.0.node.advertised_addr());
         let (tag, statement) = self.verify(&request.attestation)?;
         let site = statement.site.ok_or("the request has no site")?;
-        let (map, own) = (self.map(), self.0.signed.lock().value.clone());
-        let has_version = address.is_ipv4() == request.address.is_ipv4();
-        let is_reached = match source != request.address.ip() && has_version && !site.is_inner {
-            true => Some(
-                db.open_channel_outside(request.address, Some(tag))
-                    .await
-                    .is_ok(),
-            ),
-            false => None,
-        };
-        if site.is_inner && map.site().is_some() && tag != db.id().tag() {
-            self.introduce(tag, request.attestation);
-            self.await_peer(request.address.ip()).await;
+        if tag == db.id().tag() {
+            return Err("it is this host".to_owned());
         }
-        let mut peers: Vec<&Neighbour> =
-            map.neighbours().iter().filter(|it| it.tag != tag).collect();
+        let map = self.map();
+        let is_known = |ip| {
+            map.site()
+                .is_none_or(|it| it.addresses.contains(ip) || it.further.contains(ip))
+        };
+        if let Some(ip) = request
+            .called
+            .as_ref()
+            .filter(|it| !it.is_loopback() && !is_known(it))
+        {
+            self.0.settings.lock().called_at = Some(*ip);
+        }
+        let has_version = address.is_ipv4() == request.address.is_ipv4();
+        let is_tunnelled = map.site().is_some_and(|it| it.is_inner || site.is_inner);
+        if is_tunnelled && has_version {
+            self.introduce(
+                (tag, request.address.ip()),
+                request.attestation,
+                Origin::Request(source),
+            );
+        }
+        let (at_source, is_elsewhere) = (
+            SocketAddr::new(source, request.address.port()),
+            source != request.address.ip(),
+        );
+        let (is_reached, is_reached_at_source, has_peer) = tokio::join!(
+            biased;
+            OptionFuture::from((has_version && !site.has_inner_address()).then(|| reaches(db, request.address, tag))),
+            OptionFuture::from((request.is_translated && is_elsewhere).then(|| reaches(db, at_source, tag))),
+            OptionFuture::from((is_tunnelled && has_version).then(|| self.await_peer(request.address.ip()))),
+        );
+        let is_reached = is_reached.flatten();
+        let needs_peers =
+            !map.is_up_by_tag(tag) && (is_tunnelled || is_reached == Some(false) || !has_version);
+        let mut peers: Vec<&Neighbour> = map
+            .neighbours()
+            .iter()
+            .filter(|it| needs_peers && it.tag != tag)
+            .collect();
         peers.sort_by_key(|peer| {
             let of_peer = peer
                 .site
@@ -133,16 +215,16 @@ impl Membership {
             of_peer.unwrap_or((true, true, true))
         });
         let records = peers.iter().filter_map(|it| self.record_of(it.tag));
-        let needs_peers = site.is_inner || is_reached == Some(false) || !has_version;
-        let attestations = map.site().map(|_| own).into_iter().chain(records);
+        let own = map.site().map(|_| self.0.signed.lock().value.clone());
         Ok(JoinResponse {
             address,
             source,
             is_reached,
             unable: map.without_site(Some(tag)),
-            attestations: attestations
-                .take(if needs_peers { SENT_MAX } else { 0 })
-                .collect(),
+            attestations: own.into_iter().chain(records).take(SENT_MAX).collect(),
+            is_reached_at_source: is_reached_at_source == Some(Some(true)),
+            encrypts: self.encrypts(&self.known_networks()),
+            lacks_peer: has_peer != Some(true),
         })
     }
 
@@ -164,35 +246,73 @@ impl Membership {
         }
     }
 
-    /// Sends a join request to the member at an address.
+    /// Sends a join request to an address. If either host needs the tunnels, those in the response become peers of the device.
     pub(super) async fn request_to_join(
         &self,
-        member: SocketAddr,
+        at: SocketAddr,
         attestation: Vec<u8>,
-    ) -> Result<JoinResponse, String> {
+        is_translated: bool,
+    ) -> Result<Answer, NoAnswer> {
         let (db, address) = (&self.0.node, self.0.node.advertised_addr());
         let request = Request::Join(JoinRequest {
             attestation,
             address,
+            called: Some(at.ip()),
+            is_translated,
         });
-        let answer = timeout(REQUEST_MAX, send(db, member, &request)).await;
-        answer.map_err(|_| format!("no answer within {REQUEST_MAX:?}"))?
+        let response = timeout(REQUEST_MAX, send(db, at, &request)).await;
+        let response: JoinResponse = response.map_err(NoAnswer::failed)??;
+        let verified = response
+            .attestations
+            .iter()
+            .take(SENT_MAX)
+            .filter_map(|value| {
+                let (tag, statement) =
+                    self.verify(value).ok().filter(|it| it.0 != db.id().tag())?;
+                Some((
+                    tag,
+                    statement.wireguard?.endpoint.ip(),
+                    statement.site?,
+                    value,
+                ))
+            });
+        let (verified, map): (Vec<_>, _) = (verified.collect(), self.map());
+        let member = verified.first().filter(|it| it.1 == response.address.ip());
+        let is_tunnelled = map.needs_tunnels() || member.is_some_and(|it| it.2.is_inner);
+        for (tag, ip, _, value) in verified.iter().filter(|_| is_tunnelled) {
+            let origin = if *ip == response.address.ip() {
+                Origin::Response
+            } else {
+                Origin::Hearsay
+            };
+            self.introduce((*tag, *ip), (*value).clone(), origin);
+        }
+        let is_other = at != response.address && address.is_ipv4() == response.address.is_ipv4();
+        let is_astray = match member.filter(|it| is_other && !it.2.is_inner && !self.is_inner()) {
+            Some((tag, ..)) => reaches(db, response.address, *tag).await == Some(false),
+            None => false,
+        };
+        let numbers = verified.iter().map(|it| it.2.number).collect();
+        Ok(Answer {
+            at,
+            response,
+            numbers,
+            is_astray,
+        })
     }
 
-    /// Returns the numbers of the hosts in an answer. If this host has an inner address, they become peers of the device.
-    pub(super) fn accept(&self, response: &JoinResponse) -> Vec<Number> {
-        let mut numbers = Vec::new();
-        for value in response.attestations.iter().take(SENT_MAX) {
-            if let Ok((tag, statement)) = self.verify(value)
-                && tag != self.0.node.id().tag()
-            {
-                numbers.extend(statement.site.map(|it| it.number));
-                if self.is_inner() {
-                    self.introduce(tag, value.clone());
-                }
-            }
-        }
-        numbers
+    /// Returns the hosts whose join requests have had no effect for some time, each with their source.
+    pub(super) fn callers(&self, map: &HostMap, uptime: Duration) -> Vec<(NodeTag, IpAddr)> {
+        let mut all = self.0.introduced.lock();
+        let waiting = all.iter_mut().filter_map(|(tag, it)| {
+            let (Origin::Request(source), last) = (it.origin, it.since.unwrap_or(uptime)) else {
+                return None;
+            };
+            let is_waiting = uptime < last + CALLER_TIME && !map.is_up_by_tag(*tag);
+            it.waiting_since = it.waiting_since.or(Some(last)).filter(|_| is_waiting);
+            (last >= it.waiting_since? + WAITING_MAX).then_some((*tag, source))
+        });
+        waiting.collect()
     }
 
     /// Returns the attestations of join requests that still stand for the records of their hosts.
@@ -226,15 +346,30 @@ impl Membership {
         ))
     }
 
-    fn introduce(&self, tag: NodeTag, value: Vec<u8>) {
+    /// Lets an attestation stand for the record of a host with a tunnel address. A host's own word ends those of others for that address.
+    fn introduce(&self, (tag, address): (NodeTag, IpAddr), value: Vec<u8>, origin: Origin) {
         let (replaced, mut all) = (self.record_of(tag), self.0.introduced.lock());
-        if all.len() < INTRODUCED_MAX || all.contains_key(&tag) {
-            let since = None;
+        let is_up = self.map().is_up_by_tag(tag);
+        if origin != Origin::Hearsay {
+            all.retain(|other, it| *other == tag || it.address != address);
+        } else if is_up
+            || all
+                .iter()
+                .any(|(other, it)| it.origin != origin && (*other == tag || it.address == address))
+        {
+            return;
+        }
+        let is_new = replaced.as_ref() != Some(&value) || !is_up;
+        if is_new && all.len() < INTRODUCED_MAX || all.contains_key(&tag) {
+            let (since, waiting_since) = (None, all.get(&tag).and_then(|it| it.waiting_since));
             all.insert(
                 tag,
                 Introduction {
                     value,
                     replaced,
+                    address,
+                    origin,
+                    waiting_since,
                     since,
                 },
             );
@@ -247,25 +382,38 @@ impl Membership {
     }
 
     /// Waits some time until the device has a peer. It would drop that one's first handshake, and the next one takes 5 s.
-    async fn await_peer(&self, address: IpAddr) {
+    async fn await_peer(&self, address: IpAddr) -> bool {
         for _ in 0..LOOKS {
-            if self.device().is_none_or(|it| it.has_peer(address)) {
-                return;
+            if self.device().is_some_and(|it| it.has_peer(address)) {
+                return true;
             }
             sleep(PAUSE).await;
+        }
+        false
+    }
+}
+
+impl NoAnswer {
+    fn failed(error: impl ToString) -> Self {
+        Self {
+            reason: error.to_string(),
+            is_refused: false,
         }
     }
 }
 
-/// Returns true if one of some members or of the seeds reaches a process with the key of this one, which has no sockets inside the tunnels
+/// Returns whether a node accepts a connection at an address; `None` if its host does, and the node is too slow.
+async fn reaches(db: &NetworkDb, address: SocketAddr, node: NodeTag) -> Option<bool> {
+    match db.open_channel_outside(address, Some(node)).await {
+        Ok(_) => Some(true),
+        Err(error) => (error.is_unconnected() || error.is_refused()).then_some(false),
+    }
+}
+
+/// Returns true if one of some members reaches a process with the key of this one, which has no sockets inside the tunnels
 /// yet. The node cannot notice that, because a copy has the same inner address.
-pub(super) async fn is_copy(
-    db: &NetworkDb,
-    mut members: Vec<SocketAddr>,
-    seeds: &[String],
-) -> bool {
+pub(super) async fn is_copy(db: &NetworkDb, members: &[SocketAddr]) -> bool {
     let ask = async {
-        members.extend(look_up(db, seeds).await);
         let request = Request::Answers(db.id().tag().0);
         let asked = members.iter().map(|it| Box::pin(send(db, *it, &request)));
         !members.is_empty() && select_ok(asked).await.is_ok_and(|(answers, _)| answers)
@@ -273,26 +421,12 @@ pub(super) async fn is_copy(
     timeout(COPY_MAX, ask).await == Ok(true)
 }
 
-/// Returns the addresses of the seeds. The node reports those that do not resolve.
-pub(super) async fn look_up(db: &NetworkDb, seeds: &[String]) -> Vec<SocketAddr> {
-    let lookups = seeds
-        .iter()
-        .map(|it| timeout(LOOKUP_MAX, db.resolve_member(it)));
-    join_all(lookups)
-        .await
-        .into_iter()
-        .flatten()
-        .flatten()
-        .flatten()
-        .collect()
-}
-
 /// Sends a request to any member at an address, outside of WireGuard. The caller limits the time.
 async fn send<T: DeserializeOwned>(
     db: &NetworkDb,
     addr: SocketAddr,
     request: &Request,
-) -> Result<T, String> {
+) -> Result<T, NoAnswer> {
     let body = serde_json::to_vec(request).expect("a request has no maps");
     let sent = async {
         db.open_channel_outside(addr, None)
@@ -300,9 +434,12 @@ async fn send<T: DeserializeOwned>(
             .request(&body)
             .await
     };
-    let (answer, _) = sent.await.map_err(|it| it.to_string())?;
-    serde_json::from_slice(&answer)
-        .map_err(|error| format!("its answer cannot be read: {error}"))?
+    let (answer, _) = sent.await.map_err(|error| NoAnswer {
+        reason: error.to_string(),
+        is_refused: error.is_refused(),
+    })?;
+    let answer: Result<T, String> = serde_json::from_slice(&answer).map_err(NoAnswer::failed)?;
+    answer.map_err(NoAnswer::failed)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Every host stores all records. So an agent that restarts knows its peers, also while no other agent runs.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use networkdb::internal::identity::{Attestation, ExchangeKey};
@@ -15,7 +15,7 @@ use tracing::error;
 
 use super::Membership;
 use super::map::HostMap;
-use super::plan::KeyState;
+use super::plan::{KeyState, nat};
 use crate::peers::{Statement, Tunnel};
 use crate::tables::{SECURITY, each_record, table, table_name, tag_in};
 
@@ -243,7 +243,11 @@ impl Membership {
     }
 
     pub(super) fn own_tunnel(&self) -> Option<Tunnel> {
-        let endpoint = self.0.tunnels.get()?.endpoint;
+        let (usual, map) = (self.0.tunnels.get()?.endpoint, self.map());
+        let port = map
+            .site()
+            .map(|it| nat::wireguard_port(it, map.neighbours(), usual.port()));
+        let endpoint = SocketAddr::new(usual.ip(), port.unwrap_or(usual.port()));
         Some(Tunnel {
             key: self.wireguard_key().public(),
             endpoint,

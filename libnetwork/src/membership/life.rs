@@ -1,7 +1,6 @@
 //! Reads and writes what the cluster stores about the life of its hosts. The rules are in [`life`](crate::life).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,9 +10,9 @@ use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, TableName, WriteError}
 use overlay_sync::record::PEER_TABLE;
 use tracing::info;
 
+use super::Membership;
 use super::keys::{KEYS, Revocations};
 use super::records::{self, known_records};
-use super::{Membership, map::HostMap};
 use crate::hosts::HostRecord;
 use crate::life::{End, Facts, Life, Lives, Profile, Step};
 use crate::tables::{cluster, delete_hidden, each_record, lease_table, table, table_name, tag_in};
@@ -157,21 +156,6 @@ pub(super) fn forwarding(db: &NetworkDb, lives: &Lives) -> BTreeMap<NodeId, Netw
 }
 
 impl Membership {
-    /// Declares that this host was a copy of the one at an address. It calls that one, because its own members may be copies, too.
-    pub fn note_original(&self, addr: SocketAddr) {
-        *self.0.original.lock() = Some(addr);
-    }
-
-    /// Returns the address of the original, until a member has it.
-    pub(super) fn original(&self, map: &HostMap) -> Option<SocketAddr> {
-        let mut original = self.0.original.lock();
-        original.take_if(|addr| {
-            map.iter()
-                .any(|it| it.is_up() && it.address() == Some(*addr))
-        });
-        *original
-    }
-
     /// Removes the nodes with an id that are not up, and frees their addresses. `is_forced` includes hosts whose containers answer.
     pub async fn remove_host(&self, name: &NodeName, is_forced: bool) -> Result<(), RemoveError> {
         let (db, lives) = (&self.0.node, lives(&self.0.node).await?);

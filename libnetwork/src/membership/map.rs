@@ -130,7 +130,7 @@ impl HostEntry {
     /// Returns true if its address exists only inside the tunnels.
     #[must_use]
     pub fn is_inner(&self) -> bool {
-        self.site.as_ref().is_some_and(|it| it.is_inner)
+        self.site.as_ref().is_some_and(Site::has_inner_address)
     }
 
     /// Keeps the measurements of an earlier entry that have hardly changed, because each change wakes all readers.
@@ -171,6 +171,10 @@ impl HostMap {
     #[must_use]
     pub fn is_up(&self, node: &NodeId) -> bool {
         self.get(node).is_some_and(HostEntry::is_up)
+    }
+
+    pub(super) fn is_up_by_tag(&self, tag: NodeTag) -> bool {
+        self.entries.get(&tag).is_some_and(|it| it.is_up())
     }
 
     /// Returns true if no other host answers the probes of this one.
@@ -214,6 +218,25 @@ impl HostMap {
             .into_iter()
             .chain(peers.iter().filter_map(|it| it.site.as_ref()));
         sites.flat_map(Site::join_addresses).collect()
+    }
+
+    /// Returns the members with which this host gossips inside the tunnels.
+    pub fn tunnelled(&self) -> impl Iterator<Item = &NodeId> {
+        let has_inner_address = self.site().is_some_and(Site::has_inner_address);
+        let is_tunnelled = move |host: &&HostEntry| {
+            let is_hidden =
+                self.needs_tunnels() || host.site.as_ref().is_some_and(|it| it.is_inner);
+            has_inner_address
+                || host.is_inner()
+                || host.path.is_some_and(|it| it.carries_gossip(is_hidden))
+        };
+        self.others().filter(is_tunnelled).filter_map(HostEntry::id)
+    }
+
+    /// Returns true if the others reach this host only through the tunnels.
+    #[must_use]
+    pub fn needs_tunnels(&self) -> bool {
+        self.site().is_some_and(|it| it.is_inner)
     }
 
     /// Returns the site that this host publishes.

@@ -12,7 +12,7 @@
 //! | `map`, `owner` | the [`HostMap`], and its only writer |
 //! | `plan`, `task` | the decisions, and the loop that carries them out |
 //! | `records`, `keys`, `life`, `bootstrap` | the tables about hosts |
-//! | `join` | the first contact of a host behind a NAT |
+//! | `join`, `names`, `token` | the requests with which hosts find each other, and the addresses for them |
 //! | `address`, `device` | the address of this host, and the traits for the machine |
 
 pub mod address;
@@ -22,13 +22,15 @@ mod join;
 mod keys;
 pub mod life;
 mod map;
+mod names;
 mod owner;
 mod plan;
 pub(crate) mod records;
 mod task;
+mod token;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -49,7 +51,8 @@ pub use self::keys::Revocations;
 pub use self::map::{Change, HostEntry, HostMap, HostWatch};
 use self::owner::{Owner, Precision};
 use self::task::Task;
-use crate::definitions::Networks;
+pub use self::token::TokenAddresses;
+use crate::definitions::{NetworkDefinition, Networks};
 use crate::fault::Registry;
 use crate::hosts::Underlay;
 use crate::life::Lives;
@@ -88,8 +91,7 @@ struct Shared {
     /// Live hosts without a record that this one has waited for.
     awaited: Mutex<BTreeSet<NodeId>>,
     is_leaving: AtomicBool,
-    /// Address of the original, if this host was a copy. It is forgotten when a member has it.
-    original: Mutex<Option<SocketAddr>>,
+    names: Mutex<names::Names>,
 }
 
 /// The statements of this host about itself.
@@ -102,6 +104,12 @@ struct Settings {
     underlay: Option<Underlay>,
     /// `None` if it cannot reach hosts with inner addresses.
     site: Option<Site>,
+    /// Members do not reach it at its address. `None` until this run has observed either.
+    is_hidden: Option<bool>,
+    /// An address at which a host has called it, and that its site lacked.
+    called_at: Option<IpAddr>,
+    /// Its seeds and contacts.
+    given: Vec<String>,
 }
 
 impl Membership {
@@ -131,6 +139,9 @@ impl Membership {
                 expiry: Some(node.protocol().node_reap_interval),
                 underlay: None,
                 site: None,
+                is_hidden: None,
+                called_at: None,
+                given: Vec::new(),
             }),
             tunnels: OnceLock::new(),
             wireguard_key: OnceLock::new(),
@@ -145,7 +156,7 @@ impl Membership {
             knowledge: Mutex::new(Knowledge::resume(node)),
             awaited: Mutex::default(),
             is_leaving: AtomicBool::default(),
-            original: Mutex::default(),
+            names: Mutex::default(),
         }));
         membership.refresh().await?;
         Ok(membership)
@@ -246,6 +257,12 @@ impl Membership {
 
     fn device(&self) -> Option<&dyn Device> {
         Some(&*self.0.tunnels.get()?.device)
+    }
+
+    /// Returns true if the cluster has an encrypted network, or encrypts the next one. All hosts then have a WireGuard device.
+    fn encrypts(&self, networks: &Networks) -> bool {
+        networks.iter().any(NetworkDefinition::is_encrypted)
+            || bootstrap::encrypts_new_networks(&self.0.node)
     }
 
     fn known_networks(&self) -> Networks {

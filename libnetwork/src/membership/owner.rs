@@ -138,6 +138,9 @@ impl Membership {
             Some(last) => wanted.continuing(last),
             None => wanted,
         };
+        if let Some(is_hidden) = self.0.settings.lock().is_hidden {
+            site.set_hidden(is_hidden);
+        }
         site.observed
             .extend(self.device()?.observed().borrow().iter());
         Some(sites::settle(me, site, &peers.neighbours, &selection.sites))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,22 +18,26 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::address::AddressHandle;
-use super::bootstrap::encrypts_new_networks;
+use super::join::NoAnswer;
 use super::keys::{KEYS, OwnKey};
 use super::life::{ENDS, PROFILES};
 use super::map::HostMap;
 use super::owner::Precision;
 use super::plan::{
-    DeviceFacts, Facts, Joining, KeyState, Outcome, Planner, Standing, Step, nat, plan_device,
+    DeviceFacts, Facts, Joining, KeyState, Outcome, Plan, Planner, Standing, Step, caller_faults,
+    gossip_mtu, nat, plan_device,
 };
 use super::{Membership, PERIOD, join, records};
-use crate::definitions::{NetworkDefinition, Networks};
+use crate::definitions::Networks;
 use crate::fault::{Coded, Subject, codes};
 use crate::schedule::Schedule;
 use crate::tables::{NETWORKS, SECURITY, cluster, table, table_name};
 
 /// Time after which a run continues that has requested a restart.
 const RESTART_MAX: Duration = Duration::from_secs(10);
+
+/// Time after its first start for which a host is new. It acts on one failed connection, because its operator waits.
+const NEW_TIME: Duration = Duration::from_secs(30);
 
 /// The key of a step, and its result.
 type Ended = (String, Result<Option<Outcome>, WriteError>);
@@ -48,8 +52,16 @@ pub(super) struct Task {
     schedule: Schedule<Step>,
     running: FuturesUnordered<BoxFuture<'static, Ended>>,
     networks: Networks,
-    /// The map that the device has got, and whether the cluster encrypted then.
-    configured: Option<(Arc<HostMap>, bool)>,
+    configured: Option<Configured>,
+    /// The MTU that the node has got.
+    mtu: Option<u32>,
+}
+
+/// The sources of the device's configuration.
+struct Configured {
+    map: Arc<HostMap>,
+    encrypts: bool,
+    answered: BTreeMap<IpAddr, IpAddr>,
 }
 
 /// The sources of changes.
@@ -80,6 +92,9 @@ impl Task {
     pub(super) fn new(membership: &Membership, address: Option<AddressHandle>) -> Self {
         let address = address.map(Arc::new);
         let has_site = address.as_ref().is_some_and(|it| set_site(membership, it));
+        if let Some(address) = &address {
+            membership.0.settings.lock().given = [&address.seeds[..], &address.contacts].concat();
+        }
         let joining = match address.as_ref().filter(|_| has_site) {
             Some(it) => Joining::new(
                 it.inner.is_some(),
@@ -96,6 +111,7 @@ impl Task {
             running: FuturesUnordered::new(),
             networks: Networks::default(),
             configured: None,
+            mtu: None,
         }
     }
 
@@ -156,48 +172,43 @@ impl Task {
     /// Plans, starts the steps that are due, and reports the faults. Returns the time until the next round.
     async fn round(&mut self) -> Result<Duration, Closed> {
         let membership = self.membership.clone();
-        let (shared, db) = (&membership.0, &membership.0.node);
-        let address = self.address.clone().filter(|it| set_site(&membership, it));
+        let db = &membership.0.node;
+        let has_site = self
+            .address
+            .as_ref()
+            .is_some_and(|it| set_site(&membership, it));
         let status = db.status().await?;
         let map = membership
             .update_map(Precision::Smoothed, status.uptime)
             .await?;
-        let state = address.as_ref().map(|it| it.state.borrow().clone());
-        let plain = self
-            .networks
-            .iter()
-            .find(|it| !it.is_encrypted() && db.is_attached(&it.id()));
-        let has_tables = shared.knowledge.lock().has_tables;
-        let can_expire = shared.settings.lock().expiry.is_some();
-        let facts = Facts {
-            map: &map,
-            status: &status,
-            is_ready: membership.is_ready(&status),
-            has_tables,
-            is_leaving: shared.is_leaving.load(Ordering::Relaxed),
-            can_expire,
-            is_record_outdated: membership.outdated_record(&status).is_some(),
-            key: match self.address.is_some() {
-                true => self.key.update(&membership, &map),
-                false => KeyState::Current,
-            },
-            original: membership.original(&map),
-            standing: address
-                .as_ref()
-                .zip(state.as_ref())
-                .map(|(address, state)| Standing {
-                    address: db.advertised_addr(),
-                    host: &state.host,
-                    may_move: address.may_move,
-                    plain: plain.map(|it| it.name.as_str()),
-                }),
+        let encrypts = match &self.configured {
+            Some(it) if Arc::ptr_eq(&it.map, &map) && it.encrypts => true,
+            Some(_) | None => membership.device().is_some() && membership.encrypts(&self.networks),
         };
-        let plan = self.planner.plan(&facts);
+        let plan = self.plan(&map, &status, has_site, encrypts);
+        if plan.is_hidden.is_some()
+            && std::mem::replace(&mut membership.0.settings.lock().is_hidden, plan.is_hidden)
+                != plan.is_hidden
+        {
+            membership.0.wake.notify_one();
+        }
         for (key, step) in self.schedule.update(plan.steps, status.uptime) {
             self.start(key, step, &map, &status);
         }
-        self.configure_device(&map);
+        self.configure_device(&map, encrypts);
         self.report_faults(plan.faults);
+        if let Some(tunnels) = membership.0.tunnels.get() {
+            let callers = caller_faults(
+                &map,
+                &membership.callers(&map, status.uptime),
+                tunnels.endpoint.port(),
+            );
+            self.report("callers", "WireGuard", callers);
+            let mtu = gossip_mtu(&map, &self.networks, tunnels.endpoint.is_ipv6());
+            if self.mtu.replace(mtu) != Some(mtu) {
+                db.fit_path(mtu).await?;
+            }
+        }
         let is_calm = self.planner.is_idle() && !map.has_down_hosts();
         let beat = PERIOD
             * if is_calm {
@@ -212,7 +223,47 @@ impl Task {
         Ok(until_beat(db.unix_time(), beat).min(due.unwrap_or(Duration::MAX)))
     }
 
-    fn configure_device(&mut self, map: &Arc<HostMap>) {
+    fn plan(&mut self, map: &HostMap, status: &NodeStatus, has_site: bool, encrypts: bool) -> Plan {
+        let membership = &self.membership;
+        let (shared, db, address) = (&membership.0, &membership.0.node, self.address.as_deref());
+        let state = address
+            .filter(|_| has_site)
+            .map(|it| it.state.borrow().clone());
+        let mut networks = self.networks.iter();
+        let plain = networks.find(|it| !it.is_encrypted() && db.is_attached(&it.id()));
+        let has_tables = shared.knowledge.lock().has_tables;
+        let can_expire = shared.settings.lock().expiry.is_some();
+        let (mut seeds, names) = (db.seeds(), shared.names.lock().clone());
+        seeds.extend(address.iter().flat_map(|it| &it.seeds).cloned());
+        self.planner.plan(&Facts {
+            map,
+            status,
+            is_ready: membership.is_ready(status),
+            has_tables,
+            is_leaving: shared.is_leaving.load(Ordering::Relaxed),
+            can_expire,
+            is_record_outdated: membership.outdated_record(status).is_some(),
+            key: match address.is_some() {
+                true => self.key.update(membership, map),
+                false => KeyState::Current,
+            },
+            seeds: &seeds,
+            contacts: address.map_or(&[], |it| &it.contacts),
+            names: &names,
+            standing: address
+                .zip(state.as_ref())
+                .map(|(address, state)| Standing {
+                    address: db.advertised_addr(),
+                    host: &state.host,
+                    may_move: address.may_move,
+                    is_new: address.is_new && status.uptime < NEW_TIME,
+                    encrypts,
+                    plain: plain.map(|it| it.name.as_str()),
+                }),
+        })
+    }
+
+    fn configure_device(&mut self, map: &Arc<HostMap>, encrypts: bool) {
         let (shared, db) = (&self.membership.0, &self.membership.0.node);
         let Some(tunnels) = shared.tunnels.get().filter(|_| map.keys.is_some()) else {
             return;
@@ -220,17 +271,21 @@ impl Task {
         if db.keyring().borrow().is_none() {
             return tunnels.device.configure(Err(WireGuardError::NoGossipKey));
         }
-        let has_networks = self.networks.iter().any(NetworkDefinition::is_encrypted);
-        let is_known = |(known, had_networks): &(Arc<HostMap>, bool)| {
-            Arc::ptr_eq(known, map) && *had_networks == has_networks
+        let answered = self.planner.joining.answered();
+        let is_known = |it: &Configured| {
+            Arc::ptr_eq(&it.map, map) && it.encrypts == encrypts && it.answered == answered
         };
         if self.configured.as_ref().is_some_and(is_known) {
             return;
         }
         let facts = DeviceFacts {
             key: self.membership.wireguard_key(),
-            local: tunnels.endpoint,
-            encrypts: has_networks || encrypts_new_networks(db),
+            local: self
+                .membership
+                .own_tunnel()
+                .map_or(tunnels.endpoint, |it| it.endpoint),
+            encrypts,
+            answered: &answered,
         };
         let Some(plan) = plan_device(map, &facts) else {
             return;
@@ -238,7 +293,12 @@ impl Task {
         self.report("wireguard", "WireGuard", plan.faults);
         if !self.planner.joining.pauses_device() {
             tunnels.device.configure(Ok(plan.config));
-            self.configured = Some((Arc::clone(map), has_networks));
+            let map = Arc::clone(map);
+            self.configured = Some(Configured {
+                map,
+                encrypts,
+                answered,
+            });
         }
     }
 
@@ -309,7 +369,6 @@ struct Action {
 impl Action {
     async fn run(self, step: Step) -> Result<Option<Outcome>, WriteError> {
         let (membership, db) = (&self.membership, &self.membership.0.node);
-        let seeds = self.address.as_ref().map_or(&[][..], |it| &it.seeds);
         match step {
             Step::CheckTables => {
                 membership
@@ -325,11 +384,9 @@ impl Action {
             Step::DeleteRecord(id, _) => records::delete(db, &id).await?,
             Step::Life(step) => membership.make_step(step, self.map.lives()).await?,
             Step::Call(address, ..) => db.call(address).await,
-            Step::LookUpSeeds => return Ok(Some(Outcome::Seeds(join::look_up(db, seeds).await))),
+            Step::LookUp(members, _) => membership.look_up_all(&members).await,
             Step::CheckCopy(members) => {
-                return Ok(Some(Outcome::IsCopy(
-                    join::is_copy(db, members, seeds).await,
-                )));
+                return Ok(Some(Outcome::IsCopy(join::is_copy(db, &members).await)));
             }
             Step::Join(address, _) => return Ok(Some(self.join(address).await)),
             Step::Restart(request) => {
@@ -345,19 +402,23 @@ impl Action {
         Ok(None)
     }
 
-    async fn join(&self, address: SocketAddr) -> Outcome {
-        match self
-            .membership
-            .request_to_join(address, self.key.attestation())
+    async fn join(&self, at: SocketAddr) -> Outcome {
+        let (membership, own) = (
+            &self.membership,
+            self.membership.0.node.advertised_addr().ip(),
+        );
+        let is_translated = self
+            .address
+            .as_ref()
+            .is_some_and(|it| it.inner.is_none() && it.state.borrow().host.find(own).is_none());
+        match membership
+            .request_to_join(at, self.key.attestation(), is_translated)
             .await
         {
-            Ok(response) => {
-                let numbers = self.membership.accept(&response);
-                Outcome::Answered(address, response, numbers)
-            }
-            Err(error) => {
-                debug!(%address, error, "no answer to a join request");
-                Outcome::Unanswered(address)
+            Ok(answer) => Outcome::Answered(Box::new(answer)),
+            Err(NoAnswer { reason, is_refused }) => {
+                debug!(address = %at, reason, "no answer to a join request");
+                Outcome::Unanswered { at, is_refused }
             }
         }
     }
@@ -373,8 +434,11 @@ fn set_site(membership: &Membership, address: &AddressHandle) -> bool {
         .get()
         .is_some_and(|it| it.endpoint.ip() == own.ip());
     let listens_on_all = db.gossip_addr().ip().is_unspecified();
-    let site = nat::site(db.id().tag(), own, listens_on_all, address).filter(|_| is_able);
-    let has_site = site.is_some();
-    shared.settings.lock().site = site;
-    has_site
+    let mut site = nat::site(db.id().tag(), own, listens_on_all, address).filter(|_| is_able);
+    let mut settings = shared.settings.lock();
+    if let Some(site) = &mut site {
+        site.further.extend(settings.called_at);
+    }
+    settings.site = site;
+    settings.site.is_some()
 }

@@ -45,7 +45,7 @@ pub struct Topology {
 pub struct Site {
     /// Its number; `None` if it neither is a relay nor uses one.
     pub number: Option<Number>,
-    /// It has an inner address.
+    /// Others cannot connect to it. It has an inner address, or is hidden at its own one.
     pub is_inner: bool,
     /// Its agent is a live member.
     pub is_up: bool,
@@ -190,6 +190,11 @@ pub fn is_reserved(ip: IpAddr) -> bool {
 #[must_use]
 pub fn is_inner(ip: IpAddr) -> bool {
     numbers_in(ip).is_some_and(|(relay, _)| relay == 0)
+}
+
+/// Returns the MTU that the data path assumes at an inner address. Layouts have a lower one where the [route](crate::kernel::routes) needs it.
+pub(crate) fn assumed_mtu(local: IpAddr) -> Option<u32> {
+    is_inner(local).then_some(ROUTER_MTU)
 }
 
 /// Returns the MTU inside the tunnels of a host with an inner address. Any hop of a path may have IPv6.

@@ -112,6 +112,13 @@ struct Link {
 }
 
 impl Path {
+    /// Returns true if gossip takes it, although both ends have addresses of their own. `is_hidden` says that one is not reached there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn carries_gossip(self, is_hidden: bool) -> bool {
+        (is_hidden || self.route != Route::Direct) && self.works != Some(false)
+    }
+
     /// Returns true if the direct path is known to work.
     #[must_use]
     pub fn is_direct(self) -> bool {
@@ -323,8 +330,10 @@ impl Paths {
     #[doc(hidden)]
     #[must_use]
     pub fn carries_gossip(&self, to: IpAddr) -> bool {
-        let is_relayed = |it: Path| it.route != Route::Direct && it.works != Some(false);
-        self.topology.own.is_inner || self.is_inner(to) || self.path(to).is_some_and(is_relayed)
+        let has_inner_address =
+            super::is_inner(self.topology.address) || super::is_inner(to) && self.is_inner(to);
+        let is_hidden = self.topology.own.is_inner || self.is_inner(to);
+        has_inner_address || self.path(to).is_some_and(|it| it.carries_gossip(is_hidden))
     }
 
     /// Returns true if the endpoint of a peer is that of its router, which other hosts can try.

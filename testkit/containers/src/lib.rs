@@ -39,7 +39,7 @@ use self::world::World;
 pub use self::engines::run_engines;
 pub use self::swarm::Fault;
 pub use self::world::Failure;
-pub use self::years::{Hazard, run_autoscaling, run_years};
+pub use self::years::{run_autoscaling, run_years};
 
 /// Runs a seed with some of the `allowed` faults, and describes it. The nodes do not follow the `disabled` rules.
 pub fn run(

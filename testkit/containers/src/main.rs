@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
 use simulate::seeds::{Seeds, run_and_print};
-use simulate_containers::{Failure, Fault, Hazard, run, run_engines, run_years};
+use simulate_containers::{Failure, Fault, run, run_engines, run_years};
 
 /// Simulates hosts with networks, services and containers, and checks that no definition is lost, no address is given out
 /// twice, and the containers of an engine work.
@@ -19,9 +19,9 @@ struct Args {
     /// Faults to leave out, such as `partition,olddisk`.
     #[arg(long, value_delimiter = ',')]
     without: Vec<Fault>,
-    /// Hazards for `--only years`, such as `filter,names`. Each seed has one of them.
-    #[arg(long, value_delimiter = ',')]
-    with: Vec<Hazard>,
+    /// With `--only years`, lets a copy keep running alongside its original. Hosts behind routers do not always notice that.
+    #[arg(long)]
+    twins: bool,
     /// Runs only one of the simulations of each seed.
     #[arg(long)]
     only: Option<Part>,
@@ -49,7 +49,7 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
     });
     let summaries = parts.map(|part| match part {
         Part::Cluster => run(seed, args.steps, &allowed, &[]),
-        Part::Years => run_years(seed, args.steps, &args.with),
+        Part::Years => run_years(seed, args.steps, args.twins),
         Part::Engines => run_engines(seed, args.steps),
     });
     let done = catch_unwind(AssertUnwindSafe(|| {
@@ -71,10 +71,7 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
     };
     let only = args.only.and_then(|it| it.to_possible_value());
     let only = only.map(|it| format!(" --only {}", it.get_name()));
-    let with = args.with.iter().filter_map(Hazard::to_possible_value);
-    let with: String = with
-        .map(|it| format!(" --with {}", it.get_name()))
-        .collect();
+    let with = if args.twins { " --twins" } else { "" };
     let (steps, only) = (args.steps, only.unwrap_or_default());
     Err(format!(
         "seed {seed}: FAILED, {why}\noperations:\n{history}reproduce: simulate-containers --seed {seed} --steps {steps}{without}{only}{with}"

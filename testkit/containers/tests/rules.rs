@@ -56,13 +56,13 @@ fn service_gets_no_address_that_only_other_members_know_to_be_leased() {
 #[test]
 fn hosts_without_the_tables_do_not_split_their_cluster() {
     for seed in [913, 1_529, 929] {
-        assert_eq!(run_years(seed, STEPS, &[]).err().map(|it| it.why), None);
+        assert_eq!(run_years(seed, STEPS, false).err().map(|it| it.why), None);
     }
 }
 
 #[test]
 fn copies_of_all_hosts_find_their_originals_after_a_partition() {
-    assert_eq!(run_years(1_963, STEPS, &[]).err().map(|it| it.why), None);
+    assert_eq!(run_years(1_963, STEPS, false).err().map(|it| it.why), None);
 }
 
 #[test]

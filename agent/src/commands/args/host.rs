@@ -25,9 +25,9 @@ pub(crate) struct UpArgs {
     /// this host is a member that calls a server from behind a NAT [default port: 7947]
     #[arg(long = "peer", value_name = "HOST[:PORT]", value_delimiter = ',', conflicts_with = "join", value_parser = peer)]
     pub(crate) peers: Vec<String>,
-    /// Address at which the other hosts reach this one, or the interface or subnet that has it. Behind 1:1 NAT, the public
+    /// Address or DNS name at which the other hosts reach this one, or the interface or subnet that has it. Behind 1:1 NAT, the public
     /// address [default: the present one, at first the source address of the route to the cluster]
-    #[arg(long, value_name = "IP|INTERFACE|CIDR")]
+    #[arg(long, value_name = "IP|NAME|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
     /// Clients that may change the cluster without a token. Hosts that join later inherit it [default: root]
     #[arg(long, value_name = "WHO")]
@@ -70,7 +70,7 @@ pub(crate) struct AddArgs {
     #[arg(value_name = "USER@HOST", required = true)]
     pub(crate) hosts: Vec<String>,
     /// As for `networkdb up` on each of them. An interface or a subnet also applies to this host, if it is no member yet
-    #[arg(long, value_name = "IP|INTERFACE|CIDR")]
+    #[arg(long, value_name = "IP|NAME|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
     /// As for `networkdb up` on this host
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]

@@ -8,10 +8,11 @@ use std::thread;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Home, check_membership, check_root, current_token, encryption, up};
+use super::{Home, address, check_membership, check_root, current_token, encryption, up};
+use crate::address::read_host;
 use crate::commands::args::{AddArgs, UpArgs};
 use crate::process::{print_error, print_line};
-use libnetwork::membership::address::Wanted;
+use libnetwork::membership::address::{Named, Stored, Wanted, is_domain};
 
 /// Start of the line in which a host describes itself. Its login scripts may print others.
 const GREETING: &str = "networkdb-host ";
@@ -36,7 +37,12 @@ const CANNOT_RUN: i32 = 126;
 /// Runs the command. This host becomes a member first.
 pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
     check_root()?;
-    let is_ip = matches!(args.advertise_addr, Some(Wanted::Ip(_)));
+    let name = Named::in_setting(
+        args.advertise_addr.as_ref(),
+        &read_host([])?,
+        &Stored::default(),
+    );
+    let is_ip = matches!(args.advertise_addr, Some(Wanted::Ip(_))) || name.is_some_and(is_domain);
     ensure!(
         !is_ip || args.hosts.len() == 1,
         "--advertise-addr: several hosts cannot have one address; give an interface or a subnet, or add them one by one"
@@ -52,7 +58,7 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
         up::start(&home, &own, None, &future).await?;
         print_line(&format!(
             "This host is up. {}",
-            up::describe_address(&home).await?
+            address::describe_address(&home).await?
         ));
         up::connect_engines(&home)
             .await

@@ -97,15 +97,32 @@ pub(super) async fn check_peers(home: &Home, peers: &[IpAddr]) -> Result<()> {
 }
 
 /// Returns the advice for a host that has not reached the members of its token. `own` is its gossip address.
-pub(super) fn not_joined(token: &JoinToken, own: &str, findings: &[Finding]) -> String {
-    let members = token.members.join(" or ");
-    let is_server = own
+pub(super) fn not_joined(
+    token: &JoinToken,
+    own: &str,
+    findings: &[Finding],
+    is_member: bool,
+) -> String {
+    let outer = token
+        .members
+        .iter()
+        .filter(|it| *it != own && !it.parse::<SocketAddr>().is_ok_and(|it| is_inner(it.ip())));
+    let members = outer.map(String::as_str).collect::<Vec<_>>().join(" or ");
+    let ip = own
         .parse::<SocketAddr>()
-        .is_ok_and(|it| is_public(it.ip()) && !is_inner(it.ip()));
-    if is_server && token.addrs().all(|it| !is_public(it.ip())) {
+        .ok()
+        .map(|it| it.ip())
+        .filter(|it| !is_inner(*it));
+    let is_server = ip.is_some_and(is_public) && token.addrs().all(|it| !is_public(it.ip()));
+    let call = format!("run this on one of them: networkdb up --peer {own}");
+    if members.is_empty() {
         format!(
-            "no member has answered at {members}. If the members are behind a NAT, run this on one of them: networkdb up --peer {own}"
+            "the members are behind a NAT, and none has called this host yet. The agent keeps waiting. If they can reach this host, {call}"
         )
+    } else if is_member {
+        format!("this host is a member, but has not reached {members} yet. The agent keeps trying")
+    } else if is_server || ip.is_some() && token.lacks_reachable_member() {
+        format!("no member has answered at {members}. If the members are behind a NAT, {call}")
     } else if findings.is_empty() {
         format!(
             "no member has answered yet. The agent keeps trying; check that UDP and TCP reach {members}"

@@ -3,6 +3,7 @@
 //! All that `up` writes is in one directory, where its settings can be edited. `networkdb leave` removes it.
 
 mod add;
+mod address;
 mod encryption;
 mod home;
 mod joining;
@@ -13,7 +14,6 @@ mod token_input;
 mod up;
 
 use std::env;
-use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use agent::api::CodedStatus;
@@ -22,7 +22,6 @@ use anyhow::{Context as _, Result, ensure};
 use diagnostic::api::{Member, Members, Node, StateName};
 use diagnostic::{Call, ClientError};
 use networkdb::internal::input::shell_word;
-use overlay_sync::relay::is_inner;
 use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
@@ -107,32 +106,32 @@ async fn contacts(home: &Home) -> Result<Contacts, ClientError> {
 /// Returns a token with this host and some other live members, as far as a new host can reach them.
 async fn current_token(home: &Home) -> Result<JoinToken> {
     let (own, others) = members(home).await.context("the agent does not answer")?;
-    let live = others.into_iter().filter(|it| it.state == StateName::Alive);
-    let (is_v6, contacts) = (own.starts_with('['), contacts(home).await?.addresses);
-    let is_hidden = |addr: &String| {
-        addr.parse::<SocketAddr>().is_ok_and(|it| is_inner(it.ip())) && !contacts.contains(addr)
-    };
-    let members = [own].into_iter().chain(live.filter_map(|it| it.addr));
-    let mut members: Vec<String> = members
-        .filter(|it| contacts.is_empty() || !is_hidden(it))
-        .take(MEMBERS_MAX)
-        .collect();
+    let (is_v6, contacts) = (own.starts_with('['), contacts(home).await?);
     let of_version = |is_v6| {
-        contacts
-            .iter()
-            .filter(move |it| it.starts_with('[') == is_v6)
+        let all = contacts.addresses.iter();
+        all.filter(move |it| it.starts_with('[') == is_v6)
             .take(MEMBERS_MAX)
             .cloned()
     };
-    if members.is_empty() {
-        members.extend(of_version(is_v6));
-    }
+    // An agent of an earlier release does not select them.
+    let live = others.into_iter().filter(|it| it.state == StateName::Alive);
+    let live = [own].into_iter().chain(live.filter_map(|it| it.addr));
+    let choices = [
+        contacts.members.clone(),
+        of_version(is_v6).collect(),
+        live.take(MEMBERS_MAX).collect(),
+    ];
+    let members = choices
+        .into_iter()
+        .find(|it| !it.is_empty())
+        .unwrap_or_default();
     let ring = home.read_keys()?;
     Ok(JoinToken {
         keys: ring.lines(),
         former: ring.former,
         members,
         others: of_version(!is_v6).collect(),
+        further: contacts.further,
         settings: home::shared(&home.read_config()?.unwrap_or_default()),
     })
 }

@@ -56,6 +56,7 @@ impl PreparedKey {
             former: self.0.former.clone(),
             members: Vec::new(),
             others: Vec::new(),
+            further: Vec::new(),
             settings: serde_json::Map::new(),
         }
     }
@@ -81,40 +82,25 @@ pub(super) fn with_port(peer: &str) -> String {
 
 /// Returns an address of each peer that has one now, IPv4 if possible. The agent looks for the others again.
 pub(super) async fn addresses(peers: &[String]) -> Vec<IpAddr> {
-    let found = peers.iter().map(async |peer| {
-        let all = timeout(LOOKUP_MAX, lookup_host(with_port(peer)))
-            .await
-            .ok()?
-            .ok()?;
-        all.map(|it| it.ip())
-            .filter(|it| !it.is_loopback())
-            .min_by_key(IpAddr::is_ipv6)
-    });
-    join_all(found).await.into_iter().flatten().collect()
+    let found = join_all(peers.iter().map(|it| look_up(it)))
+        .await
+        .into_iter();
+    found
+        .filter_map(|all| {
+            all.into_iter()
+                .filter(|it| !it.is_loopback())
+                .min_by_key(IpAddr::is_ipv6)
+        })
+        .collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn peers_get_the_usual_port() {
-        let peers = [
-            "host1",
-            "host1:9",
-            "10.0.0.1",
-            "fd00::1",
-            "[fd00::1]",
-            "[fd00::1]:9",
-        ];
-        let expected = [
-            "host1:7947",
-            "host1:9",
-            "10.0.0.1:7947",
-            "[fd00::1]:7947",
-            "[fd00::1]:7947",
-            "[fd00::1]:9",
-        ];
-        assert_eq!(peers.map(with_port), expected);
-    }
+/// Returns the addresses that a host has now.
+pub(super) async fn look_up(host: &str) -> Vec<IpAddr> {
+    let found = timeout(LOOKUP_MAX, lookup_host(with_port(host))).await;
+    found
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|it| it.ip())
+        .collect()
 }

@@ -216,6 +216,10 @@ pub(super) fn agent(home: &Home) -> Command {
 
 /// Stops the agent, by force if it hangs. Returns false if none runs.
 pub(super) fn stop(home: &Home) -> Result<bool> {
+    end_agent(home).inspect(|_| diagnostic::restart::end(&home.socket()))
+}
+
+fn end_agent(home: &Home) -> Result<bool> {
     let agent = agent_process(home)?;
     if has_systemd() && (is_packaged() || is_written()) {
         run("systemctl", &["stop", AGENT_UNIT])?;

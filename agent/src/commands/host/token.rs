@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use overlay_sync::relay::is_inner;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
@@ -30,6 +31,8 @@ pub(crate) struct JoinToken {
     pub(crate) members: Vec<String>,
     /// Addresses of members that have the other IP version, too.
     pub(super) others: Vec<String>,
+    /// Names and further addresses that may lead to a member, with ports.
+    pub(super) further: Vec<String>,
     /// Keys of the config file that should be equal on all hosts.
     pub(super) settings: Config,
     /// Ids of earlier keys of the cluster.
@@ -52,6 +55,9 @@ struct Data {
     /// 9e4c7d8 ignores them.
     #[prost(string, repeated, tag = "5")]
     others: Vec<String>,
+    /// 9dcd6c27 ignores them.
+    #[prost(string, repeated, tag = "6")]
+    further: Vec<String>,
 }
 
 /// A token that cannot be used.
@@ -65,6 +71,11 @@ impl JoinToken {
     /// Returns the addresses of the members.
     pub(super) fn addrs(&self) -> impl Iterator<Item = SocketAddr> {
         self.members.iter().filter_map(|member| member.parse().ok())
+    }
+
+    /// Returns true if its issuer is behind a NAT and reaches no other kind of member. A new server must then wait for a call.
+    pub(super) fn lacks_reachable_member(&self) -> bool {
+        self.addrs().any(|it| is_inner(it.ip()))
     }
 
     /// Takes the members of the other IP version, if this host has a route only to these.
@@ -91,6 +102,7 @@ impl JoinToken {
             keys: data.keys.iter().map(|key| STANDARD.encode(key)).collect(),
             members: data.members,
             others: data.others,
+            further: data.further,
             former: data.former,
             settings: match data.settings.as_str() {
                 "" => Config::new(),
@@ -131,6 +143,7 @@ impl fmt::Display for JoinToken {
             keys: keys.collect(),
             members: self.members.clone(),
             others: self.others.clone(),
+            further: self.further.clone(),
             former: self.former.clone(),
             settings: match self.settings.is_empty() {
                 true => String::new(),
@@ -187,6 +200,7 @@ mod tests {
             keys: vec![STANDARD.encode([7; 32]), STANDARD.encode([255; 16])],
             members: vec!["10.0.0.1:7946".to_owned(), "[fd00::1]:7947".to_owned()],
             others: Vec::new(),
+            further: vec!["host1.example.com:7947".to_owned()],
             settings: Config::from_iter([("data-path-port".to_owned(), 4_790.into())]),
             former: vec![1, u32::MAX],
         }

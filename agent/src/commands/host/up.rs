@@ -1,17 +1,19 @@
 //! `networkdb up`: writes the settings, starts the agent, and reports whether the host is a member.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::unix::process::CommandExt as _;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use agent::api::endpoints::AttachedEndpoints;
 use agent::api::engines::{EngineState, Engines};
 use agent::api::{Finding, Kind, Status};
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use diagnostic::ClientError;
 use diagnostic::api::{Members, Node, StateName};
+use futures_util::FutureExt as _;
 use overlay_sync::fast_path::FastPathReport;
 use serde::Serialize;
 use serde_json::json;
@@ -22,13 +24,13 @@ use super::joining::{Wait, check_peers, has_member, not_joined};
 use super::prepared::{self, PreparedKey};
 use super::service::{self, Started};
 use super::token::JoinToken;
-use super::{Name, encryption, has_finding, print_token, token_input};
-use crate::address::{read_host, read_stored, write_stored};
+use super::{Name, address, encryption, has_finding, print_token, token_input};
+use crate::address::{read_stored, write_stored};
 use crate::commands::args::UpArgs;
 use crate::commands::report::print_json;
 use crate::engines::{links, podman};
 use crate::process::{print_error, print_line};
-use libnetwork::membership::address::{Address, Choice, HostView, Stored, no_address};
+use libnetwork::membership::address::Stored;
 
 /// Longest wait for the agent to start, and then for another member.
 const START_MAX: Duration = Duration::from_secs(20);
@@ -45,6 +47,9 @@ const PERIOD: Duration = Duration::from_millis(20);
 
 /// Longest wait for the findings.
 const STATUS_MAX: Duration = Duration::from_secs(5);
+
+/// Time in which a finding ends after its cause.
+const FINDING_END: Duration = Duration::from_secs(4);
 
 /// Runs the command.
 pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
@@ -66,26 +71,8 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
         home.client().call(&agent::api::leave(false)).await?;
         super::remove()?;
     }
-    let peers = prepared::addresses(&args.peers).await;
-    let mut wait = Wait {
-        was_inner: read_stored(home.dir()).inner.is_some(),
-        ignored: Vec::new(),
-    };
-    let calls_server = !args.peers.is_empty() && args.key_file.is_none();
-    if calls_server {
-        check_peers(&home, &peers).await?;
-        wait.ignored = other_members(&home).await;
-        wait.ignored.retain(|it| !peers.contains(it));
-    }
-    let has_started = start(&home, args, token.as_ref(), &peers).await?;
-    let has_joined = if token.is_some() || calls_server {
-        wait.for_member(&home, JOIN_MAX).await
-    } else if has_started && (wait.was_inner || !args.peers.is_empty()) {
-        // The next command must not miss the networks of a cluster that exists.
-        wait.for_member(&home, PEERS_MAX).await
-    } else {
-        true
-    };
+    let was_member = has_member(&home, &[]).await;
+    let (has_started, has_joined) = start_and_join(&home, args, token.as_ref(), was_member).await?;
     let mut report = report(&home, args).await?;
     report.changed |= has_started;
     if !has_joined && token.is_none() {
@@ -101,8 +88,15 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
         .iter()
         .for_each(|it| print_error(&it.to_string()));
     if let Some(token) = token.filter(|_| !has_joined) {
-        print_error(&not_joined(&token, &report.address, &report.findings));
-        return Ok(ExitCode::FAILURE);
+        print_error(&not_joined(
+            &token,
+            &report.address,
+            &report.findings,
+            was_member,
+        ));
+        if !(was_member && has_member(&home, &[]).await) {
+            return Ok(ExitCode::FAILURE);
+        }
     }
     ensure!(
         has_joined || report.findings.iter().all(|it| it.kind != Kind::Refused),
@@ -116,6 +110,43 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
         offer_token(&home).await?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Starts the agent, and waits for the members that the command names. Returns whether it has started, and whether one answers.
+async fn start_and_join(
+    home: &Home,
+    args: &UpArgs,
+    token: Option<&JoinToken>,
+    was_member: bool,
+) -> Result<(bool, bool)> {
+    let peers = prepared::addresses(&args.peers).await;
+    let mut wait = Wait {
+        was_inner: read_stored(home.dir()).inner.is_some(),
+        ignored: Vec::new(),
+    };
+    let others = address::other_members(home).await;
+    let calls_server = !args.peers.is_empty() && args.key_file.is_none();
+    if calls_server {
+        check_peers(home, &peers).await?;
+        wait.ignored.clone_from(&others);
+        wait.ignored.retain(|it| !peers.contains(it));
+    }
+    let has_started = start(home, args, token, &peers).await?;
+    // A member that has got new addresses waits for one of them.
+    if let Some(token) = token.filter(|_| has_started && was_member) {
+        wait.ignored = others;
+        wait.ignored
+            .retain(|ip| token.addrs().all(|it| it.ip() != *ip));
+    }
+    let has_joined = if token.is_some() || calls_server {
+        wait.for_member(home, JOIN_MAX).await
+    } else if has_started && (wait.was_inner || !args.peers.is_empty()) {
+        // The next command must not miss the networks of a cluster that exists.
+        wait.for_member(home, PEERS_MAX).await
+    } else {
+        true
+    };
+    Ok((has_started, has_joined))
 }
 
 /// Prints how to add another host, unless this one has not joined its cluster.
@@ -152,7 +183,7 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
     let (mut lines, mut changed) = (
         vec![
             format!("This host is up.{hint}"),
-            describe_address(home).await?,
+            address::describe_address(home).await?,
         ],
         false,
     );
@@ -167,8 +198,12 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
         fast_path = describe_fast_path(home, &mut lines).await?;
         lines.extend(connect_engines(home).await);
     }
-    let status = timeout(STATUS_MAX, home.client().call(&Status::get())).await;
-    let findings = status.ok().and_then(Result::ok).map(|it| it.findings);
+    let mut findings = findings(home).await;
+    if changed && findings.iter().any(|it| it.kind == Kind::Port) {
+        // An encrypted cluster needs other ports.
+        sleep(FINDING_END).await;
+        findings = self::findings(home).await;
+    }
     let (node, (_, others)) = (
         home.client().call(&Node::get()).await?,
         super::members(home).await?,
@@ -180,12 +215,21 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
             .iter()
             .filter(|it| it.state == StateName::Alive)
             .count(),
-        findings: findings.unwrap_or_default(),
+        findings,
         fast_path: fast_path.on,
         fast_path_problems: fast_path.problems,
         changed,
         lines,
     })
+}
+
+async fn findings(home: &Home) -> Vec<Finding> {
+    let status = timeout(STATUS_MAX, home.client().call(&Status::get())).await;
+    status
+        .ok()
+        .and_then(Result::ok)
+        .map(|it| it.findings)
+        .unwrap_or_default()
 }
 
 /// Adds the lines about the fast path, if it is on.
@@ -243,20 +287,21 @@ pub(super) async fn start(
         None => home.new_config(token)?,
     };
     let config = with_settings(config, args, joining);
-    let address = select_address(home, args, joining, future, before.is_none()).await?;
+    let selected = address::select(home, args, joining, future, before.is_none()).await?;
+    let contacts = address::new_contacts(home, token, before.as_ref(), &config).await;
     home.provide_keys(with_keys)?;
     key.map_or(Ok(()), |key| key.remember(home))?;
     let is_changed = before.as_ref() != Some(&config);
-    let last = read_stored(home.dir()).address;
-    let address = address.filter(|it| last.as_ref() != Some(it));
+    let last = read_stored(home.dir());
+    let has_addresses = address::updated(last.clone(), selected.as_ref(), &contacts) != last;
     let earlier = before.filter(|_| is_running && is_changed);
-    if is_running && (is_changed || is_left_out || address.is_some()) {
+    if is_running && (is_changed || is_left_out || has_addresses) {
         service::stop(home)?;
         is_running = false;
     }
-    if address.is_some() {
-        let stored = read_stored(home.dir());
-        write_stored(home.dir(), &Stored { address, ..stored })?;
+    if has_addresses {
+        let stored = address::updated(read_stored(home.dir()), selected.as_ref(), &contacts);
+        write_stored(home.dir(), &stored)?;
     }
     // The last file, so that an interrupted command starts again from the beginning.
     if is_changed {
@@ -279,7 +324,7 @@ pub(super) async fn start(
 /// Starts the agent with its earlier settings and address. Returns the error of the new ones, with the result.
 async fn go_back(
     home: &Home,
-    (earlier, last): (&Config, Option<Address>),
+    (earlier, last): (&Config, Stored),
     error: anyhow::Error,
 ) -> Result<anyhow::Error> {
     service::stop(home)?;
@@ -287,7 +332,8 @@ async fn go_back(
     write_stored(
         home.dir(),
         &Stored {
-            address: last,
+            address: last.address,
+            named: last.named,
             ..stored
         },
     )?;
@@ -351,98 +397,6 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
     config
 }
 
-/// Selects the address of this host. Returns `None` if the agent keeps the one that it has.
-async fn select_address(
-    home: &Home,
-    args: &UpArgs,
-    token: Option<&JoinToken>,
-    future: &[IpAddr],
-    is_new: bool,
-) -> Result<Option<Address>> {
-    let (settings, last) = (home.settings(), read_stored(home.dir()).address);
-    let is_set_up = !is_new || last.is_some();
-    if args.advertise_addr.is_none()
-        && (settings.bind_addr.is_some() || (is_set_up && token.is_none()))
-    {
-        return Ok(None);
-    }
-    let wanted = args.advertise_addr.clone().or(settings.advertise_addr);
-    let members: Vec<IpAddr> = match token {
-        Some(token) => token.addrs().map(|addr| addr.ip()).collect(),
-        None => [future, &other_members(home).await].concat(),
-    };
-    let host = read_host(members.iter().copied())?;
-    // A member that restarts with its token keeps its address. The token can name it.
-    let last = last.filter(|last| host.find(last.ip).is_some());
-    if token.is_some() && is_new && last.is_none() {
-        check_routes(&host, &members)?;
-    }
-    let Some(Choice::Usable(address)) = host.choose(wanted.as_ref(), last.as_ref(), true) else {
-        return Err(no_address(&host, wanted.as_ref()).into());
-    };
-    let has_family = members
-        .iter()
-        .any(|it| it.is_ipv4() == address.ip.is_ipv4());
-    if let Some(member) = members.first().filter(|_| !has_family && token.is_some()) {
-        bail!(
-            "this host would have {}, but the cluster has addresses such as {member}: select an address of that IP version",
-            address.ip
-        );
-    }
-    Ok(Some(address))
-}
-
-/// Refuses a token with no member that a new host could reach.
-fn check_routes(host: &HostView, members: &[IpAddr]) -> Result<()> {
-    let Some(member) = members.first().filter(|_| host.routes.is_empty()) else {
-        return Ok(());
-    };
-    let reason = match host.find(*member) {
-        Some(own) => format!("the token names a member at {own}, which is an address of this host"),
-        None => format!("this host has no route to the member at {member}"),
-    };
-    bail!(
-        "{reason}. This host has {}. If it has another IP version, one member needs both. Else select an address on the member that this host \
-         reaches, and use the new token: networkdb up \
-         --advertise-addr IP|INTERFACE|CIDR",
-        host.list(|_| true)
-    )
-}
-
-/// Returns the addresses of the other members that a running agent knows.
-async fn other_members(home: &Home) -> Vec<IpAddr> {
-    let (_, others) = super::members(home).await.unwrap_or_default();
-    let others = others
-        .into_iter()
-        .filter_map(|it| it.addr?.parse::<SocketAddr>().ok());
-    others.map(|addr| addr.ip()).collect()
-}
-
-/// Returns the line that names the address of the agent, and the alternatives.
-pub(super) async fn describe_address(home: &Home) -> Result<String> {
-    let node = home.client().call(&Node::get()).await?;
-    let ip = node.advertised_addr.parse::<SocketAddr>()?.ip();
-    if super::contacts(home).await?.inner_address {
-        return Ok(format!(
-            "The members cannot connect to it, because it is behind a NAT or has another IP version. They reach it through WireGuard, at {ip}."
-        ));
-    }
-    let host = read_host([])?;
-    let Some(own) = host.find(ip) else {
-        return Ok(format!(
-            "Its address is {ip}. No interface has that, so a router must forward it to this host (1:1 NAT)."
-        ));
-    };
-    let others = host.list(|it| it.interface != own.interface);
-    let is_chosen = home.settings().advertise_addr.is_some();
-    Ok(match is_chosen || others.is_empty() {
-        true => format!("Its address is {own}."),
-        false => format!(
-            "Its address is {own}. It also has {others}: --advertise-addr selects another one."
-        ),
-    })
-}
-
 /// Gives the networks of the cluster to the container engines of this host. Returns the lines about them.
 pub(super) async fn connect_engines(home: &Home) -> Vec<String> {
     if let Err(error) = links::add_for_podman()
@@ -480,7 +434,7 @@ pub(super) async fn connect_engines(home: &Home) -> Vec<String> {
 
 /// Waits until the agent can attach containers.
 async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
-    let mut waited = Duration::ZERO;
+    let (mut start, mut ready) = (pin!(sleep(START_MAX)), pin!(sleep(READY_MAX)));
     loop {
         let Err(error) = home.client().call(&AttachedEndpoints::get()).await else {
             return Ok(());
@@ -490,12 +444,12 @@ async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
                 ensure!(home::is_observer(), "{problem}");
                 return Ok(());
             }
-            (READY_MAX, "runs, but cannot attach containers yet")
+            (&mut ready, "runs, but cannot attach containers yet")
         } else {
             started.check(home)?;
-            (START_MAX, "does not answer")
+            (&mut start, "does not answer")
         };
-        if waited >= limit {
+        if limit.now_or_never().is_some() {
             let log = match started {
                 Started::Unit { .. } => "`journalctl -u networkdb`".to_owned(),
                 Started::Process(_) => home.log().display().to_string(),
@@ -503,6 +457,5 @@ async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
             return Err(error).context(format!("the agent {state}; see {log}"));
         }
         sleep(PERIOD).await;
-        waited += PERIOD;
     }
 }

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use libnetwork::fault::Coded;
 use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
 use overlay_sync::record::Protocol;
+use overlay_sync::relay::is_inner;
 
 pub(super) use self::facts::{FirewallFacts, Inspector};
 use super::codes;
@@ -20,6 +21,9 @@ use crate::names::line;
 /// Seconds in which the agent repairs its own rules.
 const REPAIR_SECONDS: u64 = 2;
 
+/// Seconds in which a new host behind a NAT takes its inner address.
+const JOIN_SECONDS: u64 = 10;
+
 /// Senders of dropped packets that a finding names.
 const NAMED_MAX: usize = 5;
 
@@ -27,7 +31,17 @@ const NAMED_MAX: usize = 5;
 pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     let firewall = &facts.firewall;
     let mut groups: BTreeMap<(bool, &Owner), Vec<&Obstacle>> = BTreeMap::new();
-    for obstacle in firewall.obstacles.iter().filter(|it| it.is_certain) {
+    let certain = || firewall.obstacles.iter().filter(|it| it.is_certain);
+    // Hosts behind a NAT need only TCP. While that is closed, too, one command should open both.
+    let port = facts.address.advertised.port();
+    let is_tcp_closed = certain().any(|it| it.traffic == Traffic::Port(Protocol::Tcp, port));
+    let has_direct = facts.others().any(|it| !facts.tunnelled.contains(&it.id))
+        || facts.seeds.iter().any(|it| !is_inner(it.ip()));
+    let may_have_homes = facts.tables.is_all_encrypted || !facts.tunnelled.is_empty();
+    let is_udp_optional = may_have_homes && !is_tcp_closed;
+    let is_optional =
+        |it: &Obstacle| is_udp_optional && it.traffic == Traffic::Port(Protocol::Udp, port);
+    for obstacle in certain().filter(|it| has_direct || !is_optional(it)) {
         if let Traffic::Translated(range) = obstacle.traffic {
             causes.push(closed_range(range, obstacle, &firewall.files));
             continue;
@@ -51,7 +65,12 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
         let own = (!is_link).then(|| facts.address.advertised.ip());
         let cause = Cause::new(format!("firewall/{owner:?}"), cause);
         let cause = cause.about(own, &ports.collect::<Vec<_>>());
-        causes.push(cause.after(if is_repaired { REPAIR_SECONDS } else { 0 }));
+        let may_end = obstacles.iter().all(|it| is_optional(it));
+        causes.push(cause.after(match (is_repaired, may_end) {
+            (true, _) => REPAIR_SECONDS,
+            (false, true) => JOIN_SECONDS,
+            (false, false) => 0,
+        }));
     }
     for (number, error) in firewall.errors.iter().enumerate() {
         let cause = match firewall.lacks_nft {

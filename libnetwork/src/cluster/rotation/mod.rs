@@ -92,7 +92,7 @@ impl Keys {
         removed: &Members,
         is_forced: bool,
     ) -> Result<Rotated, RotationError> {
-        if self.membership.has_never_joined().await? || self.membership.misses_lost_tables() {
+        if self.membership.awaits_cluster().await? {
             return Err(RotationError::NotJoined);
         }
         let (mut restarts, first) = (0, self.db.cluster_peers());

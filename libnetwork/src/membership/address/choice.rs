@@ -27,7 +27,8 @@ const GUEST_BRIDGES: [&str; 10] = [
 pub enum Wanted {
     /// This address, also if the host does not have it (1:1 NAT).
     Ip(IpAddr),
-    Interface(String),
+    /// An interface, or else a name in DNS. [`Named::resolve`](super::Named::resolve) replaces the latter.
+    Name(String),
     Subnet(IpNet),
 }
 
@@ -92,10 +93,10 @@ impl FromStr for Wanted {
             && text.contains(|it: char| !it.is_ascii_digit() && it != '.')
             && !text
                 .contains(|it: char| "/:".contains(it) || it.is_whitespace() || it.is_control());
-        match is_name {
-            true => Ok(Self::Interface(text.to_owned())),
+        match is_name || is_domain(text) {
+            true => Ok(Self::Name(text.to_owned())),
             false => Err(
-                "expected an IP address without a port, an interface or a subnet, as in 192.0.2.1, eth1 or 192.0.2.0/24"
+                "expected an IP address without a port, a name, an interface or a subnet, as in 192.0.2.1, host1.example.com, eth1 or 192.0.2.0/24"
                     .to_owned(),
             ),
         }
@@ -120,7 +121,7 @@ impl fmt::Display for Wanted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ip(ip) => ip.fmt(f),
-            Self::Interface(name) => f.write_str(name),
+            Self::Name(name) => f.write_str(name),
             Self::Subnet(net) => net.fmt(f),
         }
     }
@@ -148,7 +149,7 @@ impl Local {
         match wanted {
             None => true,
             Some(Wanted::Ip(ip)) => self.net.addr() == *ip,
-            Some(Wanted::Interface(name)) => self.interface == *name,
+            Some(Wanted::Name(name)) => self.interface == *name,
             Some(Wanted::Subnet(net)) => net.contains(&self.net.addr()),
         }
     }
@@ -158,6 +159,13 @@ impl HostView {
     /// Returns the interface and the subnet of an address, if this host has it.
     pub fn find(&self, ip: IpAddr) -> Option<&Local> {
         self.addresses.iter().find(|it| it.net.addr() == ip)
+    }
+
+    /// Returns true if an address is in a subnet of this host.
+    pub fn is_on_link(&self, ip: IpAddr) -> bool {
+        self.addresses
+            .iter()
+            .any(|it| !it.is_for_guests() && it.net.contains(&ip))
     }
 
     /// Returns the addresses that other hosts may reach, as a list for the operator.
@@ -272,6 +280,22 @@ impl HostView {
             )
         })
     }
+}
+
+/// Returns true for a name in DNS with several labels. The last one of an interface for a VLAN is a number.
+#[must_use]
+pub fn is_domain(text: &str) -> bool {
+    let is_label = |it: &str| {
+        (1..=63).contains(&it.len())
+            && it
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+    };
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let has_top = name
+        .rsplit_once('.')
+        .is_some_and(|(_, it)| it.starts_with(char::is_alphabetic));
+    name.len() <= 253 && has_top && name.split('.').all(is_label)
 }
 
 /// Returns true if an address may replace a lost one. A floating address may remain between two leases.

@@ -1,6 +1,6 @@
 //! The connection between the address of this run and the task for the hosts.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_sync::relay::Number;
 use tokio::sync::{mpsc, watch};
@@ -21,6 +21,10 @@ pub struct AddressHandle {
     pub(in crate::membership) relay: Option<bool>,
     /// The members of `--join`, with all IP versions.
     pub(in crate::membership) seeds: Vec<String>,
+    /// The other addresses and names that it was given.
+    pub(in crate::membership) contacts: Vec<String>,
+    /// The name of `--advertise-addr`.
+    pub(in crate::membership) name: Option<String>,
     pub(in crate::membership) state: watch::Receiver<AddressState>,
     pub(in crate::membership) moves: mpsc::Sender<Move>,
 }
@@ -30,6 +34,8 @@ pub struct AddressHandle {
 pub(in crate::membership) enum Move {
     /// It takes this inner address.
     To(Inner),
+    /// Its router has this address now.
+    Translated(IpAddr),
     /// Another process has its key, and this inner address.
     Copy(SocketAddr),
 }

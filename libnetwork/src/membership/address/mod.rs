@@ -5,6 +5,7 @@
 
 mod choice;
 mod handle;
+mod name;
 mod stored;
 
 use std::fmt;
@@ -20,9 +21,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-pub use self::choice::{Address, Choice, HostView, Local, Wanted};
+pub use self::choice::{Address, Choice, HostView, Local, Wanted, is_domain};
 pub use self::handle::AddressHandle;
 pub(super) use self::handle::Move;
+pub use self::name::Named;
 pub use self::stored::{AddressFile, Inner, Stored};
 use super::Membership;
 
@@ -42,6 +44,9 @@ const PERIOD: Duration = Duration::from_secs(60);
 pub trait Interfaces: fmt::Debug + Send + Sync {
     /// Reads the addresses, and the routes to some members.
     fn read(&self, members: &[IpAddr]) -> Result<HostView, BoxError>;
+
+    /// Returns the addresses of a name. Blocks.
+    fn look_up(&self, name: &str) -> Vec<IpAddr>;
 
     /// Waits until the addresses may have changed.
     async fn changed(&self);
@@ -105,6 +110,7 @@ pub struct OwnAddress {
     /// `None` if the node listens on one address only, which it also advertises, or has an inner one.
     address: Option<Address>,
     inner: Option<Inner>,
+    named: Option<Named>,
     is_upgraded: bool,
     state: watch::Sender<AddressState>,
     /// Carries the requests of the task for the hosts.
@@ -137,7 +143,7 @@ pub enum Trouble {
 impl OwnAddress {
     /// Selects the address, and completes the settings of the node with it.
     pub fn select(
-        settings: AddressSettings,
+        mut settings: AddressSettings,
         machine: Machine,
         node: &mut NodeConfig,
     ) -> Result<Self, AddressError> {
@@ -146,7 +152,10 @@ impl OwnAddress {
             .as_ref()
             .map(|it| it.read())
             .unwrap_or_default();
-        let has_run = machine.has_run;
+        let (has_run, named) = (machine.has_run, named(&settings, &machine, &stored)?);
+        if let Some(named) = &named {
+            settings.wanted = named.wanted();
+        }
         let (moves, requested) = mpsc::channel(1);
         let mut own = Self {
             inner: stored
@@ -156,6 +165,7 @@ impl OwnAddress {
             is_upgraded: stored
                 .is_upgraded
                 .unwrap_or(has_run || machine.file.is_none()),
+            named,
             moves,
             requested: Some(requested),
             settings,
@@ -207,6 +217,8 @@ impl OwnAddress {
             is_upgraded: self.is_upgraded,
             relay,
             seeds,
+            contacts: self.stored.contacts.clone(),
+            name: self.named.as_ref().map(|it| it.name.clone()),
             state: self.state(),
             moves: self.moves.clone(),
         }
@@ -256,6 +268,8 @@ impl OwnAddress {
             tunnel: tunnel.or(self.stored.tunnel),
             inner: self.inner.clone(),
             is_upgraded: Some(self.is_upgraded),
+            named: self.named.clone(),
+            contacts: self.stored.contacts.clone(),
         });
         Ok(())
     }
@@ -290,8 +304,11 @@ impl OwnAddress {
                     Some(Move::To(inner)) if self.store_inner(inner.clone()) => {
                         return Restart::Moved;
                     }
+                    Some(Move::Translated(ip)) if self.store_translated(ip) => {
+                        return Restart::Moved;
+                    }
                     Some(Move::Copy(addr)) => return Restart::Copy(addr),
-                    Some(Move::To(_)) | None => {}
+                    Some(Move::To(_) | Move::Translated(_)) | None => {}
                 }
             }
             sleep(SETTLE).await;
@@ -325,7 +342,8 @@ impl OwnAddress {
                 // A route comes and goes with its address.
                 new.has_default_route |= old.has_default_route && new.interface == old.interface;
                 let address = Some(new.clone());
-                let is_replaced = matches!(wanted, Some(Wanted::Ip(ip)) if *ip != new.ip);
+                let is_replaced =
+                    matches!(wanted, Some(Wanted::Ip(ip)) if *ip != new.ip) && self.named.is_none();
                 self.store(Stored {
                     address,
                     ..self.stored.clone()
@@ -402,6 +420,17 @@ impl OwnAddress {
         self.stored.inner == inner
     }
 
+    /// Stores the new address of the router for the next run. Returns false if the disk has not taken it.
+    fn store_translated(&mut self, ip: IpAddr) -> bool {
+        info!(address = %ip, "the router of this host has another address; starting again");
+        let address = self.address.clone().map(|it| Address { ip, ..it });
+        self.store(Stored {
+            address: address.clone(),
+            ..self.stored.clone()
+        });
+        address.is_some() && self.stored.address == address
+    }
+
     /// Returns true if the next run selects an address. That may fail on a full disk.
     fn starts_with(&self, ip: IpAddr) -> Result<bool, AddressError> {
         let (wanted, last) = (self.settings.wanted.as_ref(), self.stored.address.as_ref());
@@ -439,6 +468,23 @@ impl OwnAddress {
     }
 }
 
+/// Returns the name in the settings with its address. A name of one label may be that of an interface that comes later.
+fn named(
+    settings: &AddressSettings,
+    machine: &Machine,
+    stored: &Stored,
+) -> Result<Option<Named>, AddressError> {
+    let host = machine.interfaces.read(&[])?;
+    let Some(name) = Named::in_setting(settings.wanted.as_ref(), &host, stored) else {
+        return Ok(None);
+    };
+    let known = stored.named.clone().filter(|it| it.name == name);
+    Ok(known.or_else(|| {
+        let found = is_domain(name).then(|| machine.interfaces.look_up(name))?;
+        Named::resolve(name, &found, &host, stored.tunnel)
+    }))
+}
+
 /// Completes the settings of a node with an inner address. Inside the tunnels, it has only the IP version of that one.
 fn use_inner(inner: &Inner, node: &mut NodeConfig) {
     node.advertise = Some(inner.ip());
@@ -461,8 +507,10 @@ pub fn no_address(host: &HostView, wanted: Option<&Wanted>) -> AddressError {
         list => format!("it has {list}"),
     };
     AddressError::NoneFits(match wanted {
-        Some(Wanted::Interface(name)) => {
-            format!("this host has no interface {name:?} with an address; {has}")
+        Some(Wanted::Name(name)) => {
+            format!(
+                "this host has no interface {name:?} with an address, and finds no address for that name; {has}"
+            )
         }
         Some(wanted) => format!("this host has no address in {wanted}; {has}"),
         None => format!("cannot select an address of this host; {has}"),

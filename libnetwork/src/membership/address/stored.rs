@@ -1,13 +1,17 @@
-//! The file in the state directory that has the last address of this host.
+//! The file in the state directory that has the last address of this host, and those at which it looks for members.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use networkdb::BoxError;
-use overlay_sync::relay::Number;
+use overlay_sync::relay::{Number, is_inner};
 use serde::{Deserialize, Serialize};
 
 use super::choice::{Address, Wanted};
+use super::name::Named;
+
+/// Limit on the contacts of a host.
+const CONTACTS_MAX: usize = 32;
 
 /// The place at which a host keeps its address.
 pub trait AddressFile: fmt::Debug + Send + Sync {
@@ -34,6 +38,12 @@ pub struct Stored {
     /// The host has run a release without relays. `None` if only such a one has written the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_upgraded: Option<bool>,
+    /// The name of `--advertise-addr`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub named: Option<Named>,
+    /// Addresses and names of members in addition to the seeds, each as `HOST:PORT`, the latest one first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub contacts: Vec<String>,
 }
 
 /// An address that exists only inside the tunnels.
@@ -48,9 +58,31 @@ pub struct Inner {
 }
 
 impl Stored {
-    /// Prepares a copy for an identity of its own. It has no records of containers, and the original keeps the inner address.
-    pub fn forget_node(&mut self) {
+    /// Prepares a copy for an identity of its own. It has no records of containers, and the original keeps the inner address. It calls
+    /// the original, because its own members may be copies, too.
+    pub fn become_copy(&mut self, original: SocketAddr) {
         (self.tunnel, self.inner) = (None, None);
+        self.add_contacts([original.to_string()]);
+    }
+
+    /// Adds addresses and names at which the host looks for members. The oldest ones make room, names last.
+    pub fn add_contacts(&mut self, new: impl IntoIterator<Item = String>) {
+        let ip = |contact: &str| Some(contact.parse::<SocketAddr>().ok()?.ip());
+        let new = Vec::from_iter(new);
+        for contact in new
+            .into_iter()
+            .rev()
+            .filter(|it| !ip(it).is_some_and(is_inner))
+        {
+            if self.contacts.contains(&contact) {
+                continue;
+            }
+            if self.contacts.len() >= CONTACTS_MAX {
+                let oldest = self.contacts.iter().rposition(|it| ip(it).is_some());
+                self.contacts.remove(oldest.unwrap_or(CONTACTS_MAX - 1));
+            }
+            self.contacts.insert(0, contact);
+        }
     }
 }
 
@@ -67,5 +99,23 @@ impl Inner {
 
     pub fn ip(&self) -> IpAddr {
         self.number.inner_address(self.is_v6)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contacts_are_limited_and_names_stay_longest() {
+        let mut stored = Stored::default();
+        stored.add_contacts(["server:1", "240.0.0.7:1", "server:1"].map(str::to_owned));
+        assert_eq!(stored.contacts, ["server:1"]);
+        for number in 0..100 {
+            stored.add_contacts([format!("192.0.2.{number}:1")]);
+        }
+        let latest = (69..100).rev().map(|it| format!("192.0.2.{it}:1"));
+        let expected: Vec<_> = latest.chain(["server:1".to_owned()]).collect();
+        assert_eq!(stored.contacts, expected);
     }
 }

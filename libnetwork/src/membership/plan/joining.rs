@@ -1,28 +1,18 @@
-//! Connects a host that the members do not reach at its own address: one behind a NAT, or with another IP version.
+//! Sends the join requests that `search` and `reach` need, and passes the answers on to them.
 //!
-//! Such a host starts like any other. It sends a join request, and learns that the members do not reach it. It then starts again with an
-//! inner address, and from then on gossips through WireGuard.
+//! A host behind a NAT starts like any other. It learns from its first answer that the members do not reach it, starts again with an inner
+//! address, and from then on gossips through WireGuard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use overlay_sync::relay::paths::Path;
-
-use super::nat::{self, Own, Verdict};
-use super::{Outcome, Plan, Step};
-use crate::fault::Coded;
+use super::reach::Reach;
+use super::search::{EAGER, Search};
+use super::{Facts, Outcome, Plan, Step, nat};
 use crate::membership::address::{HostView, Inner, Move};
-use crate::membership::map::HostMap;
-use crate::schedule::Pace;
-use crate::sites::{self, Site};
+use crate::sites::Site;
 
-/// First pause between two attempts at an address, and the longest ones while this host is alone and while it is not.
-const PAUSE: Duration = Duration::from_secs(1);
-const ALONE_PAUSE_MAX: Duration = Duration::from_secs(8);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
-
-/// Members that are asked for a copy in addition to the seeds, and those whose answers a new host waits for.
+/// Limit on the addresses that a check for a copy uses in addition to the given ones, and on those that a new host waits for.
 const ASKED_MAX: usize = 8;
 
 /// The address of this host, and what limits its choice.
@@ -32,6 +22,10 @@ pub(in crate::membership) struct Standing<'a> {
     pub(in crate::membership) host: &'a HostView,
     /// The operator has not fixed the address, and the host can store another one.
     pub(in crate::membership) may_move: bool,
+    /// No agent has run with its state directory before.
+    pub(in crate::membership) is_new: bool,
+    /// The cluster has an encrypted network, or encrypts the next one.
+    pub(in crate::membership) encrypts: bool,
     /// A plain network that the host is in.
     pub(in crate::membership) plain: Option<&'a str>,
 }
@@ -42,13 +36,8 @@ pub(in crate::membership) struct Joining {
     phase: Phase,
     /// Results that the next plan judges.
     outcomes: Vec<Outcome>,
-    /// `None` before the first lookup.
-    seeds: Option<Vec<SocketAddr>>,
-    /// The gossip address of the member at each address that has answered its last request.
-    welcomed: BTreeMap<SocketAddr, SocketAddr>,
-    /// The members that have given no reason for an inner address.
-    cleared: BTreeSet<SocketAddr>,
-    refusal: Option<Coded>,
+    search: Search,
+    reach: Reach,
     restart: Option<Move>,
 }
 
@@ -71,10 +60,8 @@ impl Joining {
                 (false, false) => Phase::Running,
             },
             outcomes: Vec::new(),
-            seeds: None,
-            welcomed: BTreeMap::new(),
-            cleared: BTreeSet::new(),
-            refusal: None,
+            search: Search::default(),
+            reach: Reach::default(),
             restart: None,
         }
     }
@@ -88,121 +75,103 @@ impl Joining {
         self.outcomes.push(outcome);
     }
 
-    pub(super) fn plan(&mut self, map: &HostMap, standing: &Standing<'_>, plan: &mut Plan) {
-        let Some(own) = &map.own_site else {
+    /// Returns the address at which each member has answered, by its tunnel address.
+    pub(in crate::membership) fn answered(&self) -> BTreeMap<IpAddr, IpAddr> {
+        self.search.answered()
+    }
+
+    pub(super) fn plan(&mut self, facts: &Facts<'_>, standing: &Standing<'_>, plan: &mut Plan) {
+        let Some(own) = &facts.map.own_site else {
             return;
         };
         for outcome in std::mem::take(&mut self.outcomes) {
-            self.judge(outcome, map, standing);
+            self.judge(outcome, &own.site, facts, standing);
         }
         if self.phase == Phase::MayBeCopy && self.restart.is_none() {
-            let sites = map.neighbours().iter().filter_map(|it| it.site.as_ref());
-            return plan.add(Step::CheckCopy(
-                sites
-                    .flat_map(Site::join_addresses)
-                    .take(ASKED_MAX)
-                    .collect(),
-            ));
+            let sites = facts
+                .map
+                .neighbours()
+                .iter()
+                .filter_map(|it| it.site.as_ref());
+            let mut members: Vec<_> = sites
+                .flat_map(Site::join_addresses)
+                .take(ASKED_MAX)
+                .collect();
+            members.extend(
+                [facts.seeds, facts.contacts]
+                    .map(|it| facts.addresses_of(it))
+                    .concat(),
+            );
+            if facts.has_looked_up() {
+                plan.add(Step::CheckCopy(members));
+            }
+            return;
         }
         let renumbered = own
             .next_number
             .map(|it| Move::To(Inner::new(it, standing.address.is_ipv6(), Vec::new())));
         match self.restart.clone().or(renumbered) {
             Some(restart) => plan.add(Step::Restart(restart)),
-            None => self.plan_requests(map, &own.site, standing, plan),
+            None => self.plan_requests(&own.site, facts, standing, plan),
         }
     }
 
     fn plan_requests(
         &mut self,
-        map: &HostMap,
-        site: &Site,
+        own: &Site,
+        facts: &Facts<'_>,
         standing: &Standing<'_>,
         plan: &mut Plan,
     ) {
-        let (is_alone, peers) = (map.is_alone(), map.neighbours());
-        if !is_alone {
-            self.welcomed.clear();
+        let mut asked = self.search.addresses(own, facts);
+        if !own.has_inner_address() {
+            for address in self.reach.addresses(&self.search, facts, standing) {
+                asked.entry(address).or_insert(EAGER);
+            }
+            plan.is_hidden = self.reach.is_hidden;
         }
-        if is_alone || self.seeds.is_none() {
-            plan.add(Step::LookUpSeeds);
-        }
-        let own = Own {
-            site,
-            may_move: standing.may_move,
-            is_alone,
-            cleared: &self.cleared,
-        };
-        let pace = Pace {
-            first: PAUSE,
-            longest: if is_alone { ALONE_PAUSE_MAX } else { PAUSE_MAX },
-        };
-        let paths: BTreeMap<IpAddr, Path> =
-            map.iter().filter_map(|it| it.tunnel.zip(it.path)).collect();
-        for address in nat::to_call(peers, &paths, self.welcomed.values().copied()) {
-            plan.add(Step::Call(address, Duration::ZERO, pace));
-        }
-        let live: Vec<SocketAddr> = map
-            .others()
-            .filter(|it| it.is_up())
-            .filter_map(|it| it.address())
-            .collect();
-        let asked = nat::join_addresses(
-            &own,
-            peers,
-            self.seeds.as_deref().unwrap_or_default(),
-            &live,
-        );
-        asked.iter().for_each(|it| plan.add(Step::Join(*it, pace)));
-        self.refusal.take_if(|_| asked.is_empty());
-        plan.faults.extend(nat::troubles(
-            &own,
-            peers,
-            &paths,
-            !self.welcomed.is_empty(),
-        ));
-        plan.faults.extend(self.refusal.clone());
-        if let Phase::MayBeHidden(tried) = &self.phase
-            && self.seeds.is_some()
-            && (asked.is_subset(tried) || tried.len() >= ASKED_MAX)
-        {
-            self.phase = Phase::Running;
+        asked
+            .iter()
+            .for_each(|(at, pace)| plan.add(Step::Join(*at, *pace)));
+        self.search.call_hosts(own, facts.map, plan);
+        let blocked = self.search.report_blocked(facts.map, plan);
+        plan.faults
+            .extend(nat::missing_paths(own, facts.map.neighbours(), |it| {
+                !blocked.contains(&it) && super::search::works(facts.map, it) == Some(false)
+            }));
+        plan.faults.extend(self.reach.faults());
+        if let Phase::MayBeHidden(tried) = &self.phase {
+            let has_tried_all = facts.has_looked_up() && asked.keys().all(|it| tried.contains(it));
+            if has_tried_all || tried.len() >= ASKED_MAX || self.reach.stays() {
+                self.phase = Phase::Running;
+            }
         }
     }
 
-    fn judge(&mut self, outcome: Outcome, map: &HostMap, standing: &Standing<'_>) {
-        if let (
-            Outcome::Answered(address, ..) | Outcome::Unanswered(address),
-            Phase::MayBeHidden(tried),
-        ) = (&outcome, &mut self.phase)
-        {
-            tried.insert(*address);
-        }
-        match outcome {
-            Outcome::TablesChecked => {}
-            Outcome::Seeds(seeds) => self.seeds = Some(seeds),
-            Outcome::IsCopy(true) => self.restart = Some(Move::Copy(standing.address)),
-            Outcome::IsCopy(false) => self.phase = Phase::Running,
-            Outcome::NotRestarted => drop(self.restart.take_if(|it| matches!(it, Move::To(_)))),
-            Outcome::Unanswered(address) => drop(self.welcomed.remove(&address)),
-            Outcome::Answered(address, response, _) if map.site().is_some_and(|it| it.is_inner) => {
-                self.welcomed.insert(address, response.address);
+    fn judge(&mut self, outcome: Outcome, own: &Site, facts: &Facts<'_>, standing: &Standing<'_>) {
+        let tried = match outcome {
+            Outcome::TablesChecked => return,
+            Outcome::IsCopy(true) => return self.restart = Some(Move::Copy(standing.address)),
+            Outcome::IsCopy(false) => return self.phase = Phase::Running,
+            Outcome::NotRestarted => {
+                return drop(self.restart.take_if(|it| !matches!(it, Move::Copy(_))));
             }
-            Outcome::Answered(address, response, numbers) => {
-                match nat::verdict(standing, &response) {
-                    Verdict::Stay => {
-                        self.cleared.insert(address);
-                        self.phase = Phase::Running;
-                    }
-                    Verdict::Refused(refusal) => self.refusal = Some(refusal),
-                    Verdict::Move => {
-                        let number = sites::free_number(map.me.tag(), numbers.into_iter());
-                        let inner =
-                            Inner::new(number, response.address.is_ipv6(), vec![response.address]);
-                        self.restart.get_or_insert(Move::To(inner));
-                    }
+            Outcome::Unanswered { at, is_refused } => {
+                self.search.note_silence(at, is_refused);
+                self.reach.note_silence(at);
+                at
+            }
+            Outcome::Answered(answer) => {
+                self.search.note_answer(&answer, facts);
+                if !own.has_inner_address() {
+                    let restart = self.reach.note_answer(&answer, own, facts.map, standing);
+                    self.restart = self.restart.take().or(restart);
                 }
+                answer.at
             }
+        };
+        if let Phase::MayBeHidden(all) = &mut self.phase {
+            all.insert(tried);
         }
     }
 }

@@ -3,12 +3,16 @@
 //! | file | decides |
 //! |---|---|
 //! | this one | the record and the key to publish, the entries about other hosts, and the lost hosts to call |
-//! | `joining` | where this host sends join requests, and whether it takes an inner address or is a copy |
-//! | `nat` | the rules for that, and the paths that are faults |
+//! | `search` | the addresses at which this host looks for members |
+//! | `reach` | its reaction to members that cannot connect to it |
+//! | `joining` | the join requests for both, and the check for a copy |
+//! | `nat` | its site, and the paths that are faults |
 //! | `wireguard` | the configuration of the device |
 
 mod joining;
 pub(super) mod nat;
+mod reach;
+mod search;
 mod wireguard;
 
 use std::collections::BTreeMap;
@@ -18,14 +22,14 @@ use std::time::Duration;
 use networkdb::NodeId;
 use networkdb::internal::Epoch;
 use networkdb::internal::node::NodeStatus;
-use overlay_sync::relay::Number;
 
 pub(super) use self::joining::{Joining, Standing};
-pub(super) use self::wireguard::{DeviceFacts, plan_device};
+pub(super) use self::wireguard::{DeviceFacts, caller_faults, gossip_mtu, plan_device};
 use super::PERIOD;
 use super::address::Move;
-use super::join::JoinResponse;
+use super::join::Answer;
 use super::map::HostMap;
+use super::names::Names;
 use crate::fault::Coded;
 use crate::life;
 use crate::schedule::{self, Pace};
@@ -56,8 +60,10 @@ pub(super) struct Facts<'a> {
     pub(super) can_expire: bool,
     pub(super) is_record_outdated: bool,
     pub(super) key: KeyState,
-    /// The address of the host that it was a copy of.
-    pub(super) original: Option<SocketAddr>,
+    /// The members that it was given, each as `HOST[:PORT]`: its seeds, and all others.
+    pub(super) seeds: &'a [String],
+    pub(super) contacts: &'a [String],
+    pub(super) names: &'a Names,
     /// `None` unless it is an agent with a site.
     pub(super) standing: Option<Standing<'a>>,
 }
@@ -88,7 +94,7 @@ pub(super) enum Step {
     Life(life::Step),
     /// Has the database call a host, at first after some time.
     Call(SocketAddr, Duration, Pace),
-    LookUpSeeds,
+    LookUp(Vec<String>, Pace),
     /// Asks members whether another process has the key of this one.
     CheckCopy(Vec<SocketAddr>),
     Join(SocketAddr, Pace),
@@ -99,13 +105,14 @@ pub(super) enum Step {
 #[derive(Debug)]
 pub(super) enum Outcome {
     TablesChecked,
-    Seeds(Vec<SocketAddr>),
     /// Another process has the key of this one, or no member has said so.
     IsCopy(bool),
-    /// A member has answered a join request, and has named hosts with these numbers.
-    Answered(SocketAddr, JoinResponse, Vec<Number>),
-    Unanswered(SocketAddr),
-    /// The disk has not taken the inner address, so this run continues.
+    Answered(Box<Answer>),
+    Unanswered {
+        at: SocketAddr,
+        is_refused: bool,
+    },
+    /// The disk has not taken the new address, so this run continues.
     NotRestarted,
 }
 
@@ -114,6 +121,8 @@ pub(super) enum Outcome {
 pub(super) struct Plan {
     pub(super) steps: BTreeMap<String, Step>,
     pub(super) faults: Vec<Coded>,
+    /// The site of this host must be a hidden one, or must not.
+    pub(super) is_hidden: Option<bool>,
 }
 
 /// The memory between two plans.
@@ -123,6 +132,25 @@ pub(super) struct Planner {
     /// The first check of the tables has ended. The record of this host has its result.
     has_checked_tables: bool,
     pub(super) joining: Joining,
+}
+
+impl Facts<'_> {
+    fn addresses_of(&self, members: &[String]) -> Vec<SocketAddr> {
+        members
+            .iter()
+            .filter_map(|it| self.names.get(it))
+            .flatten()
+            .copied()
+            .collect()
+    }
+
+    /// Returns true if the first lookup of each given member has ended, or has had its time.
+    fn has_looked_up(&self) -> bool {
+        self.seeds
+            .iter()
+            .chain(self.contacts)
+            .all(|it| self.names.contains_key(it))
+    }
 }
 
 impl Planner {
@@ -157,8 +185,15 @@ impl Planner {
             steps.into_iter().for_each(|it| plan.add(Step::Life(it)));
             call_lost_hosts(facts, &mut plan);
         }
-        if let Some(standing) = &facts.standing {
-            self.joining.plan(facts.map, standing, &mut plan);
+        search::look_up(facts, &mut plan);
+        match facts
+            .standing
+            .as_ref()
+            .filter(|_| facts.map.own_site.is_some())
+        {
+            Some(standing) => self.joining.plan(facts, standing, &mut plan),
+            None if facts.is_ready => search::call_contacts(facts, &mut plan),
+            None => {}
         }
         plan
     }
@@ -200,14 +235,14 @@ impl Plan {
             Step::Join(address, _) => format!("join/{address}"),
             Step::Life(step) => format!("life/{}", step.key()),
             Step::CheckCopy(_) => "copy".to_owned(),
+            Step::LookUp(..) => "names".to_owned(),
             Step::Restart(_) => "restart".to_owned(),
             Step::CheckTables
             | Step::PublishRecord
             | Step::PublishKey
             | Step::Isolate
             | Step::AskSilentHosts
-            | Step::DeleteRecord(..)
-            | Step::LookUpSeeds => format!("{step:?}"),
+            | Step::DeleteRecord(..) => format!("{step:?}"),
         };
         self.steps.insert(key, step);
     }
@@ -224,7 +259,7 @@ impl Step {
             Self::CheckTables
             | Self::AskSilentHosts
             | Self::Call(..)
-            | Self::LookUpSeeds
+            | Self::LookUp(..)
             | Self::CheckCopy(_)
             | Self::Join(..)
             | Self::Restart(_) => None,
@@ -254,8 +289,8 @@ impl schedule::Step for Step {
 
     fn pace(&self) -> Option<Pace> {
         match self {
-            Self::Call(.., pace) | Self::Join(_, pace) => Some(*pace),
-            Self::CheckTables | Self::AskSilentHosts | Self::LookUpSeeds => Some(EACH_PERIOD),
+            Self::Call(.., pace) | Self::Join(_, pace) | Self::LookUp(_, pace) => Some(*pace),
+            Self::CheckTables | Self::AskSilentHosts => Some(EACH_PERIOD),
             Self::PublishRecord
             | Self::PublishKey
             | Self::Isolate
@@ -267,7 +302,7 @@ impl schedule::Step for Step {
     }
 }
 
-/// Calls the hosts that the database has forgotten, the original of a copy, and those whose key is outdated: only a stream shows that
+/// Calls the hosts that the database has forgotten, the place at which this one has joined, and those whose key is outdated: only a stream shows that
 /// they refuse this one.
 fn call_lost_hosts(facts: &Facts<'_>, plan: &mut Plan) {
     let (map, lives) = (facts.map, facts.map.lives());
@@ -285,7 +320,7 @@ fn call_lost_hosts(facts: &Facts<'_>, plan: &mut Plan) {
     if facts.can_expire && lives.may_be_expired() {
         all.extend(lives.expired());
     }
-    all.extend(facts.original.or_else(|| lives.origin_to_call()));
+    all.extend(lives.origin_to_call());
     all.retain(|address| {
         !map.iter()
             .any(|it| it.is_up() && it.address() == Some(*address))

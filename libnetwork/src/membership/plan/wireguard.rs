@@ -1,14 +1,17 @@
-//! Turns the map into the configuration of the WireGuard device.
+//! Turns the map into the configuration of the WireGuard device, and into the size of the packets of gossip.
 
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use networkdb::internal::NodeTag;
 use networkdb::internal::identity::ExchangeKey;
 use overlay_sync::kernel::wireguard::Config;
+use overlay_sync::network::overlay_mtu;
 use overlay_sync::relay::Topology;
 
+use crate::definitions::Networks;
 use crate::fault::{Coded, codes};
-use crate::membership::map::HostMap;
+use crate::membership::map::{HostEntry, HostMap};
 use crate::peers::Conflict;
 use crate::sites;
 
@@ -20,6 +23,8 @@ pub(in crate::membership) struct DeviceFacts<'a> {
     pub(in crate::membership) local: SocketAddr,
     /// The cluster has an encrypted network, or encrypts the next one.
     pub(in crate::membership) encrypts: bool,
+    /// The address at which each peer has answered a join request, by its tunnel address.
+    pub(in crate::membership) answered: &'a BTreeMap<IpAddr, IpAddr>,
 }
 
 #[derive(Debug)]
@@ -34,9 +39,14 @@ pub(in crate::membership) fn plan_device(
     facts: &DeviceFacts<'_>,
 ) -> Option<DevicePlan> {
     let peers = map.keys.as_ref()?;
-    let topology = map
-        .site()
-        .map(|site| sites::topology((map.me.tag(), site), facts.local, &peers.neighbours));
+    let topology = map.site().map(|site| {
+        sites::topology(
+            (map.me.tag(), site),
+            facts.local,
+            &peers.neighbours,
+            facts.answered,
+        )
+    });
     let has_inner = topology.as_ref().is_some_and(Topology::has_inner);
     let is_needed = has_inner || facts.encrypts;
     let conflicts = peers
@@ -61,6 +71,37 @@ pub(in crate::membership) fn plan_device(
             topology,
         },
     })
+}
+
+/// Returns the largest packet that gossip may send. Containers pass wherever the packets of the smallest network do.
+pub(in crate::membership) fn gossip_mtu(map: &HostMap, networks: &Networks, is_v6: bool) -> u32 {
+    /// The packets that pass the tunnels on a line with the smallest MTU of IPv6.
+    const TUNNELLED: u32 = 1_200;
+    const LARGEST: u32 = 65_535;
+    let vxlan = LARGEST - overlay_mtu(LARGEST, is_v6, 0);
+    let of_networks = networks.iter().map(|it| it.mtu_within(LARGEST) + vxlan);
+    let is_tunnelled = map
+        .iter()
+        .any(|it| it.site.as_ref().is_some_and(|it| it.is_inner));
+    of_networks
+        .chain(is_tunnelled.then_some(TUNNELLED))
+        .fold(LARGEST, u32::min)
+}
+
+/// Returns the faults of the hosts that wait to join through this one, and have no tunnel to it.
+pub(in crate::membership) fn caller_faults(
+    map: &HostMap,
+    callers: &[(NodeTag, IpAddr)],
+    port: u16,
+) -> Vec<Coded> {
+    let is_stuck =
+        |it: &HostEntry| !it.is_up() && it.path.is_some_and(|it| it.works == Some(false));
+    let stuck = callers
+        .iter()
+        .filter(|(tag, _)| map.entries.get(tag).is_some_and(|it| is_stuck(it)));
+    stuck
+        .map(|(_, source)| codes::caller_without_tunnel(*source, port))
+        .collect()
 }
 
 fn conflict_fault(conflict: &Conflict, map: &HostMap) -> Coded {

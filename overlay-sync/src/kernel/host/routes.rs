@@ -28,6 +28,9 @@ const RTM_F_CLONED: u32 = 0x200;
 /// Multicast groups for links, and for addresses and routes of both families.
 pub(in crate::kernel) const GROUPS: [u32; 5] = [1, 5, 7, 9, 11];
 
+/// Those for the rules that select a table of routes.
+const RULE_GROUPS: [u32; 2] = [8, 19];
+
 /// Addresses for documentation. Only a default route leads to them.
 const OUTSIDE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
@@ -49,7 +52,7 @@ pub struct Route {
 #[derive(Debug)]
 pub struct Routes(Socket);
 
-/// Reports changes of routes, addresses and links in the namespace of this process.
+/// Reports changes of routes, rules, addresses and links in the namespace of this process.
 #[derive(Debug)]
 pub struct RouteWatch(UnixDatagram);
 
@@ -153,7 +156,7 @@ impl Routes {
 impl RouteWatch {
     /// Reports the changes from now on.
     pub fn open() -> io::Result<Self> {
-        watch::asynchronous(&Sockets::join(&GROUPS)?.links).map(Self)
+        watch::asynchronous(&Sockets::join(&[&GROUPS[..], &RULE_GROUPS].concat())?.links).map(Self)
     }
 
     /// Waits for a change since the last call. Safe to cancel.

@@ -124,6 +124,9 @@ pub(crate) fn underlay_mtu(
     local: IpAddr,
     is_translated: bool,
 ) -> Result<u32, RequestError> {
+    if let Some(mtu) = crate::relay::assumed_mtu(local).filter(|_| is_translated) {
+        return Ok(mtu);
+    }
     mtu_of(socket, local).or_else(|error| {
         // Behind NAT and without a default route, no interface stands for the address.
         let links = links::list_all(socket)?.into_iter();

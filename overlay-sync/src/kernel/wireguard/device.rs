@@ -21,7 +21,7 @@ use crate::kernel::sys::links::{self, Link};
 use crate::kernel::sys::socket::{Request, RequestError, Socket};
 use crate::kernel::sys::{addresses, netns};
 use crate::record::Protocol;
-use crate::relay::inner_mtu;
+use crate::relay::{inner_mtu, is_inner};
 
 /// Name of the device. The unit of `wireguard-go` has it, too.
 const NAME: &str = "networkdb-wg";
@@ -147,17 +147,11 @@ impl Device {
 
     /// Returns the MTU that the link needs.
     fn mtu(&mut self, config: &Config, is_translated: bool) -> Result<u32, RequestError> {
-        let (local, own) = (
-            config.local.ip(),
-            config.topology.as_ref().map(|it| &it.own),
-        );
-        let inner = own.filter(|it| it.is_inner);
-        let outer = inner.and_then(|it| Some(it.endpoints.first()?.ip()));
-        let underlay =
-            addresses::underlay_mtu(&mut self.host, outer.unwrap_or(local), is_translated)?;
-        Ok(match inner {
-            Some(_) => inner_mtu(underlay),
-            None => underlay
+        let local = config.local.ip();
+        let underlay = addresses::underlay_mtu(&mut self.host, local, is_translated)?;
+        Ok(match is_translated && is_inner(local) {
+            true => inner_mtu(underlay),
+            false => underlay
                 .min(PACKET_MAX)
                 .saturating_sub(overhead(local.is_ipv6())),
         })

@@ -1,11 +1,10 @@
 //! Starts and stops the machines and their agents.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use libnetwork::cluster::rotation::Ring;
-use libnetwork::membership::address::{self, AddressSettings, OwnAddress, Restart, Stored, Wanted};
+use libnetwork::membership::address::{self, AddressSettings, OwnAddress, Restart, Wanted};
 use networkdb::NodeName;
 use networkdb::internal::{Config, NodeConfig};
 use networkdb::test::Disk;
@@ -14,21 +13,10 @@ use tokio::time::timeout;
 
 use super::World;
 use super::machine::{Agent, File, Machine, Settings, Start};
-use super::net::{GOSSIP_PORT, Interface, WireGuard};
+use super::net::{GOSSIP_PORT, Interface, WireGuard, name_of};
 use crate::agent::now;
 
 impl World {
-    /// Starts a new machine.
-    pub(super) async fn install(
-        &mut self,
-        place: &str,
-        ring: Ring,
-        settings: Settings,
-    ) -> Result<(), String> {
-        self.add_machine(place, None, File::new(ring, Stored::default()), settings)
-            .await
-    }
-
     /// Starts a machine at a place that has none, with an empty disk or with an image.
     pub(super) async fn add_machine(
         &mut self,
@@ -38,11 +26,11 @@ impl World {
         mut settings: Settings,
     ) -> Result<(), String> {
         let host = self.host(place);
-        settings.advertise = self
-            .net
-            .is_forwarded(host)
-            .then(|| self.net.outer_address(host));
-        self.complete_seeds(place, &mut settings.seeds);
+        let (is_forwarded, is_named) = (self.net.is_forwarded(host), self.rng.random_bool(0.4));
+        settings.advertise = match is_named && self.net.is_reachable(host) {
+            true => Some(Wanted::Name(name_of(host))),
+            false => is_forwarded.then(|| Wanted::Ip(self.net.outer_address(host))),
+        };
         self.note(format_args!("# {place} has {settings:?}"));
         let machine = Machine {
             is_on: true,
@@ -114,7 +102,7 @@ impl World {
             has_run: disk.is_some(),
         };
         let wanted = AddressSettings {
-            wanted: settings.advertise.map(Wanted::Ip),
+            wanted: settings.advertise.clone(),
             bind: None,
         };
         let address =
@@ -156,7 +144,7 @@ impl World {
     }
 
     /// Returns the disk of a node that has stopped as a duplicate, with a new identity.
-    async fn renewed(&mut self, place: &str) -> Result<Disk, String> {
+    async fn renewed(&mut self, place: &str, original: SocketAddr) -> Result<Disk, String> {
         let id = self.machines[place].agent.db.id().clone();
         self.note(format_args!("# {place} has stopped as a copy of {id}"));
         if !self.revived.contains(id.name()) {
@@ -170,7 +158,7 @@ impl World {
         if !std::mem::take(&mut machine.is_copy) {
             return Err(format!("Y6: the original on {place} has lost its identity"));
         }
-        machine.file.address.lock().forget_node();
+        machine.file.address.lock().become_copy(original);
         let (secret, name) = (self.rng.random(), self.new_name());
         Ok(self.cluster.disk(place).with_new_key(secret, Some(name)))
     }
@@ -186,7 +174,7 @@ impl World {
         self.machines.get_mut(place).expect("a known place").is_on = false;
     }
 
-    /// Lets time pass. Starts agents again that have ended for that, and looks for plain networks.
+    /// Lets time pass. Starts agents again that have ended for that, and checks Y4 and Y10.
     pub(super) async fn wait(&mut self, time: Duration) -> Result<(), String> {
         let end = now() + time;
         loop {
@@ -203,17 +191,21 @@ impl World {
                 if let Some(plain) = networks.iter().find(|it| !it.is_encrypted()) {
                     return Err(format!("Y4: {} is plain on {place}", plain.name));
                 }
+                let mut faults = agent.definitions.faults.list(|_| true).into_iter();
+                if let Some(fault) = faults
+                    .find(|it| ["udp-blocked", "caller-without-tunnel"].contains(&&*it.code()))
+                {
+                    return Err(format!(
+                        "Y10: {place} names a port that is open: {}",
+                        fault.text
+                    ));
+                }
                 let restart = *agent.restart.lock();
                 match restart {
                     Some(Restart::Moved) => self.restart_agent(&place, None).await?,
                     Some(Restart::Copy(original)) => {
-                        let disk = self.renewed(&place).await?;
+                        let disk = self.renewed(&place, original).await?;
                         self.restart_agent(&place, Some(disk)).await?;
-                        self.machines[&place]
-                            .agent
-                            .definitions
-                            .membership
-                            .note_original(original);
                     }
                     None => {}
                 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use libnetwork::cluster::rotation::{Mismatch, TokenFit};
+use libnetwork::cluster::rotation::Mismatch;
 use libnetwork::membership::life::lives;
 use networkdb::NodeId;
 
@@ -16,21 +16,23 @@ use crate::agent::{entries, now};
 use crate::check::check_upkeep;
 
 /// Time in which hosts find each other and report what they see.
-const SETTLE: Duration = Duration::from_secs(20);
+pub(super) const SETTLE: Duration = Duration::from_secs(20);
 
 /// Time in which hosts find a path. They look for a host that is down once a minute.
 const SEARCH_MAX: Duration = Duration::from_secs(150);
 
 /// Number of remedies after which all must be well.
-const REMEDIES_MAX: usize = 16;
+const REMEDIES_MAX: usize = 20;
 
 /// A finding of a host, in the order in which an operator mends them.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-enum Finding {
+pub(super) enum Finding {
     /// The second address has the token that the first one needs.
     Outdated(IpAddr, IpAddr),
     /// An unknown host has another key.
     Refused(IpAddr),
+    /// It is in another group than a machine that runs, and no host of either knows where it reaches the other.
+    Apart,
     /// It has seeds or has lost its tables, and knows no other host or only new ones.
     Alone,
     /// It has no path to another machine that runs.
@@ -81,6 +83,7 @@ impl World {
             self.net.set_resolver(self.host(&place), Resolver::Prompt);
         }
         self.has_mistaken = false;
+        self.provide_paths().await?;
         self.wait(SETTLE + EPHEMERAL).await?;
         for _ in 0..REMEDIES_MAX {
             let mut all = self.await_paths().await?;
@@ -107,12 +110,12 @@ impl World {
         Err("Y1: the remedies do not lead to good".to_owned())
     }
 
-    /// Returns the findings as soon as one names a key or a missing cluster, or the hosts use all paths.
+    /// Returns the findings as soon as one names a key, or the hosts use all paths.
     async fn await_paths(&mut self) -> Result<BTreeSet<(Finding, String)>, String> {
         let end = now() + SEARCH_MAX;
         loop {
             let all = self.findings().await?;
-            if all.first().is_some_and(|it| it.0 <= Finding::Alone) {
+            if all.first().is_some_and(|it| it.0 < Finding::Apart) {
                 return Ok(all);
             }
             match self.check_paths().await {
@@ -129,6 +132,11 @@ impl World {
         }
         let mut all = BTreeSet::new();
         for (place, agent) in self.running() {
+            let is_apart = self
+                .group(place, |one, other| self.is_member(one, other))
+                .len()
+                < self.machines.len();
+            all.extend(is_apart.then(|| (Finding::Apart, place.clone())));
             let lacks_path = self.running().any(|(_, other)| agent.lacks_path_to(other));
             all.extend(lacks_path.then(|| (Finding::NoPath, place.clone())));
             all.extend(
@@ -139,122 +147,6 @@ impl World {
             );
         }
         Ok(all)
-    }
-
-    async fn mend(&mut self, place: &str, finding: Finding) -> Result<(), String> {
-        let issuers = self.token_issuers().await;
-        let at = |ip| self.machine_at(ip, place, &issuers);
-        let largest = self.running().filter(|(it, _)| *it != place);
-        let largest = largest
-            .max_by_key(|(it, agent)| (issuers.contains(*it), agent.db.cluster_peers().len()));
-        let largest = largest.map(|(it, _)| it.clone()).expect("two machines run");
-        match finding {
-            Finding::Outdated(needs, has) => {
-                let (needs, has) = (at(needs)?, at(has)?);
-                let (token, _) = self.token(&has);
-                // The refusal of an ended token tells the operator to try the other way.
-                let is_ended =
-                    self.machines[&needs].file.ring.lock().fit(&token) == TokenFit::Ended;
-                let (needs, has) = if is_ended { (has, needs) } else { (needs, has) };
-                if !self.join_again(&needs, &has).await? {
-                    return Err(format!("Y1: {needs} refuses the token of {has}"));
-                }
-            }
-            // These remedies leave it to the operator which host needs the token.
-            Finding::Refused(other) => self.join_either(place, &at(other)?).await?,
-            Finding::Alone => self.join_either(place, &largest).await?,
-            Finding::NoPath => {
-                let refusing = self
-                    .machines
-                    .iter_mut()
-                    .find(|(_, it)| it.settings.relay == Some(false));
-                let (other, machine) =
-                    refusing.ok_or(format!("Y9: {place} has no path, although all hosts relay"))?;
-                machine.settings.relay = Some(true);
-                let other = other.clone();
-                self.note(format_args!("{other} turns relays on"));
-                self.restart_agent(&other, None).await?;
-            }
-            Finding::Down(id) => {
-                let running = self.running().find(|(_, it)| *it.db.id() == id);
-                if let Some((other, _)) = running {
-                    return Err(format!(
-                        "Y1: {place} only says that {other} is down, which runs"
-                    ));
-                }
-                self.remove(place, &id).await?;
-                return self.wait(Duration::from_secs(1)).await;
-            }
-            Finding::Unfinished => self.rotate_with(place, false).await?,
-        }
-        self.wait(SETTLE).await
-    }
-
-    /// Returns the machine that an address in a finding of `place` stands for. Of several behind one router, it is one with other keys.
-    fn machine_at(
-        &self,
-        ip: IpAddr,
-        place: &str,
-        issuers: &BTreeSet<String>,
-    ) -> Result<String, String> {
-        let own = &self.machines[place];
-        if ip == own.agent.db.advertised_addr().ip() {
-            return Ok(place.to_owned());
-        }
-        let is_there = |place: &str| {
-            let (host, gossip) = (
-                self.host(place),
-                self.machines[place].agent.db.advertised_addr(),
-            );
-            [
-                gossip.ip(),
-                self.net.address(host),
-                self.net.outer_address(host),
-            ]
-            .contains(&ip)
-        };
-        let keys = own.file.ring.lock().lines();
-        let there = self.machines.iter().filter(|(it, _)| is_there(it));
-        let found = there.max_by_key(|(place, it)| {
-            (
-                it.file.ring.lock().lines() != keys,
-                issuers.contains(*place),
-            )
-        });
-        found
-            .map(|(place, _)| place.clone())
-            .ok_or(format!("Y1: no machine has {ip}"))
-    }
-
-    async fn join_either(&mut self, one: &str, other: &str) -> Result<(), String> {
-        match self.join_again(one, other).await? || self.join_again(other, one).await? {
-            true => Ok(()),
-            false => Err(format!(
-                "Y1: neither {one} nor {other} takes the token of the other"
-            )),
-        }
-    }
-
-    /// Runs `up --join` on a host with the token of another one. Returns false if either refuses.
-    async fn join_again(&mut self, place: &str, member: &str) -> Result<bool, String> {
-        let issuers = self.token_issuers().await;
-        // If all members have died, the operator forces a token.
-        if !issuers.is_empty() && !issuers.contains(member) {
-            return Ok(false);
-        }
-        let (ring, mut seeds) = self.token(member);
-        self.complete_seeds(place, &mut seeds);
-        let machine = self.machines.get_mut(place).expect("a known place");
-        let own = machine.file.ring.lock().clone();
-        let fit = own.fit(&ring);
-        match fit {
-            TokenFit::Newer => *machine.file.ring.lock() = own.replaced_by(ring),
-            TokenFit::Current => {}
-            TokenFit::Ended | TokenFit::Foreign => return Ok(false),
-        }
-        machine.settings.seeds = seeds;
-        self.note(format_args!("{place} joins {member} again: {fit:?}"));
-        self.restart_agent(place, None).await.map(|()| true)
     }
 
     async fn check_changes(&self) -> Result<(), String> {

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::commands::Change;
 use super::machine::{File, Image, Machine};
-use super::{DAY, Hazard, World};
+use super::{DAY, World};
 
 /// Largest number of machines at a time.
 const MACHINES_MAX: usize = 5;
@@ -19,17 +19,16 @@ impl World {
     pub(super) async fn event(&mut self) -> Result<(), String> {
         let place = self.pick(|_| true).expect("the last machines do not die");
         let (has_room, has_spare) = (self.machines.len() < MACHINES_MAX, self.machines.len() > 2);
-        let is_spared = self.is_spared(&place, Hazard::LostServer);
-        match self.rng.random_range(0..29) {
+        match self.rng.random_range(0..32) {
             0 | 1 if has_room => self.join(None).await?,
-            2 if has_spare && !is_spared => self.kill(&place).await,
+            2 if has_spare => self.kill(&place).await,
             3 if has_room => {
                 let vacant = self.vacant.pop();
                 self.join(vacant).await?;
             }
             4 if has_room => self.copy(&place).await?,
             5 => self.use_snapshot(&place).await?,
-            6 if !is_spared => self.lose_file(&place).await?,
+            6 => self.lose_file(&place).await?,
             7 => self.fill_disk(&place),
             8 => self.cut_power().await?,
             9 | 10 => self.partition(),
@@ -45,6 +44,9 @@ impl World {
             15 | 16 => self.restart_router(),
             17 => self.disturb_names(&place),
             18 if !self.has_mistaken => self.remove_by_mistake(&place).await?,
+            19 if !self.homes.is_empty() => self.hide_server(&place),
+            20 if !self.homes.is_empty() => self.break_link(&place),
+            21 if self.net.is_reachable(self.host(&place)) => self.rebuild(&place).await?,
             _ => self.command().await?,
         }
         let pauses = [0, 0, 1, 1, 2, 6, 6, 6, 12, DAY.as_secs() + 10];
@@ -77,6 +79,29 @@ impl World {
             true => self.create_network(&place).await,
             false => Ok(()),
         }
+    }
+
+    /// Replaces a reachable machine by a new one, at the same address or at another one.
+    async fn rebuild(&mut self, place: &str) -> Result<(), String> {
+        if self.token_issuers().await.iter().all(|it| it == place) {
+            return Ok(());
+        }
+        self.kill(place).await;
+        self.vacant.pop();
+        let pause = *[1, 15].choose(&mut self.rng).expect("two of them");
+        self.wait(Duration::from_secs(pause)).await?;
+        if self.rng.random_bool(0.4) {
+            self.move_machine(place);
+        }
+        let issuers = self.token_issuers().await;
+        let member = issuers
+            .first()
+            .or(self.machines.keys().next())
+            .expect("another machine runs")
+            .clone();
+        self.note(format_args!("{place} is rebuilt, and joins {member}"));
+        self.install_with_token(place, &member, false).await?;
+        self.note_replacement(place).await
     }
 
     pub(super) async fn kill(&mut self, place: &str) {
@@ -128,7 +153,7 @@ impl World {
         let file = File::new(image.ring, image.address);
         self.add_machine(&place, Some(image.disk), file, image.settings)
             .await?;
-        if self.homes.is_empty() || self.hazards.contains(&Hazard::Twins) {
+        if self.homes.is_empty() || self.has_twins {
             return Ok(());
         }
         self.wait(Duration::from_secs(8)).await?;

@@ -1,6 +1,7 @@
 //! A machine with its disk, and the agent that runs on it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use libnetwork::cluster::Definitions;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::rotation::{Caller, KeyFile, Keys, Rank, Ring, Step};
 use libnetwork::membership::Tunnels;
-use libnetwork::membership::address::{AddressFile, OwnAddress, Restart, Stored};
+use libnetwork::membership::address::{AddressFile, OwnAddress, Restart, Stored, Wanted};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::node::Peer;
 use networkdb::test::Disk;
@@ -58,8 +59,9 @@ pub(super) struct Settings {
     pub seeds: Vec<String>,
     pub is_ephemeral: bool,
     pub relay: Option<bool>,
-    /// The address of a router that forwards ports to the machine.
-    pub advertise: Option<IpAddr>,
+    pub advertise: Option<Wanted>,
+    /// All addresses and names of members that its operator has ever given. Only the checks read them.
+    pub given: BTreeSet<String>,
 }
 
 /// The parts of a machine that an agent starts with.

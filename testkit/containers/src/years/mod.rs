@@ -11,9 +11,10 @@
 //! | Y4 | No host ever has a plain network, because the cluster encrypts. |
 //! | Y5 | A rotation that succeeds has ended the earlier keys on each member that it does not name. Without force it names none. |
 //! | Y6 | The original of a copy keeps its identity. |
-//! | Y7 | Hosts that have a direct or a relayed path become members and get a tunnel, also after a removal by mistake. |
+//! | Y7 | Two groups with a common key join by themselves if a host of one knows an address or a name at which it reaches the other. Members with a direct or a relayed path get a tunnel. |
 //! | Y8 | A host without a copy never changes its identity. |
 //! | Y9 | A host reports a missing path to another one exactly if their tunnel does not work. |
+//! | Y10 | No host ever reports a blocked port, because none is. |
 
 mod boot;
 mod check;
@@ -23,16 +24,18 @@ mod machine;
 mod net;
 mod paths;
 mod places;
+mod remedies;
+mod tokens;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use libnetwork::cluster::rotation::Ring;
+use libnetwork::membership::address::Stored;
 use networkdb::test::Cluster;
 use networkdb::{GossipKey, NodeName};
-use overlay_sync::relay::is_inner;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -41,9 +44,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::commands::Change;
-use self::machine::{Agent, Machine, Settings};
-use self::net::{Model, Net, SERVER_NAME};
-pub use self::places::Hazard;
+use self::machine::{Agent, File, Machine, Settings};
+use self::net::{Model, Net};
 use crate::Failure;
 use crate::agent::now;
 
@@ -62,7 +64,8 @@ struct World {
     net: Arc<Net>,
     day: Duration,
     homes: Vec<Model>,
-    hazards: Vec<Hazard>,
+    /// A copy may keep running alongside its original, although there are routers.
+    has_twins: bool,
     /// Gets a signal when an agent must start again.
     ended: Arc<Notify>,
     /// An operator has removed a running host since the last check.
@@ -87,34 +90,28 @@ struct World {
     numbers: u16,
 }
 
-/// Runs a seed, and describes it. It has one of the `hazards`, if there are any.
-pub fn run_years(seed: u64, steps: usize, hazards: &[Hazard]) -> Result<String, Failure> {
-    let mut rng = StdRng::seed_from_u64(!seed);
-    let hazards = Vec::from_iter(hazards.iter().copied().choose(&mut rng));
-    simulate(
-        seed,
-        places::homes(&mut rng, &hazards),
-        hazards,
-        async |world| {
-            for step in 1..=steps {
-                world.event().await?;
-                if step.is_multiple_of(ROUND) || step == steps {
-                    world.check().await?;
-                }
+/// Runs a seed, and describes it. Every tenth one has no routers. `has_twins` allows copies that hosts behind routers may not notice.
+pub fn run_years(seed: u64, steps: usize, has_twins: bool) -> Result<String, Failure> {
+    let homes = places::homes(&mut StdRng::seed_from_u64(!seed), !seed.is_multiple_of(10));
+    simulate(seed, homes, has_twins, async |world| {
+        for step in 1..=steps {
+            world.event().await?;
+            if step.is_multiple_of(ROUND) || step == steps {
+                world.check().await?;
             }
-            let days = (now() - world.started - world.dark).as_secs() / world.day.as_secs();
-            let days = days + world.dark.as_secs() / 86_400;
-            let (machines, homes) = (world.places.len(), world.homes.len());
-            Ok(format!(
-                "{machines} machines and {homes} routers in {days} days"
-            ))
-        },
-    )
+        }
+        let days = (now() - world.started - world.dark).as_secs() / world.day.as_secs();
+        let days = days + world.dark.as_secs() / 86_400;
+        let (machines, homes) = (world.places.len(), world.homes.len());
+        Ok(format!(
+            "{machines} machines and {homes} routers in {days} days"
+        ))
+    })
 }
 
 /// Lets ephemeral hosts pass through a cluster, four at a time, each with a container in a /24. No operator acts.
 pub fn run_autoscaling(hosts: usize) -> Result<String, Failure> {
-    simulate(1, Vec::new(), Vec::new(), async |world| {
+    simulate(1, Vec::new(), false, async |world| {
         world.autoscale(hosts).await
     })
 }
@@ -122,7 +119,7 @@ pub fn run_autoscaling(hosts: usize) -> Result<String, Failure> {
 fn simulate(
     seed: u64,
     homes: Vec<Model>,
-    hazards: Vec<Hazard>,
+    has_twins: bool,
     run: impl AsyncFnOnce(&mut World) -> Result<String, String>,
 ) -> Result<String, Failure> {
     let runtime = Builder::new_current_thread()
@@ -142,7 +139,7 @@ fn simulate(
                     DAY
                 },
                 homes,
-                hazards,
+                has_twins,
                 ended: Arc::default(),
                 has_mistaken: false,
                 rng: StdRng::seed_from_u64(seed),
@@ -162,13 +159,11 @@ fn simulate(
                 Ok(()) => run(&mut world).await,
                 Err(why) => Err(why),
             };
-            let hazards: String = world
-                .hazards
-                .iter()
-                .map(|it| format!(" [{it:?}]"))
-                .collect();
+            if done.is_err() {
+                world.note_maps();
+            }
             done.map_err(|why| Failure {
-                why: why + &hazards,
+                why,
                 history: world.history,
             })
         })
@@ -180,7 +175,9 @@ impl World {
         self.note(format!("# the routers are {:?}", self.homes));
         let key = GossipKey::generate_from(&mut self.rng).to_base64();
         let (first, ring) = (self.new_place(), Ring::parse(&key).expect("a key"));
-        self.install(&first, ring, Settings::default()).await?;
+        let file = File::new(ring, Stored::default());
+        self.add_machine(&first, None, file, Settings::default())
+            .await?;
         let definitions = self.machines[&first].agent.definitions.clone();
         let encrypted = definitions.encrypt_new_networks(true).await;
         encrypted.map_err(|it| it.to_string())?;
@@ -216,87 +213,5 @@ impl World {
         suitable
             .map(|(place, _)| place.clone())
             .choose(&mut self.rng)
-    }
-
-    /// Returns the places at which `networkdb token` prints one. It refuses on a host that has never joined.
-    async fn token_issuers(&self) -> BTreeSet<String> {
-        let mut issuers = BTreeSet::new();
-        for (place, agent) in self.running() {
-            if agent
-                .definitions
-                .membership
-                .has_cluster()
-                .await
-                .is_ok_and(|it| it)
-            {
-                issuers.insert(place.clone());
-            }
-        }
-        issuers
-    }
-
-    /// Returns the keys and the seeds in a token of a host.
-    fn token(&self, place: &str) -> (Ring, Vec<String>) {
-        let (ring, agent) = (
-            self.machines[place].file.ring.lock().clone(),
-            &self.machines[place].agent,
-        );
-        let (own, contacts) = (
-            agent.db.advertised_addr(),
-            agent.definitions.membership.map().join_addresses(),
-        );
-        let others = agent
-            .db
-            .cluster_peers()
-            .into_iter()
-            .map(|it| it.addr)
-            .filter(|it| *it != own);
-        let mut seeds: Vec<_> = [own].into_iter().chain(others).collect();
-        seeds.retain(|it| contacts.is_empty() || !is_inner(it.ip()));
-        let seeds = if seeds.is_empty() { contacts } else { seeds };
-        (
-            Ring::of_token(&ring.lines(), &ring.former).expect("valid keys"),
-            seeds.iter().take(4).map(ToString::to_string).collect(),
-        )
-    }
-
-    /// Starts a new machine with the token of a member, or with its keys and the name of the first server. It may also get the addresses of its neighbours.
-    async fn install_with_token(
-        &mut self,
-        place: &str,
-        member: &str,
-        is_ephemeral: bool,
-    ) -> Result<(), String> {
-        let (ring, mut seeds) = self.token(member);
-        let is_named = self
-            .rng
-            .random_bool(if self.hazards.contains(&Hazard::Names) {
-                0.8
-            } else {
-                0.3
-            });
-        if is_named && !self.homes.is_empty() {
-            seeds = vec![SERVER_NAME.to_owned()];
-        }
-        if self.rng.random_bool(0.3) {
-            let neighbours = self
-                .machines
-                .keys()
-                .filter(|it| self.net.share_a_home(self.host(it), self.host(place)));
-            seeds.extend(neighbours.map(|it| self.net.address(self.host(it)).to_string()));
-        }
-        let refuses_relays = !self.homes.is_empty() && self.rng.random_bool(0.15);
-        let relay = refuses_relays.then_some(false);
-        self.install(
-            place,
-            ring,
-            Settings {
-                seeds,
-                is_ephemeral,
-                relay,
-                advertise: None,
-            },
-        )
-        .await
     }
 }

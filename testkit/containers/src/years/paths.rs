@@ -1,21 +1,37 @@
 //! Compares the members and the faults of each host with the paths that the network allows.
 
+use std::collections::BTreeSet;
+
+use libnetwork::cluster::encrypts_new_networks;
 use libnetwork::membership::life::lives;
+use networkdb::NodeId;
+use networkdb::internal::node::Peer;
 
 use super::World;
+use super::machine::Agent;
+use super::net::{GOSSIP_PORT, name_of};
+use super::tokens::with_port;
 
 impl World {
     /// Checks Y7 and Y9.
     pub(super) async fn check_paths(&self) -> Result<(), String> {
         for (place, agent) in self.running() {
             let members = agent.db.cluster_peers();
+            let group = self.group(place, |one, other| {
+                self.is_member(one, other) || self.finds(one, other)
+            });
             let lives = lives(&agent.db).await.map_err(|it| it.to_string())?;
             for (other, theirs) in self.running().filter(|(it, _)| *it != place) {
                 let (id, is_named) = (theirs.db.id(), agent.lacks_path_to(theirs));
                 let has_tunnel = self.net.has_tunnel(self.host(place), self.host(other));
                 let is_member = id != agent.db.id() && members.iter().any(|it| it.id == *id);
+                // New hosts that have met only each other do not know yet that their cluster encrypts.
+                let needs_tunnel = encrypts_new_networks(&agent.db);
                 let is_known = lives.of(id).is_some_and(|it| !it.has_ended());
-                if self.has_path(place, other) && !(is_member && has_tunnel) {
+                if group.contains(other)
+                    && self.has_path(place, other, &group)
+                    && !(is_member && (has_tunnel || !needs_tunnel))
+                {
                     let state = format!(
                         "member: {is_member}, tunnel: {has_tunnel}, life: {:?}",
                         lives.of(id)
@@ -24,7 +40,13 @@ impl World {
                         "Y7: {place} has a path to {other}, but does not use it; {state}"
                     ));
                 }
-                if is_known && is_named == has_tunnel {
+                // Between hosts that connect to each other without tunnels, the findings of the agent name that.
+                let tunnelled = [agent, theirs]
+                    .iter()
+                    .filter(|it| it.definitions.membership.map().needs_tunnels())
+                    .count();
+                let must_name = group.contains(other) && tunnelled + usize::from(is_member) >= 2;
+                if is_known && needs_tunnel && is_named == has_tunnel && (has_tunnel || must_name) {
                     return Err(format!(
                         "Y9: {place} has a tunnel to {other}: {has_tunnel}, and reports a missing path: {is_named}"
                     ));
@@ -34,14 +56,97 @@ impl World {
         Ok(())
     }
 
-    /// Returns true if the routers and the settings certainly allow a direct or a relayed path.
-    fn has_path(&self, one: &str, other: &str) -> bool {
-        let is_direct = |one, other| self.net.has_direct_path(self.host(one), self.host(other));
+    /// Adds the map of each host to the history.
+    pub(super) fn note_maps(&mut self) {
+        let describe = |(place, agent): (&String, &Agent)| {
+            let map = agent.definitions.membership.map();
+            let hosts = map.iter().map(|it| {
+                let (state, is_inner) = (
+                    it.member.as_ref().map(|it| it.state),
+                    it.site.as_ref().map(|it| it.is_inner),
+                );
+                format!(
+                    "# {place} sees {:?} at {:?}: {:?} {state:?}, tunnelled: {is_inner:?}, {:?}",
+                    it.id().map(NodeId::name),
+                    it.tunnel,
+                    it.life,
+                    it.path
+                )
+            });
+            hosts.collect::<Vec<_>>()
+        };
+        let lines: Vec<String> = self.running().flat_map(describe).collect();
+        lines.into_iter().for_each(|it| self.note(it));
+    }
+
+    /// Returns the machines that are linked with one, in either direction and also through others.
+    pub(super) fn group(
+        &self,
+        place: &str,
+        is_linked: impl Fn(&str, &str) -> bool,
+    ) -> BTreeSet<String> {
+        let (mut group, mut open) = (BTreeSet::from([place.to_owned()]), vec![place]);
+        while let Some(one) = open.pop() {
+            for (other, _) in self.running() {
+                if !group.contains(other) && (is_linked(one, other) || is_linked(other, one)) {
+                    group.insert(other.clone());
+                    open.push(other);
+                }
+            }
+        }
+        group
+    }
+
+    /// Returns true if one machine has another one as a live member.
+    pub(super) fn is_member(&self, one: &str, other: &str) -> bool {
+        let [one, other] = [one, other].map(|it| &self.machines[it].agent.db);
+        let is_other = |it: &Peer| it.id == *other.id() && it.addr == other.advertised_addr();
+        one.cluster_peers().iter().any(is_other)
+    }
+
+    /// Returns true if both have a common key, and the first one knows an address or a name at which it reaches the second one.
+    fn finds(&self, one: &str, other: &str) -> bool {
+        let (machine, theirs, host) =
+            (&self.machines[one], &self.machines[other], self.host(other));
+        let Some(way) = self.net.way(self.host(one), host) else {
+            return false;
+        };
+        let name = Some(format!("{}:{GOSSIP_PORT}", name_of(host)))
+            .filter(|_| way == self.net.outer_address(host));
+        let is_given = name
+            .iter()
+            .chain([&with_port(way)])
+            .any(|it| machine.settings.given.contains(it));
+        let map = machine.agent.definitions.membership.map();
+        let is_missed = map
+            .others()
+            .filter(|it| it.life.is_some_and(|it| !it.has_ended()) && !it.is_up())
+            .any(|it| {
+                let has_name = name.is_some()
+                    && it
+                        .site
+                        .as_ref()
+                        .is_some_and(|it| it.name == Some(name_of(host)));
+                has_name || it.address().is_some_and(|it| it.ip() == way)
+            });
+        let [own, keys] = [machine, theirs].map(|it| it.file.ring.lock().lines());
+        (is_given || is_missed) && own.contains(&keys[0]) && keys.contains(&own[0])
+    }
+
+    /// Returns true if the routers and the settings certainly allow a direct path, or one through a relay of a group.
+    pub(super) fn has_path(&self, one: &str, other: &str, group: &BTreeSet<String>) -> bool {
         let relays = |place: &str| self.machines[place].settings.relay != Some(false);
-        let mut between = self.running().map(|(it, _)| it.as_str());
-        is_direct(one, other)
-            || relays(one)
-                && relays(other)
-                && between.any(|it| relays(it) && is_direct(one, it) && is_direct(it, other))
+        let is_between =
+            |it: &String| relays(it) && self.is_direct(one, it) && self.is_direct(it, other);
+        self.is_direct(one, other) || relays(one) && relays(other) && group.iter().any(is_between)
+    }
+
+    /// Returns true if one of two machines can begin a flow to the other. Two routers that keep ports may let more pass.
+    pub(super) fn is_direct(&self, one: &str, other: &str) -> bool {
+        let [one, other] = [one, other].map(|it| self.host(it));
+        self.net
+            .way(one, other)
+            .or(self.net.way(other, one))
+            .is_some()
     }
 }

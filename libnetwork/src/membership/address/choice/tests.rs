@@ -110,7 +110,8 @@ fn setting_selects_an_address_an_interface_or_a_subnet() {
         "10.0.0.1:7947",
         "0.0.0.0",
         "10.0.0.0/33",
-        "host.example.com",
+        "host.example.com:7947",
+        "a-long-name..example.com",
         "a b",
     ] {
         assert!(text.parse::<Wanted>().is_err(), "{text}");

@@ -22,9 +22,6 @@ use self::router::{Flow, Router};
 pub(super) use self::router::{Model, Translation};
 pub(super) use self::wireguard::WireGuard;
 
-/// Name of the first server.
-pub(super) const SERVER_NAME: &str = "server.example";
-
 /// The ports of an agent.
 pub(super) const GOSSIP_PORT: u16 = 7_946;
 pub(super) const WIREGUARD_PORT: u16 = 4_788;
@@ -56,6 +53,8 @@ struct State {
     routers: Vec<Router>,
     /// Number of the addresses that were given out.
     addresses: u32,
+    /// Two machines between which no packet passes.
+    broken: Option<[IpAddr; 2]>,
 }
 
 #[derive(Debug)]
@@ -63,6 +62,8 @@ struct Host {
     address: IpAddr,
     /// Position of its router; `None` for a server.
     home: Option<usize>,
+    /// It is a server, and has that router for a while.
+    has_obstacle: bool,
     /// Its router forwards ports to it.
     is_forwarded: bool,
     is_on: bool,
@@ -87,6 +88,7 @@ impl Net {
             hosts: BTreeMap::new(),
             routers: Vec::new(),
             addresses: 0,
+            broken: None,
         };
         for model in homes {
             let router = Router::new(*model, state.public_address());
@@ -103,6 +105,7 @@ impl Net {
             address: state.new_address(home),
             is_forwarded: is_first && home.is_some_and(|it| state.routers[it].model.forwards),
             home,
+            has_obstacle: false,
             is_on: false,
             is_cut_off,
             resolver: Resolver::Prompt,
@@ -133,7 +136,8 @@ impl Net {
     /// Gives a machine another address, and returns it.
     pub(super) fn move_host(&self, host: IpAddr) -> IpAddr {
         let mut state = self.0.lock();
-        let home = state.host(host).home;
+        let known = state.host(host);
+        let home = known.home.filter(|_| !known.has_obstacle);
         let address = state.new_address(home);
         state.host(host).address = address;
         state.host(host).moved.notify_one();
@@ -143,6 +147,38 @@ impl Net {
                 Router::new(state.routers[home].model, state.routers[home].public);
         }
         address
+    }
+
+    /// Gives a server a router of its own, at which it keeps its address, or removes that. Returns whether it has one, unless it is in a home.
+    pub(super) fn toggle_obstacle(&self, host: IpAddr, translation: Translation) -> Option<bool> {
+        let mut state = self.0.lock();
+        let model = Model {
+            translation,
+            forwards: false,
+            has_hairpin: false,
+            mtu: MTU,
+        };
+        let (router, position) = (
+            Router::new(model, state.public_address()),
+            state.routers.len(),
+        );
+        state.routers.push(router);
+        let host = Some(state.host(host)).filter(|it| it.home.is_none() || it.has_obstacle)?;
+        host.has_obstacle = !host.has_obstacle;
+        host.home = host.has_obstacle.then_some(position);
+        Some(host.has_obstacle)
+    }
+
+    pub(super) fn break_link(&self, hosts: [IpAddr; 2]) {
+        self.0.lock().broken = Some(hosts);
+    }
+
+    pub(super) fn is_broken(&self, one: IpAddr, other: IpAddr) -> bool {
+        self.0.lock().is_broken(one, other)
+    }
+
+    pub(super) fn mend_link(&self) {
+        self.0.lock().broken = None;
     }
 
     /// Restarts a router, which forgets its flows. Returns its public address.
@@ -179,17 +215,49 @@ impl Net {
         state.hosts[&one].home.is_some() && state.hosts[&one].home == state.hosts[&other].home
     }
 
-    /// Returns true if one of two machines can begin a flow to the other. Two routers that keep ports may let more pass.
-    pub(super) fn has_direct_path(&self, one: IpAddr, other: IpAddr) -> bool {
-        let state = self.0.lock();
-        let both = [one, other].map(|it| &state.hosts[&it]);
-        both[0].home == both[1].home || both.iter().any(|it| it.home.is_none() || it.is_forwarded)
+    /// Returns true if other sites can connect to a machine.
+    pub(super) fn is_reachable(&self, host: IpAddr) -> bool {
+        let host = &self.0.lock().hosts[&host];
+        host.home.is_none() || host.is_forwarded
     }
+
+    /// Returns the address at which one machine can connect to another, if there is any.
+    pub(super) fn way(&self, from: IpAddr, to: IpAddr) -> Option<IpAddr> {
+        if self.is_broken(from, to) {
+            return None;
+        }
+        match self.share_a_home(from, to) {
+            true => Some(self.address(to)),
+            false => self.is_reachable(to).then(|| self.outer_address(to)),
+        }
+    }
+
+    /// Returns the address that DNS has for a name.
+    pub(super) fn address_of_name(&self, name: &str) -> Option<IpAddr> {
+        let host = self
+            .0
+            .lock()
+            .hosts
+            .keys()
+            .copied()
+            .find(|it| name_of(*it) == name)?;
+        Some(self.outer_address(host))
+    }
+}
+
+/// Returns the name of a machine in DNS.
+pub(super) fn name_of(host: IpAddr) -> String {
+    format!("host-{}.example", host.to_string().replace('.', "-"))
 }
 
 impl State {
     fn host(&mut self, host: IpAddr) -> &mut Host {
         self.hosts.get_mut(&host).expect("the machine was added")
+    }
+
+    fn is_broken(&self, one: IpAddr, other: IpAddr) -> bool {
+        self.broken
+            .is_some_and(|it| it == [one, other] || it == [other, one])
     }
 
     fn public_address(&mut self) -> IpAddr {
@@ -235,8 +303,11 @@ impl State {
         let neighbour = self.find(|it| it.home == home && it.address == packet.to.ip());
         let receiver = neighbour.or_else(|| self.cross_routers(packet, home, &mut arrival))?;
         arrival.at.set_ip(receiver);
-        let receiver = &self.hosts[&receiver];
-        (receiver.is_on && receiver.is_cut_off == is_cut_off).then_some(arrival)
+        let (is_broken, receiver) = (
+            self.is_broken(packet.host, receiver),
+            &self.hosts[&receiver],
+        );
+        (receiver.is_on && !is_broken && receiver.is_cut_off == is_cut_off).then_some(arrival)
     }
 
     /// Takes a packet out of its sender's home and into another one, as far as there are any. Returns its receiver.
@@ -247,7 +318,6 @@ impl State {
         arrival: &mut Arrival,
     ) -> Option<IpAddr> {
         let (is_tcp, to, size) = (packet.is_stream, packet.to, size(packet, MTU));
-        let is_forwarded = self.hosts[&packet.host].is_forwarded;
         if let Some(router) = home.map(|it| &mut self.routers[it]) {
             let is_hairpin = to.ip() == router.public;
             if size > router.model.mtu || is_hairpin && !router.model.has_hairpin {
@@ -258,8 +328,7 @@ impl State {
                 local: arrival.from,
                 remote: to,
             };
-            let may_keep = is_forwarded || !router.model.forwards || router.model.shares_ports;
-            arrival.from = router.leave(flow, may_keep, &mut self.rng, now());
+            arrival.from = router.leave(flow, &mut self.rng, now());
             arrival.delay += LINE_DELAY;
         }
         let is_public = |it: &Host| {
@@ -300,10 +369,8 @@ impl Fabric for Net {
     }
 
     fn look_up(&self, host: IpAddr, name: &str) -> NameAnswer {
-        let state = self.0.lock();
-        let server = state.hosts.values().next().filter(|_| name == SERVER_NAME);
-        let right = server.map(|it| it.address);
-        let (millis, address) = match state.hosts[&host].resolver {
+        let right = self.address_of_name(name);
+        let (millis, address) = match self.0.lock().hosts[&host].resolver {
             Resolver::Prompt => (5, right),
             Resolver::Late => (3_000, right),
             Resolver::Outdated => (5, Some([198, 18, 0, 1].into())),
@@ -332,6 +399,10 @@ impl Interfaces for Interface {
         })
     }
 
+    fn look_up(&self, name: &str) -> Vec<IpAddr> {
+        Vec::from_iter(self.net.address_of_name(name))
+    }
+
     async fn changed(&self) {
         let moved = Arc::clone(&self.net.0.lock().host(self.host).moved);
         moved.notified().await;
@@ -348,10 +419,10 @@ fn now() -> Instant {
 }
 
 /// Returns the packet in which a host sends some bytes of WireGuard.
-fn outer_packet(host: IpAddr, to: SocketAddr, bytes: usize) -> Packet {
+fn outer_packet((host, source_port): (IpAddr, u16), to: SocketAddr, bytes: usize) -> Packet {
     Packet {
         host,
-        source_port: WIREGUARD_PORT,
+        source_port,
         to,
         is_stream: false,
         is_tunnelled: false,

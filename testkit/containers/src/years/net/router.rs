@@ -26,10 +26,8 @@ pub(in crate::years) enum Translation {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::years) struct Model {
     pub translation: Translation,
-    /// It forwards the ports of the agent to the first host of its LAN.
+    /// It forwards the ports of the agent to the first host of its LAN. As Linux does, it also gives them to the flows of other hosts.
     pub forwards: bool,
-    /// It also gives those ports to the flows of other hosts, as Linux does.
-    pub shares_ports: bool,
     /// Packets from its LAN to its public address return into the LAN.
     pub has_hairpin: bool,
     /// Its line loses larger packets, without an error.
@@ -64,14 +62,8 @@ impl Router {
         }
     }
 
-    /// Returns the source that a packet from the LAN has outside. It `may_keep` its port.
-    pub(super) fn leave(
-        &mut self,
-        flow: Flow,
-        may_keep: bool,
-        rng: &mut StdRng,
-        now: Instant,
-    ) -> SocketAddr {
+    /// Returns the source that a packet from the LAN has outside.
+    pub(super) fn leave(&mut self, flow: Flow, rng: &mut StdRng, now: Instant) -> SocketAddr {
         if let Some(local) = self.outgoing.get(&flow).copied()
             && self.find(Flow { local, ..flow }, now) == Some(flow.local)
         {
@@ -79,10 +71,8 @@ impl Router {
         }
         let mut local = match self.model.translation {
             Translation::None => flow.local,
-            Translation::KeepsPorts if may_keep => (self.public, flow.local.port()).into(),
-            Translation::KeepsPorts | Translation::RandomPorts => {
-                (self.public, rng.random_range(1_024..=u16::MAX)).into()
-            }
+            Translation::KeepsPorts => (self.public, flow.local.port()).into(),
+            Translation::RandomPorts => (self.public, rng.random_range(1_024..=u16::MAX)).into(),
         };
         while self
             .incoming
@@ -153,7 +143,6 @@ mod tests {
             let model = Model {
                 translation,
                 forwards: false,
-                shares_ports: false,
                 has_hairpin: false,
                 mtu: 1_500,
             };
@@ -163,7 +152,7 @@ mod tests {
                 local,
                 remote,
             };
-            let outer = router.leave(flow(inner, other), true, &mut rng, start);
+            let outer = router.leave(flow(inner, other), &mut rng, start);
             assert_eq!(outer == public, translation == Translation::KeepsPorts);
             assert_eq!(outer == inner, translation == Translation::None);
             assert_eq!(router.enter(flow(outer, stranger), None, start), None);

@@ -112,20 +112,29 @@ impl Kernel {
 }
 
 impl Net {
-    /// Returns true if packets pass between two machines inside the tunnels, in both directions.
+    /// Returns true if packets pass between two machines inside the tunnels, in both directions. Reports a loss as the data path does.
     pub(in crate::years) fn has_tunnel(&self, one: IpAddr, other: IpAddr) -> bool {
         let mut state = self.0.lock();
-        [(one, other), (other, one)].into_iter().all(|(from, to)| {
+        [(one, other), (other, one)].map(|(from, to)| {
             let address = state
                 .host(to)
                 .device
                 .config
                 .as_ref()
                 .map(|it| it.local.ip());
-            address
-                .and_then(|it| state.route(from, it, SMALL))
-                .is_some_and(|it| it.host == to)
-        })
+            let received = address.and_then(|it| state.route(from, it, SMALL));
+            let (has_passed, device) = (
+                received.is_some_and(|it| it.host == to),
+                &mut state.host(from).device,
+            );
+            if let Some((paths, address)) =
+                device.paths.as_mut().zip(address).filter(|_| !has_passed)
+            {
+                paths.doubt(address, now());
+                device.due.notify_one();
+            }
+            has_passed
+        }) == [true; 2]
     }
 }
 
@@ -204,7 +213,7 @@ impl State {
         let peer = self.peer(host, &key)?;
         peer.unanswered_since.get_or_insert(now);
         let (session, endpoint) = (peer.sessions[0]?, peer.endpoint?);
-        let arrival = self.deliver(&outer_packet(host, endpoint, bytes + OVERHEAD))?;
+        let arrival = self.send(host, endpoint, bytes + OVERHEAD)?;
         let receiver = arrival.at.ip();
         let sender = self
             .peer(receiver, &own)
@@ -222,9 +231,18 @@ impl State {
         })
     }
 
+    /// Carries some bytes from the port of one device to that of another.
+    fn send(&mut self, host: IpAddr, to: SocketAddr, bytes: usize) -> Option<Arrival> {
+        let port =
+            |state: &mut Self, host| Some(state.host(host).device.config.as_ref()?.local.port());
+        let source = (host, port(self, host)?);
+        let arrival = self.deliver(&outer_packet(source, to, bytes))?;
+        (port(self, arrival.at.ip())? == arrival.at.port()).then_some(arrival)
+    }
+
     fn shake_hands(&mut self, host: IpAddr, own: &PublicKey, key: &PublicKey) -> Option<()> {
         let endpoint = self.peer(host, key)?.endpoint?;
-        let request = self.deliver(&outer_packet(host, endpoint, SMALL))?;
+        let request = self.send(host, endpoint, SMALL)?;
         let other = request.at.ip();
         self.host(other)
             .device
@@ -233,7 +251,7 @@ impl State {
             .filter(|it| it.key.public() == *key)?;
         self.peer(other, own)?.endpoint = Some(request.from);
         let response = self
-            .deliver(&outer_packet(other, request.from, SMALL))
+            .send(other, request.from, SMALL)
             .filter(|it| it.at.ip() == host)?;
         self.peer(host, key)?.endpoint = Some(response.from);
         let session = self.rng.random();

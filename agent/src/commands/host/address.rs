@@ -1,0 +1,190 @@
+//! The part of `networkdb up` that selects the address of this host, and keeps those at which it looks for members.
+
+use std::net::{IpAddr, SocketAddr};
+
+use anyhow::{Result, bail};
+use diagnostic::api::{Node, StateName};
+use libnetwork::membership::address::{
+    Address, Choice, HostView, Named, Stored, Wanted, no_address,
+};
+
+use super::home::{Config, Home};
+use super::prepared;
+use super::token::JoinToken;
+use crate::address::{read_host, read_stored};
+use crate::commands::args::UpArgs;
+
+/// The address that a command has selected.
+#[derive(Debug)]
+pub(super) struct Selected {
+    address: Address,
+    named: Option<Named>,
+}
+
+/// Returns the content of the file with the addresses, with a `selected` one and with further contacts.
+pub(super) fn updated(
+    mut stored: Stored,
+    selected: Option<&Selected>,
+    contacts: &[String],
+) -> Stored {
+    if let Some(selected) = selected {
+        (stored.address, stored.named) = (Some(selected.address.clone()), selected.named.clone());
+    }
+    stored.add_contacts(contacts.iter().cloned());
+    stored
+}
+
+/// Returns the addresses and names that the host would not know otherwise: those of a token, and the seeds that `config` replaces.
+pub(super) async fn new_contacts(
+    home: &Home,
+    token: Option<&JoinToken>,
+    before: Option<&Config>,
+    config: &Config,
+) -> Vec<String> {
+    let seeds = |config: &Config| -> Vec<String> {
+        let all = config.get("join").and_then(|it| it.as_array());
+        all.into_iter()
+            .flatten()
+            .filter_map(|it| Some(it.as_str()?.to_owned()))
+            .collect()
+    };
+    let (own, others) = super::members(home).await.unwrap_or_default();
+    let live = others.into_iter().filter(|it| it.state == StateName::Alive);
+    let known: Vec<String> = live
+        .filter_map(|it| it.addr)
+        .chain([own])
+        .chain(seeds(config))
+        .collect();
+    let of_token = token
+        .into_iter()
+        .flat_map(|it| it.members.iter().chain(&it.further))
+        .cloned();
+    of_token
+        .chain(before.into_iter().flat_map(seeds))
+        .filter(|it| !known.contains(it))
+        .collect()
+}
+
+/// Returns the name in a setting with its address. It is looked up again if the command has it.
+async fn named(
+    wanted: Option<&Wanted>,
+    is_given: bool,
+    host: &HostView,
+    stored: &Stored,
+    member: Option<IpAddr>,
+) -> Option<Named> {
+    let name = Named::in_setting(wanted, host, stored)?;
+    let known = stored.named.clone().filter(|it| it.name == name);
+    if known.is_some() && !is_given {
+        return known;
+    }
+    Named::resolve(name, &prepared::look_up(name).await, host, member).or(known)
+}
+
+/// Selects the address of this host. Returns `None` if the agent keeps the one that it has.
+pub(super) async fn select(
+    home: &Home,
+    args: &UpArgs,
+    token: Option<&JoinToken>,
+    future: &[IpAddr],
+    is_new: bool,
+) -> Result<Option<Selected>> {
+    let (settings, stored) = (home.settings(), read_stored(home.dir()));
+    let is_set_up = !is_new || stored.address.is_some();
+    if args.advertise_addr.is_none()
+        && (settings.bind_addr.is_some() || (is_set_up && token.is_none()))
+    {
+        return Ok(None);
+    }
+    let wanted = args.advertise_addr.clone().or(settings.advertise_addr);
+    let members: Vec<IpAddr> = match token {
+        Some(token) => token.addrs().map(|addr| addr.ip()).collect(),
+        None => [future, &other_members(home).await].concat(),
+    };
+    let mut host = read_host(members.iter().copied())?;
+    let named = named(
+        wanted.as_ref(),
+        args.advertise_addr.is_some(),
+        &host,
+        &stored,
+        members.first().copied(),
+    )
+    .await;
+    let wanted = named.as_ref().map_or(wanted, Named::wanted);
+    // A member that restarts with its token keeps its address. The token can name it.
+    let last = stored.address.filter(|last| host.find(last.ip).is_some());
+    if token.is_some_and(JoinToken::lacks_reachable_member) {
+        // This host may replace a member, whose address the others call.
+        let own = members.iter().filter(|it| host.find(**it).is_some());
+        host.routes = own
+            .map(|it| (*it, *it))
+            .chain(host.routes.clone())
+            .collect();
+    } else if token.is_some() && is_new && last.is_none() {
+        check_routes(&host, &members)?;
+    }
+    let Some(Choice::Usable(address)) = host.choose(wanted.as_ref(), last.as_ref(), true) else {
+        return Err(no_address(&host, wanted.as_ref()).into());
+    };
+    let has_family = members
+        .iter()
+        .any(|it| it.is_ipv4() == address.ip.is_ipv4());
+    if let Some(member) = members.first().filter(|_| !has_family && token.is_some()) {
+        bail!(
+            "this host would have {}, but the cluster has addresses such as {member}: select an address of that IP version",
+            address.ip
+        );
+    }
+    Ok(Some(Selected { address, named }))
+}
+
+/// Refuses a token with no member that a new host could reach.
+fn check_routes(host: &HostView, members: &[IpAddr]) -> Result<()> {
+    let Some(member) = members.first().filter(|_| host.routes.is_empty()) else {
+        return Ok(());
+    };
+    let reason = match host.find(*member) {
+        Some(own) => format!("the token names a member at {own}, which is an address of this host"),
+        None => format!("this host has no route to the member at {member}"),
+    };
+    bail!(
+        "{reason}. This host has {}. If it has another IP version, one member needs both. Else select an address on the member that this host \
+         reaches, and use the new token: networkdb up \
+         --advertise-addr IP|NAME|INTERFACE|CIDR",
+        host.list(|_| true)
+    )
+}
+
+/// Returns the addresses of the other members that a running agent knows.
+pub(super) async fn other_members(home: &Home) -> Vec<IpAddr> {
+    let (_, others) = super::members(home).await.unwrap_or_default();
+    let others = others
+        .into_iter()
+        .filter_map(|it| it.addr?.parse::<SocketAddr>().ok());
+    others.map(|addr| addr.ip()).collect()
+}
+
+/// Returns the line that names the address of the agent, and the alternatives.
+pub(super) async fn describe_address(home: &Home) -> Result<String> {
+    let node = home.client().call(&Node::get()).await?;
+    let ip = node.advertised_addr.parse::<SocketAddr>()?.ip();
+    if super::contacts(home).await?.inner_address {
+        return Ok(format!(
+            "The members cannot connect to it, because it is behind a NAT or has another IP version. They reach it through WireGuard, at {ip}."
+        ));
+    }
+    let host = read_host([])?;
+    let Some(own) = host.find(ip) else {
+        return Ok(format!(
+            "Its address is {ip}. No interface has that, so a router must forward it to this host (1:1 NAT)."
+        ));
+    };
+    let others = host.list(|it| it.interface != own.interface);
+    let is_chosen = home.settings().advertise_addr.is_some();
+    Ok(match is_chosen || others.is_empty() {
+        true => format!("Its address is {own}."),
+        false => format!(
+            "Its address is {own}. It also has {others}: --advertise-addr selects another one."
+        ),
+    })
+}

@@ -1,0 +1,282 @@
+//! Finds out whether the members can connect to this host, at its start and later, and decides what it does if they cannot. Does no I/O.
+//!
+//! | observation | consequence |
+//! |---|---|
+//! | a NAT translates its private address, or the cluster has another IP version | It takes an inner address, and keeps it. |
+//! | its router has another address, and forwards the ports | It takes that address. |
+//! | anything else keeps a member out, such as a firewall or a VPN | It is *hidden* for that time: it keeps its address, and gossips in the tunnels. |
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use overlay_sync::relay::is_inner;
+
+use super::search::Search;
+use super::{Facts, Standing};
+use crate::fault::{Coded, codes};
+use crate::membership::address::{HostView, Inner, Move};
+use crate::membership::join::Answer;
+use crate::membership::map::HostMap;
+use crate::sites::{self, Site, is_public, usual_subnet};
+
+/// Interval between two tests of a host that has members, and that in a cluster without encryption.
+const TEST_PERIOD: Duration = Duration::from_secs(15);
+const PLAIN_TEST_PERIOD: Duration = Duration::from_secs(60);
+
+/// The consequence of an answer, for a host without an inner address.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+enum Verdict {
+    /// Both connect to each other.
+    Reached,
+    /// The member has not tried, or only the operator can help.
+    #[default]
+    Stay,
+    Hide,
+    /// It takes an inner address.
+    Move,
+    /// It takes the new address of its router.
+    Follow(IpAddr),
+    /// It needs the tunnels, and cannot use them.
+    Refused(Coded),
+}
+
+/// The results of the tests.
+#[derive(Debug, Default)]
+pub(super) struct Reach {
+    /// By the gossip addresses of the members.
+    reports: BTreeMap<SocketAddr, Report>,
+    /// `None` until an answer has shown either.
+    pub(super) is_hidden: Option<bool>,
+    /// The address to which a test goes, the number of tests so far, and the uptime of the last one.
+    testing: Option<SocketAddr>,
+    tests: usize,
+    tested_at: Duration,
+    /// The addresses of the host at that time.
+    own: Vec<IpAddr>,
+}
+
+#[derive(Debug)]
+struct Report {
+    /// The address at which the member has answered.
+    at: SocketAddr,
+    /// `None` before the first one that counts.
+    verdict: Option<Verdict>,
+    /// Its last answer would change the verdict, if the next one is the same. One lost connection proves nothing.
+    is_doubted: bool,
+}
+
+impl Reach {
+    /// Judges an answer. Returns the restart that follows from it.
+    pub(super) fn note_answer(
+        &mut self,
+        answer: &Answer,
+        own: &Site,
+        map: &HostMap,
+        standing: &Standing<'_>,
+    ) -> Option<Move> {
+        let (at, member, verdict) = (
+            answer.at,
+            answer.response.address,
+            verdict(answer, own, standing),
+        );
+        self.testing.take_if(|it| *it == at);
+        let report = self.reports.entry(member).or_insert(Report {
+            at,
+            verdict: None,
+            is_doubted: false,
+        });
+        // Release 0.1.3 does not test a host that is hidden.
+        if answer.response.is_reached.is_none() && report.verdict == Some(Verdict::Hide) {
+            return None;
+        }
+        let is_certain = match (&verdict, &report.verdict) {
+            (Verdict::Reached | Verdict::Stay, _) | (Verdict::Move | Verdict::Refused(_), None) => {
+                true
+            }
+            (_, None) => standing.is_new || report.is_doubted,
+            (new, Some(old)) => new == old || report.is_doubted,
+        };
+        (report.at, report.is_doubted) = (at, !is_certain);
+        if !is_certain {
+            return None;
+        }
+        let was_obstacle = report.verdict.replace(verdict.clone()) == Some(Verdict::Hide);
+        match verdict {
+            Verdict::Reached | Verdict::Hide => self.is_hidden = Some(self.has_obstacle()),
+            Verdict::Stay if was_obstacle => self.is_hidden = Some(self.has_obstacle()),
+            Verdict::Stay | Verdict::Refused(_) => {}
+            Verdict::Follow(ip) => return Some(Move::Translated(ip)),
+            Verdict::Move => {
+                let known = map.iter().filter_map(|it| Some(it.site.as_ref()?.number));
+                let taken = known
+                    .filter(|it| *it != own.number)
+                    .chain(answer.numbers.iter().copied());
+                let number = sites::free_number(map.me.tag(), taken);
+                return Some(Move::To(Inner::new(number, member.is_ipv6(), vec![member])));
+            }
+        }
+        None
+    }
+
+    pub(super) fn note_silence(&mut self, at: SocketAddr) {
+        self.testing.take_if(|it| *it == at);
+        for report in self.reports.values_mut().filter(|it| it.at == at) {
+            report.is_doubted = false;
+            report
+                .verdict
+                .take_if(|it| matches!(it, Verdict::Refused(_)));
+        }
+    }
+
+    /// Returns true if an answer has shown that this host keeps its address.
+    pub(super) fn stays(&self) -> bool {
+        let mut verdicts = self.reports.values().filter_map(|it| it.verdict.as_ref());
+        verdicts.any(|it| matches!(it, Verdict::Reached | Verdict::Stay | Verdict::Hide))
+    }
+
+    pub(super) fn faults(&self) -> impl Iterator<Item = Coded> {
+        let refusal = |it: &Report| match it.verdict.clone()? {
+            Verdict::Refused(refusal) => Some(refusal),
+            Verdict::Reached
+            | Verdict::Stay
+            | Verdict::Hide
+            | Verdict::Move
+            | Verdict::Follow(_) => None,
+        };
+        self.reports.values().find_map(refusal).into_iter()
+    }
+
+    /// Returns the addresses of the members that must test this host now.
+    pub(super) fn addresses(
+        &mut self,
+        search: &Search,
+        facts: &Facts<'_>,
+        standing: &Standing<'_>,
+    ) -> Vec<SocketAddr> {
+        let (map, own, had_obstacle) = (facts.map, standing.address.ip(), self.has_obstacle());
+        let is_member = |address: SocketAddr| {
+            map.others()
+                .any(|it| !it.has_left() && it.address() == Some(address))
+        };
+        self.reports
+            .retain(|it, _| is_member(*it) || search.place_of(*it).is_some());
+        if had_obstacle && !self.has_obstacle() {
+            self.is_hidden = Some(false);
+        }
+        let live = map.neighbours().iter().filter(|it| it.is_up);
+        let live = live.filter_map(|peer| {
+            let site = peer.site.as_ref()?;
+            let member = SocketAddr::new(peer.tunnel.ip(), site.gossip_port);
+            let at = search
+                .place_of(member)
+                .or((!site.is_inner).then_some(member))?;
+            Some((member, at))
+        });
+        let live: Vec<(SocketAddr, SocketAddr)> = live.collect();
+        self.start_test(&live, facts.status.uptime, standing);
+        // A live member is no proof that it reaches a private address, because a relay can lead to it.
+        let is_untested = |member: &SocketAddr| {
+            standing.may_move
+                && !is_public(own)
+                && !usual_subnet(own).contains(&member.ip())
+                && !self.reports.contains_key(member)
+        };
+        let untested = live.iter().filter(|it| is_untested(&it.0)).map(|it| it.1);
+        let is_open = |it: &&Report| {
+            it.is_doubted
+                || !matches!(
+                    it.verdict,
+                    Some(Verdict::Reached | Verdict::Stay | Verdict::Hide)
+                )
+        };
+        let open = self.reports.values().filter(is_open).map(|it| it.at);
+        untested.chain(open).chain(self.testing).collect()
+    }
+
+    /// Selects the next member in turn, after a period or after a change of the addresses of this host.
+    fn start_test(
+        &mut self,
+        live: &[(SocketAddr, SocketAddr)],
+        now: Duration,
+        standing: &Standing<'_>,
+    ) {
+        let period = if standing.encrypts {
+            TEST_PERIOD
+        } else {
+            PLAIN_TEST_PERIOD
+        };
+        let own = outer_addresses(standing.host);
+        let has_changed = !self.own.is_empty() && self.own != own;
+        self.own = own;
+        if !live.is_empty() && (has_changed || now >= self.tested_at + period) {
+            // Hosts begin at different members.
+            let first = live.partition_point(|it| it.0 < standing.address);
+            self.testing = Some(live[(first + self.tests) % live.len()].1);
+            (self.tests, self.tested_at) = (self.tests + 1, now);
+        }
+    }
+
+    fn has_obstacle(&self) -> bool {
+        self.reports
+            .values()
+            .any(|it| it.verdict == Some(Verdict::Hide))
+    }
+}
+
+fn outer_addresses(host: &HostView) -> Vec<IpAddr> {
+    let outer = host.addresses.iter().filter(|it| !it.is_for_guests());
+    outer.map(|it| it.net.addr()).collect()
+}
+
+fn verdict(answer: &Answer, site: &Site, standing: &Standing<'_>) -> Verdict {
+    let (response, own, host) = (&answer.response, standing.address.ip(), standing.host);
+    let (member, source, is_unreached) = (
+        response.address.ip(),
+        response.source,
+        response.is_reached == Some(false),
+    );
+    let (is_translated, has_address) = (host.find(source).is_none(), host.find(own).is_some());
+    // A host with two lines would move back and forth.
+    let is_new_router =
+        is_translated && (is_public(source) || !is_public(own)) && !site.former.contains(&source);
+    if is_unreached && response.is_reached_at_source && is_new_router {
+        return Verdict::Follow(source);
+    }
+    let may_hide = response.encrypts && response.unable.is_none();
+    // Another site can have the same address.
+    let is_ambiguous = is_unreached && is_translated && has_address && !is_public(own);
+    let is_behind_vpn =
+        is_unreached && is_translated && has_address && is_public(own) && response.unable.is_none();
+    let is_in_lan =
+        !is_public(answer.at.ip()) && host.is_on_link(answer.at.ip()) && !host.is_on_link(member);
+    let is_neighbour = standing.is_new
+        && is_in_lan
+        && !is_public(own)
+        && (answer.is_astray || may_hide && is_public(member) && !is_inner(member));
+    let needs_inner = own.is_ipv4() != member.is_ipv4()
+        || is_ambiguous
+        || is_neighbour
+        || is_unreached && is_translated && !may_hide;
+    match (&response.unable, standing.plain) {
+        (Some(hosts), _) if needs_inner && standing.may_move => {
+            Verdict::Refused(codes::inner_address_refused(hosts, source))
+        }
+        // An inner address would cut that network off.
+        (None, Some(network)) if needs_inner && standing.may_move => {
+            Verdict::Refused(codes::inner_address_needs_encryption(member, network))
+        }
+        _ if needs_inner && standing.may_move => Verdict::Move,
+        _ if (is_unreached || answer.is_astray) && may_hide && !is_ambiguous || is_behind_vpn => {
+            Verdict::Hide
+        }
+        _ if answer.is_astray => {
+            Verdict::Refused(codes::member_address_unreachable(answer.at.ip(), member))
+        }
+        _ if response.is_reached == Some(true) => Verdict::Reached,
+        _ => Verdict::Stay,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,119 @@
+use overlay_sync::relay::Number;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::membership::address::Local;
+
+const SERVER: &str = "203.0.113.1:1";
+const ROUTER: &str = "198.51.100.1";
+const PRIVATE: &str = "192.168.1.10";
+const PUBLIC: &str = "198.51.100.9";
+
+/// Returns the verdict of a host with an interface for `local`. `differences` are those from a server that does not reach it.
+fn judge(own: &str, local: &str, differences: &Value) -> String {
+    let mut all = json!({"address": SERVER, "at": SERVER, "source": local, "is_reached": false, "attestations": [], "encrypts": true});
+    all.as_object_mut()
+        .unwrap()
+        .extend(differences.as_object().unwrap().clone());
+    let answer = Answer {
+        at: all["at"].as_str().unwrap().parse().unwrap(),
+        response: serde_json::from_value(all.clone()).unwrap(),
+        numbers: Vec::new(),
+        is_astray: all["is_astray"] == true,
+    };
+    let local = Local {
+        net: format!("{local}/24").parse().unwrap(),
+        interface: "eth0".to_owned(),
+        is_primary: true,
+        has_default_route: true,
+    };
+    let (host, own) = (
+        HostView {
+            addresses: vec![local],
+            ..HostView::default()
+        },
+        own.parse().unwrap(),
+    );
+    let standing = Standing {
+        address: SocketAddr::new(own, 1),
+        host: &host,
+        may_move: host.find(own).is_some() && all["is_fixed"] != true,
+        is_new: all["is_new"] == true,
+        encrypts: true,
+        plain: all["plain"].as_str(),
+    };
+    let site = Site::new(Number::wrapping(1), vec![own], 1);
+    let verdict = verdict(&answer, &site, &standing);
+    if let Verdict::Refused(refusal) = verdict {
+        return refusal.code.function.to_owned();
+    }
+    format!("{verdict:?}")
+}
+
+#[test]
+fn host_that_members_do_not_reach_takes_the_smallest_step_that_helps() {
+    let lan = "192.168.1.2:1";
+    for (own, differences, expected) in [
+        (PRIVATE, json!({"source": ROUTER}), "Move"),
+        (
+            PRIVATE,
+            json!({"source": ROUTER, "is_reached": true}),
+            "Reached",
+        ),
+        (PRIVATE, json!({"source": ROUTER, "is_fixed": true}), "Stay"),
+        (
+            PRIVATE,
+            json!({"source": ROUTER, "unable": "old"}),
+            "inner_address_refused",
+        ),
+        (
+            PRIVATE,
+            json!({"source": ROUTER, "plain": "app"}),
+            "inner_address_needs_encryption",
+        ),
+        (
+            PRIVATE,
+            json!({"address": "[2001:db8::1]:1", "is_reached": null}),
+            "Move",
+        ),
+        (PRIVATE, json!({"is_reached": null}), "Stay"),
+        (PRIVATE, json!({}), "Hide"),
+        (
+            PRIVATE,
+            json!({"is_reached": true, "at": lan, "is_new": true}),
+            "Move",
+        ),
+        (PRIVATE, json!({"is_reached": true, "at": lan}), "Reached"),
+        (
+            PRIVATE,
+            json!({"is_reached": true, "at": lan, "is_astray": true}),
+            "Hide",
+        ),
+        (PUBLIC, json!({}), "Hide"),
+        (PUBLIC, json!({"encrypts": false}), "Stay"),
+        (PUBLIC, json!({"unable": "old"}), "Stay"),
+        (PUBLIC, json!({"source": ROUTER, "plain": "app"}), "Hide"),
+        (PUBLIC, json!({"source": ROUTER, "encrypts": false}), "Move"),
+        (
+            PUBLIC,
+            json!({"is_reached": true, "is_astray": true, "encrypts": false}),
+            "member_address_unreachable",
+        ),
+    ] {
+        assert_eq!(
+            judge(own, own, &differences),
+            expected,
+            "{own} {differences}"
+        );
+    }
+}
+
+#[test]
+fn host_follows_its_router_only_if_that_forwards_the_ports() {
+    let forwards = json!({"source": ROUTER, "is_reached_at_source": true});
+    assert_eq!(
+        judge(PUBLIC, PRIVATE, &forwards),
+        format!("Follow({ROUTER})")
+    );
+    assert_eq!(judge(PUBLIC, PRIVATE, &json!({"source": ROUTER})), "Hide");
+}

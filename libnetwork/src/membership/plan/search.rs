@@ -1,0 +1,255 @@
+//! Decides where a host looks for members. Does no I/O.
+//!
+//! It sends join requests to each address and name that it was given, until a live member has answered there. For each host that it misses,
+//! it also tries all addresses that this has, had or was seen at. Other live members make no difference.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use overlay_sync::relay;
+
+use super::{Facts, Plan, Step};
+use crate::fault::codes;
+use crate::membership::join::Answer;
+use crate::membership::map::{HostEntry, HostMap};
+use crate::membership::names::is_name;
+use crate::schedule::Pace;
+use crate::sites::{Neighbour, Site};
+
+/// The pace while a host is missing, and that for an unlikely address or while none is.
+pub(super) const EAGER: Pace = Pace {
+    first: Duration::from_secs(1),
+    longest: Duration::from_secs(5),
+};
+pub(super) const CALM: Pace = Pace {
+    longest: Duration::from_secs(60),
+    ..EAGER
+};
+
+/// Number of addresses from which the eager pace slows down.
+const EAGER_MAX: usize = 16;
+
+/// Time for which a member must answer over TCP and not through WireGuard before that is a fault. A device needs 20 s to replace a session
+/// that its peer has lost. A host that was never a member has none.
+const BLOCKED_TIME: Duration = Duration::from_secs(30);
+const FIRST_BLOCKED_TIME: Duration = Duration::from_secs(6);
+
+/// The results of the last join requests.
+#[derive(Debug, Default)]
+pub(super) struct Search {
+    answered: BTreeMap<SocketAddr, Answered>,
+    /// Addresses of other clusters.
+    refused: BTreeSet<SocketAddr>,
+}
+
+/// An address at which a member has answered.
+#[derive(Debug)]
+struct Answered {
+    /// Its gossip address.
+    member: SocketAddr,
+    /// Uptimes of the first and of the last answer in a row during which its tunnel did not work.
+    without_tunnel: Option<(Duration, Duration)>,
+}
+
+impl Search {
+    pub(super) fn note_answer(&mut self, answer: &Answer, facts: &Facts<'_>) {
+        let (member, now) = (answer.response.address, facts.status.uptime);
+        let is_broken = !answer.response.lacks_peer && works(facts.map, member.ip()) == Some(false);
+        let before = self
+            .answered
+            .remove(&answer.at)
+            .filter(|it| it.member == member);
+        let since = before
+            .and_then(|it| it.without_tunnel)
+            .map_or(now, |it| it.0);
+        let without_tunnel = is_broken.then_some((since, now));
+        self.answered.insert(
+            answer.at,
+            Answered {
+                member,
+                without_tunnel,
+            },
+        );
+        self.refused.remove(&answer.at);
+    }
+
+    pub(super) fn note_silence(&mut self, at: SocketAddr, is_refused: bool) {
+        self.answered.remove(&at);
+        self.refused.extend(is_refused.then_some(at));
+    }
+
+    /// Returns the address at which each member has answered, by its tunnel address. One of a LAN is better than a public one.
+    pub(super) fn answered(&self) -> BTreeMap<IpAddr, IpAddr> {
+        let mut all: Vec<_> = self
+            .answered
+            .iter()
+            .map(|(at, it)| (it.member.ip(), at.ip()))
+            .collect();
+        all.sort_by_key(|(member, at)| (!crate::sites::is_public(*at), at != member, at.is_ipv4()));
+        all.into_iter().collect()
+    }
+
+    /// Returns an address at which the member with a gossip address has answered.
+    pub(super) fn place_of(&self, member: SocketAddr) -> Option<SocketAddr> {
+        Some(*self.answered.iter().find(|it| it.1.member == member)?.0)
+    }
+
+    /// Returns the addresses for join requests, each with its pace.
+    pub(super) fn addresses(&self, own: &Site, facts: &Facts<'_>) -> BTreeMap<SocketAddr, Pace> {
+        let (map, live) = (facts.map, live_addresses(facts.map));
+        let is_eager =
+            misses_hosts(facts) || self.answered.values().any(|it| !live.contains(&it.member));
+        let (mut likely, mut unlikely) = (facts.addresses_of(facts.seeds), Vec::new());
+        let contacts = facts.addresses_of(facts.contacts).into_iter();
+        likely.extend(contacts.filter(|it| misses_hosts(facts) || !self.refused.contains(it)));
+        likely.extend(map.lives().down().filter_map(|it| it.1));
+        likely.extend(self.answered.keys());
+        for (peer, site) in missing(map) {
+            let sites = map
+                .neighbours()
+                .iter()
+                .filter_map(|it| it.site.as_ref())
+                .chain([own]);
+            let observed = sites.filter_map(|it| Some(it.observed.get(&peer.tunnel.ip())?.ip()));
+            likely.extend(site.join_addresses());
+            likely.extend(facts.addresses_of(site.named_address().as_slice()));
+            unlikely.extend(site.possible_addresses(own, observed));
+        }
+        let is_wanted = |at: &SocketAddr| {
+            let is_own = own.addresses.contains(&at.ip()) && at.port() == own.gossip_port;
+            let is_found = live.contains(self.answered.get(at).map_or(at, |it| &it.member));
+            !is_own && !is_found && !relay::is_reserved(at.ip()) && own.has_version_of(at.ip())
+        };
+        let likely: BTreeSet<SocketAddr> = likely.into_iter().filter(is_wanted).collect();
+        // Another pace makes all of them due, so it changes in large steps.
+        let turns =
+            u32::try_from(likely.len().div_ceil(EAGER_MAX).next_power_of_two()).unwrap_or(u32::MAX);
+        let pace = match is_eager {
+            true => Pace {
+                longest: EAGER.longest * turns,
+                ..EAGER
+            },
+            false => CALM,
+        };
+        let unlikely = unlikely.into_iter().filter(is_wanted).map(|it| (it, CALM));
+        unlikely
+            .chain(likely.into_iter().map(|it| (it, pace)))
+            .collect()
+    }
+
+    /// Has the database call the hosts that have a path now, but are no members. It may have called them before they had one.
+    pub(super) fn call_hosts(&self, own: &Site, map: &HostMap, plan: &mut Plan) {
+        let live = live_addresses(map);
+        let down = map.neighbours().iter().filter(|it| !it.is_up);
+        let down = down.filter_map(|it| {
+            Some(SocketAddr::new(
+                it.tunnel.ip(),
+                it.site.as_ref()?.gossip_port,
+            ))
+        });
+        let has_path = |it: &SocketAddr| works(map, it.ip()) == Some(true);
+        let is_direct = |it: &SocketAddr| {
+            !own.has_inner_address()
+                && !relay::is_inner(it.ip())
+                && own
+                    .addresses
+                    .first()
+                    .is_some_and(|own| own.is_ipv4() == it.is_ipv4())
+        };
+        let answered = self.answered.values().map(|it| it.member);
+        let answered = answered.filter(|it| !live.contains(it) && (has_path(it) || is_direct(it)));
+        for address in down.filter(has_path).chain(answered) {
+            plan.add(Step::Call(address, Duration::ZERO, EAGER));
+        }
+    }
+
+    /// Reports the members that answer over TCP, but not through WireGuard. Returns their tunnel addresses.
+    pub(super) fn report_blocked(&mut self, map: &HostMap, plan: &mut Plan) -> BTreeSet<IpAddr> {
+        const NAMED_MAX: usize = 4;
+        let (mut hosts, mut endpoints) = (BTreeSet::new(), Vec::new());
+        let time = if map.lives().iter().count() > 1 {
+            BLOCKED_TIME
+        } else {
+            FIRST_BLOCKED_TIME
+        };
+        for (at, answered) in &mut self.answered {
+            let ip = answered.member.ip();
+            answered
+                .without_tunnel
+                .take_if(|_| works(map, ip) == Some(true));
+            if answered
+                .without_tunnel
+                .is_some_and(|(first, last)| last >= first + time)
+                && let Some(peer) = map.neighbours().iter().find(|it| it.tunnel.ip() == ip)
+            {
+                hosts.insert(ip);
+                endpoints.push(SocketAddr::new(at.ip(), peer.tunnel.port()).to_string());
+            }
+        }
+        endpoints.truncate(NAMED_MAX);
+        plan.faults
+            .extend((!hosts.is_empty()).then(|| codes::udp_blocked(endpoints.join(" or "))));
+        hosts
+    }
+}
+
+/// Looks up the seeds, the contacts and the names of missing hosts: an address once, and a name again and again.
+pub(super) fn look_up(facts: &Facts<'_>, plan: &mut Plan) {
+    let is_eager = misses_hosts(facts) || !facts.has_tables;
+    let is_repeated = is_eager || facts.standing.is_some() || !facts.contacts.is_empty();
+    let given = facts.seeds.iter().chain(facts.contacts).cloned();
+    let all = given.chain(missing(facts.map).filter_map(|(_, it)| it.named_address()));
+    let due: BTreeSet<String> = all
+        .filter(|it| !facts.names.contains_key(it) || is_repeated && is_name(it))
+        .collect();
+    if !due.is_empty() {
+        plan.add(Step::LookUp(
+            due.into_iter().collect(),
+            if is_eager { EAGER } else { CALM },
+        ));
+    }
+}
+
+/// Has the database call the contacts of a host that cannot send join requests.
+pub(super) fn call_contacts(facts: &Facts<'_>, plan: &mut Plan) {
+    let pace = if misses_hosts(facts) { EAGER } else { CALM };
+    for address in facts.addresses_of(facts.contacts) {
+        if !facts
+            .map
+            .iter()
+            .any(|it| it.is_up() && it.address() == Some(address))
+        {
+            plan.add(Step::Call(address, Duration::ZERO, pace));
+        }
+    }
+}
+
+/// Returns whether the tunnel to a peer works, `None` if that is not known.
+pub(super) fn works(map: &HostMap, peer: IpAddr) -> Option<bool> {
+    map.iter()
+        .find_map(|it| it.path.filter(|_| it.tunnel == Some(peer)))?
+        .works
+}
+
+fn misses_hosts(facts: &Facts<'_>) -> bool {
+    facts.map.is_alone() || facts.map.has_down_hosts()
+}
+
+/// Returns the gossip addresses of the live members. While none answers the probes of this host, none counts.
+fn live_addresses(map: &HostMap) -> BTreeSet<SocketAddr> {
+    let is_alone = map.is_alone();
+    map.others()
+        .filter(|it| !is_alone && it.is_up())
+        .filter_map(HostEntry::address)
+        .collect()
+}
+
+fn missing(map: &HostMap) -> impl Iterator<Item = (&Neighbour, &Site)> {
+    let is_alone = map.is_alone();
+    let missing = map
+        .neighbours()
+        .iter()
+        .filter(move |it| is_alone || !it.is_up);
+    missing.filter_map(|it| Some((it, it.site.as_ref()?)))
+}

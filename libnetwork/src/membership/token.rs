@@ -1,0 +1,69 @@
+//! Selects the addresses for a token.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use overlay_sync::relay::is_inner;
+
+use super::names::is_name;
+use super::{HostEntry, Membership};
+
+/// Limit on the members in a token. One that is up suffices.
+const MEMBERS_MAX: usize = 4;
+
+/// Limit on its further addresses and names.
+const FURTHER_MAX: usize = 8;
+
+/// The ways into a cluster.
+#[derive(Clone, Debug)]
+pub struct TokenAddresses {
+    /// Gossip addresses of members. An inner one says that no reachable member is up, so that the new host may have to wait for a call.
+    pub members: Vec<SocketAddr>,
+    /// Names and other addresses that may lead to a member, each as `HOST:PORT`.
+    pub further: Vec<String>,
+}
+
+impl Membership {
+    /// Returns the addresses for a token of this host.
+    #[must_use]
+    pub fn token_addresses(&self) -> TokenAddresses {
+        let (map, own) = (self.map(), self.0.node.advertised_addr());
+        // A cluster whose hosts have such addresses on their interfaces has no sites.
+        let has_sites = self.wanted_site().is_some();
+        let is_outer = |it: &SocketAddr| !(has_sites && is_inner(it.ip()));
+        let is_hidden = |it: &HostEntry| it.site.as_ref().is_some_and(|it| it.is_inner);
+        let mut hosts: Vec<&HostEntry> = map.iter().filter(|it| !it.has_left()).collect();
+        hosts.sort_by_key(|it| (!it.is_up(), is_hidden(it), it.address() != Some(own)));
+        let reachable = || {
+            hosts
+                .iter()
+                .filter(|it| it.address().as_ref().is_some_and(is_outer))
+        };
+        let has_open = reachable().any(|it| it.is_up() && !is_hidden(it));
+        let listed = reachable().filter(|it| it.is_up() || !has_open);
+        let mut members: Vec<_> = listed
+            .filter_map(|it| it.address())
+            .take(MEMBERS_MAX)
+            .collect();
+        let given = self.0.settings.lock().given.clone();
+        let sites = || hosts.iter().filter_map(|it| it.site.as_ref());
+        let mut further: Vec<String> = sites().filter_map(|it| it.named_address()).collect();
+        further.extend(given.into_iter().filter(|it| is_name(it)));
+        if !reachable().any(|it| it.is_up()) {
+            members.push(own);
+            let lan = map.site().and_then(|it| it.addresses.first());
+            further.extend(lan.map(|ip| SocketAddr::new(*ip, own.port()).to_string()));
+        }
+        for site in sites() {
+            let addresses = site
+                .further
+                .iter()
+                .map(|ip| SocketAddr::new(*ip, site.gossip_port));
+            further.extend(addresses.map(|it| it.to_string()));
+        }
+        let mut known = BTreeSet::new();
+        further.retain(|it| known.insert(it.clone()));
+        further.truncate(FURTHER_MAX);
+        TokenAddresses { members, further }
+    }
+}
