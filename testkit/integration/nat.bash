@@ -78,6 +78,31 @@ mend_cuts() {
     on_switch 'nft delete table bridge cuts'
 }
 
+# Runs a function with the released program.
+released() {
+    PATH=${RELEASED:?}:$PATH "$@"
+}
+
+unplug() {
+    on_switch "ip link set p$1 down"
+}
+
+# Ends the programs of a host, and removes what its kernel would lose: power_off HOST
+power_off() {
+    signal "$1" KILL '^networkdb (agent|shim)|wireguard-go'
+    eventually prints_no . sh -c "ip netns pids tk-$HOSTS-$1 | xargs -r ps -o args= -p | grep -E '^networkdb|wireguard-go' || true"
+    ip netns del "$HOSTS-c$1"
+    in_network "$1" 'nft flush ruleset'
+}
+
+# Starts the agent of a host after that, and attaches its container: power_on HOST
+power_on() {
+    named_up "$1"
+    ip netns add "$HOSTS-c$1"
+    on "$1" networkdb detach --network app "c$1" || true
+    eventually on "$1" networkdb attach --network app --name "c$1" --ip "10.50.0.1$1" --netns "/run/netns/$HOSTS-c$1"
+}
+
 setup() {
     export HOSTS
 }

@@ -8,34 +8,9 @@ load ../life
 load ../homes
 load ../nat
 
-# Runs a function with the released program.
-released() {
-    PATH=${RELEASED:?}:$PATH "$@"
-}
-
 # Prints the number of the host through which one host reaches another: relay_of FROM TO
 relay_of() {
     on "$1" networkdb node ls | sed -En "s/^host$2 .* via host([0-9]) .*/\1/p" | grep .
-}
-
-unplug() {
-    on_switch "ip link set p$1 down"
-}
-
-# Ends the programs of a host, and removes what its kernel would lose: power_off HOST
-power_off() {
-    signal "$1" KILL '^networkdb (agent|shim)|wireguard-go'
-    eventually prints_no . sh -c "ip netns pids tk-$HOSTS-$1 | xargs -r ps -o args= -p | grep -E '^networkdb|wireguard-go' || true"
-    ip netns del "$HOSTS-c$1"
-    in_network "$1" 'nft flush ruleset'
-}
-
-# Starts the agent of a host after that, and attaches its container: power_on HOST
-power_on() {
-    named_up "$1"
-    ip netns add "$HOSTS-c$1"
-    on "$1" networkdb detach --network app "c$1" || true
-    eventually on "$1" networkdb attach --network app --name "c$1" --ip "10.50.0.1$1" --netns "/run/netns/$HOSTS-c$1"
 }
 
 @test "homes with random ports outlive one of two relays, and a removed host gets nothing" {
