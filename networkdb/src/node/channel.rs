@@ -22,6 +22,7 @@ use crate::engine::StreamId;
 use crate::id::NodeTag;
 use crate::keyring::KeyId;
 use crate::wire::frame::FRAME_BYTES_MAX;
+use crate::wire::frame::SealError;
 
 /// A gossip message of type 140 without data. Earlier versions skip it, and never respond.
 pub(super) const OPENING: &[u8] = &[8, 140, 1];
@@ -59,8 +60,8 @@ pub struct ChannelError {
     reason: String,
     /// The other host has accepted the connection.
     is_accepted: bool,
-    /// The two nodes differ in their gossip keys, their clusters or their versions.
-    is_refused: bool,
+    /// The reason for which either node has refused the other one.
+    refusal: Option<SealError>,
 }
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -125,7 +126,11 @@ impl NetworkDb {
         })
         .map_err(|error| ChannelError {
             is_accepted: is_accepted.load(Ordering::Relaxed),
-            is_refused: matches!(error, ConnectionError::Seal(_)),
+            refusal: if let ConnectionError::Seal(it) = error {
+                Some(it)
+            } else {
+                None
+            },
             reason: error.to_string(),
         })?;
         let opening = seals.0.seal(OPENING);
@@ -175,7 +180,13 @@ impl ChannelError {
     /// Returns true if another node than the expected one has answered, such as one of another cluster.
     #[must_use]
     pub fn is_refused(&self) -> bool {
-        self.is_refused
+        self.refusal.is_some()
+    }
+
+    /// Returns true if the node at the address has said that it is not the called one.
+    #[must_use]
+    pub fn is_other_node(&self) -> bool {
+        self.refusal == Some(SealError::Receiver)
     }
 }
 
@@ -199,7 +210,7 @@ fn failed(error: impl ToString) -> ChannelError {
     ChannelError {
         reason: error.to_string(),
         is_accepted: true,
-        is_refused: false,
+        refusal: None,
     }
 }
 

@@ -145,7 +145,7 @@ impl DatagramSocket {
         match self {
             Self::Udp(socket) => from.try_send(socket, datagram, to),
             #[cfg(feature = "test-util")]
-            Self::Memory(host) => host.try_send(datagram, to),
+            Self::Memory(host) => host.try_send(datagram, from, to),
         }
     }
 
@@ -164,7 +164,7 @@ impl DatagramSocket {
                 }
             },
             #[cfg(feature = "test-util")]
-            Self::Memory(host) => host.send(datagram, to).await,
+            Self::Memory(host) => host.send(datagram, from, to).await,
         }
     }
 

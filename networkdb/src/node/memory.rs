@@ -336,11 +336,21 @@ impl MemoryHost {
     }
 
     /// Sends a datagram and returns its length. Fails with [`io::ErrorKind::WouldBlock`] while the node is paused.
-    pub(super) fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<usize> {
+    pub(super) fn try_send(
+        &self,
+        datagram: &[u8],
+        from: &Source,
+        to: SocketAddr,
+    ) -> io::Result<usize> {
         if self.switch.is_paused(self.addr) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let Some(routed) = self.switch.route(&self.end(to, true), datagram.len()) else {
+        let end = self.end(to, true);
+        let has_way = end.packet.is_tunnelled || !from.needs_tunnel();
+        let Some(routed) = has_way
+            .then(|| self.switch.route(&end, datagram.len()))
+            .flatten()
+        else {
             return Ok(datagram.len());
         };
         let (mut state, to) = (self.switch.state.lock(), routed.at);
@@ -402,9 +412,14 @@ impl MemoryHost {
     }
 
     /// Sends a datagram as soon as the node is not paused.
-    pub(super) async fn send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<usize> {
+    pub(super) async fn send(
+        &self,
+        datagram: &[u8],
+        from: &Source,
+        to: SocketAddr,
+    ) -> io::Result<usize> {
         self.continued().await;
-        self.try_send(datagram, to)
+        self.try_send(datagram, from, to)
     }
 
     /// Waits while the node is paused.

@@ -58,6 +58,15 @@ impl Source {
             .filter(|ip| is_open && ip.is_ipv4() == to.is_ipv4())
     }
 
+    /// Returns true if no router can have the advertised address, because it is a reserved one (RFC 1112, section 4).
+    ///
+    /// Such a node drops the datagrams that would leave with another source. They lead to no membership, and its router would give their
+    /// flow the port that it should forward to a neighbour.
+    #[cfg(any(target_os = "linux", feature = "test-util"))]
+    pub(super) fn needs_tunnel(&self) -> bool {
+        matches!(self.advertised, Some(IpAddr::V4(ip)) if ip.octets()[0] >= 240)
+    }
+
     /// Returns the tunnel if it carries the packets for an address.
     fn tunnel_to(&self, to: SocketAddr) -> Option<OpenTunnel> {
         let tunnel = self.tunnel.read();
@@ -114,10 +123,14 @@ impl Source {
         }
         #[cfg(target_os = "linux")]
         if let Some(from) = self.preferred(to)
-            && !self.fallbacks.lock().contains(&to.ip())
+            && (self.needs_tunnel() || !self.fallbacks.lock().contains(&to.ip()))
         {
             match try_send_from(socket, datagram, from, to) {
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {}
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
+                    if self.needs_tunnel() {
+                        return Ok(datagram.len());
+                    }
+                }
                 sent => return sent,
             }
         }

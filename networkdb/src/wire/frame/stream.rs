@@ -118,10 +118,13 @@ impl Hello {
         keyring: Option<&Keyring>,
         nonce: [u8; 16],
     ) -> Result<(Self, StreamSeal, StreamSeal), SealError> {
-        opening.check(cluster, keyring)?;
-        if ![NodeTag(0), me].contains(&opening.called()) {
+        // A caller must not take another node's keys for those of the one that it means.
+        let checked = opening.check(cluster, keyring);
+        let is_readable = !matches!(checked, Err(SealError::Version(_) | SealError::NotOurs));
+        if is_readable && ![NodeTag(0), me].contains(&opening.called()) {
             return Err(SealError::Receiver);
         }
+        checked?;
         let answer = Self::new(cluster, keyring.map(|_| opening.key_id()), me, nonce);
         let (from_opener, from_answerer) = stream_seals(opening, &answer, cluster, keyring)?;
         Ok((answer, from_answerer, from_opener))
