@@ -289,7 +289,10 @@ impl Paths {
                     .filter_map(|it| self.topology.alias(*ip, *it)),
             );
             link.pinged(now);
-            let roams = site.is_inner || self.topology.own.is_inner;
+            let roams = site.is_inner
+                || self.topology.own.is_inner
+                || link.losses > 0
+                || link.route != Route::Direct;
             if let Some(endpoint) = link.next_endpoint(site, now).filter(|_| roams) {
                 self.endpoints.insert(*ip, endpoint);
                 self.has_changed = true;

@@ -63,6 +63,8 @@ pub(super) struct Settings {
 
 impl Config {
     /// Returns the endpoint for the peer with a tunnel address and a port. One behind a NAT stays where it was `last` tried or heard.
+    ///
+    /// Any other one keeps the port from which it was heard, because a router that forwards the usual one may have given it to another flow.
     #[doc(hidden)]
     #[must_use]
     pub fn endpoint(&self, tunnel: SocketAddr, last: Option<SocketAddr>) -> Option<SocketAddr> {
@@ -70,7 +72,15 @@ impl Config {
             let site = topology.peers.get(&tunnel.ip());
             site.filter(|it| it.is_inner || topology.own.is_inner)
         });
-        site.map_or(Some(tunnel), |it| last.or(it.endpoints.first().copied()))
+        let has_choices = || {
+            self.topology
+                .as_ref()
+                .is_some_and(crate::relay::Topology::has_choices)
+        };
+        let heard = last.filter(|it| *it != tunnel && it.ip() == tunnel.ip() && has_choices());
+        site.map_or(heard.or(Some(tunnel)), |it| {
+            last.or(it.endpoints.first().copied())
+        })
     }
 }
 
