@@ -260,7 +260,7 @@ impl DataPathSettings {
             path,
             firewall,
             wireguard,
-            wireguard_port: self.wireguard_port,
+            wireguard_port: address.wireguard_port(self.wireguard_port),
             shim: supervisor.health(),
             dir: self.dir.clone(),
             port: self.port,

@@ -168,7 +168,7 @@ impl Site {
     }
 
     /// Returns true if an address is probably on a LAN of the host.
-    pub(crate) fn is_near(&self, ip: IpAddr) -> bool {
+    fn is_near(&self, ip: IpAddr) -> bool {
         let mut own = self.outer().chain(self.further.iter().copied());
         own.any(|it| usual_subnet(it).contains(&ip))
     }

@@ -10,10 +10,11 @@ use networkdb::{Closed, NodeId};
 use tokio::time::{sleep, timeout};
 
 use super::Membership;
+use super::life::PROFILES;
 use super::records::known_records;
 use crate::encryption_default::{Bootstrap, View};
 use crate::hosts::HostRecord;
-use crate::tables::{SECURITY, cluster, each_record, table_name};
+use crate::tables::{NETWORKS, SECURITY, cluster, each_record, table_name};
 
 /// Key of the entry that exists while new networks are encrypted.
 pub(crate) const DEFAULT: &str = "encrypted";
@@ -43,11 +44,20 @@ impl Knowledge {
     /// Continues from the stored record of this host.
     pub(super) fn resume(node: &NetworkDb) -> Self {
         let own = known_records(node).remove(node.id());
+        let has = |table| {
+            let mut is_found = false;
+            each_record(node.store(), &table_name(table), "", |_, _| is_found = true);
+            is_found
+        };
+        // A copy or a new key has no record. If the host before it had no tables either, it must not found a cluster with these.
+        let is_successor = own.is_none() && node.seeds().is_empty() && has(PROFILES);
+        let first = match is_successor && !has(NETWORKS) && setting(node.store()).is_none() {
+            true => Bootstrap::Lost,
+            false => Bootstrap::Searching,
+        };
         Self {
             wants_encryption: own.as_ref().is_some_and(|it| it.wants_encryption),
-            bootstrap: own
-                .and_then(|it| it.bootstrap)
-                .unwrap_or(Bootstrap::Searching),
+            bootstrap: own.and_then(|it| it.bootstrap).unwrap_or(first),
             has_tables: false,
             is_among_new: false,
             unpublished: BTreeMap::new(),

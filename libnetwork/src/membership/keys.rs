@@ -3,7 +3,7 @@
 //! Every host stores all records. So an agent that restarts knows its peers, also while no other agent runs.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use networkdb::internal::identity::{Attestation, ExchangeKey};
@@ -15,7 +15,7 @@ use tracing::error;
 
 use super::Membership;
 use super::map::HostMap;
-use super::plan::{KeyState, nat};
+use super::plan::KeyState;
 use crate::peers::{Statement, Tunnel};
 use crate::tables::{SECURITY, each_record, table, table_name, tag_in};
 
@@ -243,11 +243,7 @@ impl Membership {
     }
 
     pub(super) fn own_tunnel(&self) -> Option<Tunnel> {
-        let (usual, map) = (self.0.tunnels.get()?.endpoint, self.map());
-        let port = map
-            .site()
-            .map(|it| nat::wireguard_port(it, map.neighbours(), usual.port()));
-        let endpoint = SocketAddr::new(usual.ip(), port.unwrap_or(usual.port()));
+        let endpoint = self.0.tunnels.get()?.endpoint;
         Some(Tunnel {
             key: self.wireguard_key().public(),
             endpoint,

@@ -89,7 +89,14 @@ impl<T: Send + Sync> Changes for watch::Receiver<T> {
 }
 
 impl Task {
-    pub(super) fn new(membership: &Membership, address: Option<AddressHandle>) -> Self {
+    pub(super) fn new(membership: &Membership, mut address: Option<AddressHandle>) -> Self {
+        // A host that has never met its cluster has no address to keep.
+        if let Some(address) = address
+            .as_mut()
+            .filter(|it| !it.is_upgraded && !it.seeds.is_empty())
+        {
+            address.is_new |= membership.is_searching();
+        }
         let address = address.map(Arc::new);
         let has_site = address.as_ref().is_some_and(|it| set_site(membership, it));
         if let Some(address) = &address {
@@ -280,10 +287,7 @@ impl Task {
         }
         let facts = DeviceFacts {
             key: self.membership.wireguard_key(),
-            local: self
-                .membership
-                .own_tunnel()
-                .map_or(tunnels.endpoint, |it| it.endpoint),
+            local: tunnels.endpoint,
             encrypts,
             answered: &answered,
         };

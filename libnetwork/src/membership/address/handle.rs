@@ -14,7 +14,7 @@ pub struct AddressHandle {
     pub(in crate::membership) inner: Option<Number>,
     /// The operator has not fixed the address, and the host can store another one.
     pub(in crate::membership) may_move: bool,
-    /// No agent has run with its state directory before.
+    /// No agent has run with its state directory before, or none has met the cluster.
     pub(in crate::membership) is_new: bool,
     pub(in crate::membership) is_upgraded: bool,
     /// The value of `--relay`.

@@ -206,6 +206,21 @@ impl OwnAddress {
         })
     }
 
+    /// Returns the port of WireGuard, for the `usual` one of the settings.
+    ///
+    /// A router keeps the port of a flow if it can. A host with an inner address would then get the packets for a neighbour to which the
+    /// router forwards that port.
+    #[must_use]
+    pub fn wireguard_port(&self, usual: u16) -> u16 {
+        const DISTANCE: u16 = 10_000;
+        match self.inner.as_ref().is_some_and(|it| it.has_own_port) {
+            true => usual
+                .checked_add(DISTANCE)
+                .unwrap_or_else(|| usual - DISTANCE),
+            false => usual,
+        }
+    }
+
     /// Returns the handle for the task for the hosts. `relay` is the value of `--relay`, and `seeds` are those of `--join`.
     pub fn handle(&self, relay: Option<bool>, seeds: Vec<String>) -> AddressHandle {
         let is_fixed =

@@ -55,6 +55,9 @@ pub struct Inner {
     pub(super) members: Vec<SocketAddr>,
     /// The setting of the host at that time. With another one, it tries its own address again.
     pub(super) wanted: Option<Wanted>,
+    /// WireGuard avoids its usual port. An address from release 0.1.3 keeps that, because a change would lose packets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_own_port: bool,
 }
 
 impl Stored {
@@ -94,6 +97,7 @@ impl Inner {
             is_v6,
             members,
             wanted,
+            has_own_port: true,
         }
     }
 

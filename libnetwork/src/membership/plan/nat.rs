@@ -71,25 +71,6 @@ fn addresses(host: &HostView, reachable: Option<IpAddr>, listens_on_all: bool) -
     [own].into_iter().chain(others.first().copied()).collect()
 }
 
-/// Returns the port of WireGuard for a host with the `usual` one in its settings.
-///
-/// A router keeps the port of a flow if it can. The flows of a host with an inner address would then get the packets for a neighbour to which
-/// the router forwards that port.
-pub(in crate::membership) fn wireguard_port(own: &Site, peers: &[Neighbour], usual: u16) -> u16 {
-    const DISTANCE: u16 = 10_000;
-    let is_forwarded = |site: &Site| {
-        let mut lan = site.further.iter().filter(|it| !is_public(**it));
-        !site.has_inner_address() && lan.any(|it| own.is_near(*it))
-    };
-    let mut rivals = peers.iter().filter(|it| it.tunnel.port() == usual);
-    match own.has_inner_address() && rivals.any(|it| it.site.as_ref().is_some_and(is_forwarded)) {
-        true => usual
-            .checked_add(DISTANCE)
-            .unwrap_or_else(|| usual - DISTANCE),
-        false => usual,
-    }
-}
-
 /// Returns the faults of the paths. `is_broken` gets the tunnel address of a peer.
 pub(super) fn missing_paths(
     own: &Site,
@@ -98,16 +79,16 @@ pub(super) fn missing_paths(
 ) -> Vec<Coded> {
     let sites = peers.iter().filter_map(|it| Some((it, it.site.as_ref()?)));
     let refuses_relays = |site: &Site| [own.relay, site.relay].contains(&Some(false));
+    let is_closed =
+        |it: &Site| it.is_inner || it.addresses.first().is_some_and(|it| !is_public(*it));
     let may_need_relay = |site: &Site| {
         let has_version = site.addresses.iter().any(|it| own.has_version_of(*it));
-        let is_closed =
-            |it: &Site| it.is_inner || it.addresses.first().is_some_and(|it| !is_public(*it));
         is_closed(own) && is_closed(site) || !has_version
     };
     // A host that starts without a path to this one is down here, although it runs.
     let live = || sites.clone().filter(|it| it.0.is_up).map(|it| it.1);
     let lacks_relay = live().any(|it| it.relay == Some(false))
-        && live().all(|it| it.is_inner || it.relay == Some(false));
+        && live().all(|it| is_closed(it) || it.relay == Some(false));
     let may_run = |peer: &Neighbour, site| {
         peer.is_up || (lacks_relay || refuses_relays(site)) && may_need_relay(site)
     };

@@ -1,7 +1,7 @@
 //! Decides where a host looks for members. Does no I/O.
 //!
 //! It sends join requests to each address and name that it was given, until a live member has answered there. For each host that it misses,
-//! it also tries all addresses that this has, had or was seen at. Other live members make no difference.
+//! it also tries all addresses that this has, had or was seen at, and its own earlier ones. Other live members make no difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -101,8 +101,8 @@ impl Search {
         let is_eager =
             misses_hosts(facts) || self.answered.values().any(|it| !live.contains(&it.member));
         let (mut likely, mut unlikely) = (facts.addresses_of(facts.seeds), Vec::new());
-        let contacts = facts.addresses_of(facts.contacts).into_iter();
-        likely.extend(contacts.filter(|it| misses_hosts(facts) || !self.refused.contains(it)));
+        likely.extend(facts.addresses_of(facts.contacts));
+        likely.retain(|it| misses_hosts(facts) || !self.refused.contains(it));
         likely.extend(map.lives().down().filter_map(|it| it.1));
         likely.extend(self.answered.keys());
         for (peer, site) in missing(map) {
@@ -115,6 +115,12 @@ impl Search {
             likely.extend(site.join_addresses());
             likely.extend(facts.addresses_of(site.named_address().as_slice()));
             unlikely.extend(site.possible_addresses(own, observed));
+            // DHCP may have given it an address of this host.
+            unlikely.extend(
+                own.former
+                    .iter()
+                    .map(|ip| SocketAddr::new(*ip, site.gossip_port)),
+            );
         }
         let is_wanted = |at: &SocketAddr| {
             let is_own = own.addresses.contains(&at.ip()) && at.port() == own.gossip_port;

@@ -191,9 +191,18 @@ impl World {
                 if let Some(plain) = networks.iter().find(|it| !it.is_encrypted()) {
                     return Err(format!("Y4: {} is plain on {place}", plain.name));
                 }
+                // A twin takes over the sessions of its original, and a router that misleads does block the port.
+                let had_twin = |(id, at): &(_, _)| {
+                    id == agent.db.id() && now() < *at + Duration::from_secs(30)
+                };
+                let is_excused = || {
+                    self.copied.as_ref().is_some_and(had_twin)
+                        || !self.net.misleading_routers().is_empty()
+                };
                 let mut faults = agent.definitions.faults.list(|_| true).into_iter();
                 if let Some(fault) = faults
                     .find(|it| ["udp-blocked", "caller-without-tunnel"].contains(&&*it.code()))
+                    && !is_excused()
                 {
                     return Err(format!(
                         "Y10: {place} names a port that is open: {}",

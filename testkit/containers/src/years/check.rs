@@ -65,8 +65,10 @@ async fn findings(agent: &Agent) -> Result<Vec<Finding>, String> {
         .chain(refused.map(|it| Finding::Refused(it.addr)))
         .collect();
     found.extend(lives.down().map(|(id, _)| Finding::Down(id.clone())));
-    let is_alone =
-        lives.hosts().iter().count() == 1 || agent.definitions.membership.has_only_new_members();
+    let membership = &agent.definitions.membership;
+    let is_alone = lives.hosts().iter().count() == 1
+        || membership.has_only_new_members()
+        || membership.misses_lost_tables();
     found.extend(is_alone.then_some(Finding::Alone));
     found.extend(agent.keys.is_unfinished().then_some(Finding::Unfinished));
     Ok(found)
@@ -119,7 +121,21 @@ impl World {
                 return Ok(all);
             }
             match self.check_paths().await {
-                Err(_) if now() < end => self.wait(SETTLE / 4).await?,
+                Err(_) if now() < end => {
+                    // The manual tells the operator to do that.
+                    for home in self
+                        .net
+                        .misleading_routers()
+                        .into_iter()
+                        .filter(|_| now() + SEARCH_MAX / 2 > end)
+                    {
+                        self.note(format_args!(
+                            "the router of home {home} is restarted to free its ports"
+                        ));
+                        self.net.restart_router(home, false);
+                    }
+                    self.wait(SETTLE / 4).await?;
+                }
                 checked => return checked.map(|()| all),
             }
         }

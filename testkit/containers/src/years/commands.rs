@@ -125,9 +125,14 @@ impl World {
         let is_there = |it: &mut Change| matches!(it, Change::Died(_, at, _) if at == place);
         let dead: Vec<Change> = self.changes.extract_if(.., is_there).collect();
         if let [Change::Died(id, _, address)] = &dead[..] {
+            // A host that has died right after a move is known at its earlier address.
+            let is_known = self.running().any(|(_, agent)| {
+                let map = agent.definitions.membership.map();
+                map.get(id).is_some_and(|it| it.address() == Some(*address))
+            });
             self.wait(Duration::from_secs(25)).await?;
             let agent = &self.machines[place].agent;
-            let has_address = *address == agent.db.advertised_addr();
+            let has_address = is_known && *address == agent.db.advertised_addr();
             if has_address
                 && agent.db.cluster_peers().len() == self.machines.len()
                 && self.side.is_empty()

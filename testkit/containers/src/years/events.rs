@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use libnetwork::sites::is_public;
+use overlay_sync::relay::is_inner;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::time::sleep;
@@ -10,6 +12,7 @@ use tokio::time::sleep;
 use super::commands::Change;
 use super::machine::{File, Image, Machine};
 use super::{DAY, World};
+use crate::agent::now;
 
 /// Largest number of machines at a time.
 const MACHINES_MAX: usize = 5;
@@ -109,11 +112,7 @@ impl World {
         self.power_off(place).await;
         let machine = &self.machines[place];
         let id = machine.agent.db.id().clone();
-        let has_twin = self
-            .machines
-            .iter()
-            .any(|(other, it)| other != place && *it.agent.db.id() == id);
-        if !has_twin && !machine.settings.is_ephemeral && !machine.is_copy {
+        if !self.has_twin(place) && !machine.settings.is_ephemeral && !machine.is_copy {
             self.changes.push(Change::Died(
                 id,
                 place.to_owned(),
@@ -123,6 +122,13 @@ impl World {
         self.forget_changes_of(place).await;
         self.machines.remove(place);
         self.vacant.push(place.to_owned());
+    }
+
+    /// Returns true if another machine has the same identity.
+    pub(super) fn has_twin(&self, place: &str) -> bool {
+        let id = self.machines.get(place).map(|it| it.agent.db.id());
+        let mut others = self.machines.iter().filter(|it| it.0 != place);
+        others.any(|(_, it)| Some(it.agent.db.id()) == id)
     }
 
     fn image(&self, place: &str) -> Image {
@@ -150,12 +156,23 @@ impl World {
         ));
         self.revived.push(image.id.name().clone());
         self.excused.push(image.id.name().clone());
-        let file = File::new(image.ring, image.address);
+        let (host, file) = (self.host(original), File::new(image.ring, image.address));
+        let machine = self.machines.get_mut(original).expect("a known place");
+        // It has not taken its new address yet, so the copy has had its own for longer.
+        let own = machine.agent.db.advertised_addr().ip();
+        machine.is_copy |= is_public(own)
+            && !is_inner(own)
+            && own != self.net.outer_address(host)
+            && self.net.is_reachable(host);
+        // Of two hosts with an inner address that start together, either may be the later one.
+        let uptime = machine.agent.db.status().await.map(|it| it.uptime);
+        machine.is_copy |= is_inner(own) && uptime.is_ok_and(|it| it < Duration::from_secs(5));
         self.add_machine(&place, Some(image.disk), file, image.settings)
             .await?;
         if self.homes.is_empty() || self.has_twins {
             return Ok(());
         }
+        self.copied = Some((image.id.clone(), now()));
         self.wait(Duration::from_secs(8)).await?;
         let twins = self
             .machines

@@ -161,7 +161,10 @@ impl Agent {
             ended,
         } = start;
         let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
-        let endpoint = SocketAddr::new(db.advertised_addr().ip(), WIREGUARD_PORT);
+        let endpoint = SocketAddr::new(
+            db.advertised_addr().ip(),
+            address.wireguard_port(WIREGUARD_PORT),
+        );
         address.move_records(&db, Some(endpoint.ip())).await?;
         let definitions = Definitions::open(&db).await?;
         let membership = definitions.membership.clone();

@@ -35,7 +35,7 @@ use std::time::Duration;
 use libnetwork::cluster::rotation::Ring;
 use libnetwork::membership::address::Stored;
 use networkdb::test::Cluster;
-use networkdb::{GossipKey, NodeName};
+use networkdb::{GossipKey, NodeId, NodeName};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -66,6 +66,8 @@ struct World {
     homes: Vec<Model>,
     /// A copy may keep running alongside its original, although there are routers.
     has_twins: bool,
+    /// The original of the last copy that may have been a twin for some seconds, and the time of its start.
+    copied: Option<(NodeId, Instant)>,
     /// Gets a signal when an agent must start again.
     ended: Arc<Notify>,
     /// An operator has removed a running host since the last check.
@@ -140,6 +142,7 @@ fn simulate(
                 },
                 homes,
                 has_twins,
+                copied: None,
                 ended: Arc::default(),
                 has_mistaken: false,
                 rng: StdRng::seed_from_u64(seed),

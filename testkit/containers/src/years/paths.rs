@@ -28,8 +28,12 @@ impl World {
                 // New hosts that have met only each other do not know yet that their cluster encrypts.
                 let needs_tunnel = encrypts_new_networks(&agent.db);
                 let is_known = lives.of(id).is_some_and(|it| !it.has_ended());
+                // Without the tunnels there are no relays.
+                let is_encrypted =
+                    |it: &&String| encrypts_new_networks(&self.machines[*it].agent.db);
+                let relays = group.iter().filter(is_encrypted).cloned().collect();
                 if group.contains(other)
-                    && self.has_path(place, other, &group)
+                    && self.has_path(place, other, &relays)
                     && !(is_member && (has_tunnel || !needs_tunnel))
                 {
                     let state = format!(
@@ -97,11 +101,13 @@ impl World {
         group
     }
 
-    /// Returns true if one machine has another one as a live member.
+    /// Returns true if one machine has another one as a live member. Datagrams that pass two firewalls are not enough for that.
     pub(super) fn is_member(&self, one: &str, other: &str) -> bool {
+        let has_streams =
+            || self.is_direct(one, other) || self.net.has_tunnel(self.host(one), self.host(other));
         let [one, other] = [one, other].map(|it| &self.machines[it].agent.db);
         let is_other = |it: &Peer| it.id == *other.id() && it.addr == other.advertised_addr();
-        one.cluster_peers().iter().any(is_other)
+        one.cluster_peers().iter().any(is_other) && has_streams()
     }
 
     /// Returns true if both have a common key, and the first one knows an address or a name at which it reaches the second one.

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use libnetwork::cluster::rotation::TokenFit;
 use libnetwork::membership::address::Wanted;
+use libnetwork::sites::is_public;
+use overlay_sync::relay::is_inner;
 
 use super::World;
 use super::check::{Finding, SETTLE};
@@ -26,11 +28,15 @@ impl World {
             })
         };
         let relays = BTreeSet::from_iter(all.iter().cloned());
+        // The end of a broken link also needs the relays that the settings allow.
         let is_cut = |one: &String| {
-            all.iter().any(|it| {
-                self.net.is_broken(self.host(one), self.host(it))
-                    && !self.has_path(one, it, &relays)
-            })
+            let is_end = all
+                .iter()
+                .any(|it| self.net.is_broken(self.host(one), self.host(it)));
+            is_end
+                && all
+                    .iter()
+                    .any(|it| it != one && !self.has_path(one, it, &relays))
         };
         if !has_paths(self) || all.iter().any(is_cut) {
             self.note("the broken link is mended");
@@ -157,21 +163,27 @@ impl World {
         place: &str,
         issuers: &BTreeSet<String>,
     ) -> Result<String, String> {
-        let own = &self.machines[place];
+        let (own, own_host) = (&self.machines[place], self.host(place));
         if ip == own.agent.db.advertised_addr().ip() {
             return Ok(place.to_owned());
         }
+        // The finding also has the name of a known host, whose address may be outdated.
+        let map = own.agent.definitions.membership.map();
+        let named = map
+            .others()
+            .find(|it| it.address().is_some_and(|it| it.ip() == ip));
         let is_there = |place: &str| {
-            let (host, gossip) = (
-                self.host(place),
-                self.machines[place].agent.db.advertised_addr(),
-            );
-            [
-                gossip.ip(),
-                self.net.address(host),
-                self.net.outer_address(host),
-            ]
-            .contains(&ip)
+            let (host, db) = (self.host(place), &self.machines[place].agent.db);
+            let gossip = db.advertised_addr();
+            let is_meant = is_public(ip) || is_inner(ip) || self.net.share_a_home(own_host, host);
+            named.and_then(|it| it.id()) == Some(db.id())
+                || is_meant
+                    && [
+                        gossip.ip(),
+                        self.net.address(host),
+                        self.net.outer_address(host),
+                    ]
+                    .contains(&ip)
         };
         let keys = own.file.ring.lock().lines();
         let there = self.machines.iter().filter(|(it, _)| is_there(it));

@@ -106,10 +106,17 @@ impl World {
     /// Runs `up --join` on a host with the token of another one. Returns false if either refuses.
     pub(super) async fn join_again(&mut self, place: &str, member: &str) -> Result<bool, String> {
         let issuers = self.token_issuers().await;
-        // If all members have died, the operator forces a token.
-        if !issuers.is_empty() && !issuers.contains(member) {
-            return Ok(false);
-        }
+        let keys = |place: &str| self.machines[place].file.ring.lock().lines();
+        let other = issuers
+            .iter()
+            .find(|it| *it != place && keys(it) == keys(member));
+        // A host that has never joined refers to a member. If none has its key, the operator forces a token.
+        let member = match other {
+            _ if issuers.contains(member) => member,
+            _ if !issuers.is_empty() && keys(place) == keys(member) => return Ok(false),
+            Some(other) => other,
+            None => member,
+        };
         let (token, machine) = (self.token(member), &self.machines[place]);
         let own = machine.file.ring.lock().clone();
         let (fit, membership) = (own.fit(&token.ring), &machine.agent.definitions.membership);

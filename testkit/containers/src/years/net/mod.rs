@@ -356,6 +356,21 @@ impl State {
     }
 }
 
+impl Net {
+    /// Returns the homes whose routers give a forwarded port to another host, which has used it before it had an inner address.
+    pub(super) fn misleading_routers(&self) -> Vec<usize> {
+        let state = self.0.lock();
+        let servers = state.hosts.values().filter(|it| it.is_forwarded);
+        let misleads = |server: &Host| {
+            let ports = [GOSSIP_PORT, WIREGUARD_PORT];
+            server
+                .home
+                .filter(|it| state.routers[*it].misleads(&ports, server.address, now()))
+        };
+        servers.filter_map(misleads).collect()
+    }
+}
+
 impl Fabric for Net {
     fn is_tunnelled(&self, host: IpAddr, to: IpAddr) -> bool {
         self.0.lock().host(host).device.carries_gossip(to)

@@ -74,10 +74,12 @@ impl Router {
             Translation::KeepsPorts => (self.public, flow.local.port()).into(),
             Translation::RandomPorts => (self.public, rng.random_range(1_024..=u16::MAX)).into(),
         };
-        while self
-            .incoming
-            .get(&Flow { local, ..flow })
-            .is_some_and(|it| is_fresh(flow, it.1, now))
+        // A flow that returns into the LAN must not find itself there.
+        while local == flow.remote
+            || self
+                .incoming
+                .get(&Flow { local, ..flow })
+                .is_some_and(|it| is_fresh(flow, it.1, now))
         {
             local.set_port(rng.random_range(1_024..=u16::MAX));
         }
@@ -96,6 +98,15 @@ impl Router {
             let local = SocketAddr::new(server?, flow.local.port());
             self.remember(Flow { local, ..flow }, flow.local, now);
             Some(local)
+        })
+    }
+
+    /// Returns true if a flow of another host than the `server` has one of the forwarded `ports`.
+    pub(super) fn misleads(&self, ports: &[u16], server: IpAddr, now: Instant) -> bool {
+        self.incoming.iter().any(|(outer, (inner, last))| {
+            ports.contains(&outer.local.port())
+                && inner.ip() != server
+                && is_fresh(*outer, *last, now)
         })
     }
 
