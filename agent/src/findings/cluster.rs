@@ -53,7 +53,7 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     let others: Vec<&MemberStatus> = facts.others().filter(|it| !is_refused(it)).collect();
     let is_gone = |member: &&MemberStatus| {
         let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
-        is_silent(member) && answer != Some(&TcpAnswer::Answers)
+        is_silent(member) && !matches!(answer, Some(TcpAnswer::Answers | TcpAnswer::Displaced))
     };
     let seeds = facts.seeds.iter().map(ToString::to_string);
     let unresolved = facts.unresolved.iter();
@@ -154,6 +154,17 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
     };
     let refused =
         refused.filter(|it| !facts.tables.revoked.had_address(it.addr) || is_member(it.addr));
+    // The finding about the member names that node.
+    let is_displaced = |ip| {
+        facts
+            .tcp
+            .iter()
+            .any(|(at, it)| at.ip() == ip && *it == TcpAnswer::Displaced)
+    };
+    let is_complete = facts.others().next().is_some() && !facts.others().any(is_silent);
+    let is_outdated = |ip| {
+        !is_member(ip) && (facts.former.contains(&ip) || facts.seeds.iter().any(|it| it.ip() == ip))
+    };
     let mut count = 0;
     for node in refused {
         let is_back =
@@ -162,6 +173,14 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
             true => codes::member_key_outdated(facts.host(node.addr)),
             // It has got a new token.
             false if node.is_key && !node.addr.is_loopback() && facts.others().any(is_back) => {
+                continue;
+            }
+            false if is_displaced(node.addr) => continue,
+            false if is_complete && is_outdated(node.addr) => {
+                causes.push(Cause::new(
+                    node.addr,
+                    codes::address_refuses(node.addr, &node.reason),
+                ));
                 continue;
             }
             false => codes::messages_refused(facts.host(node.addr), &node.reason),
@@ -191,6 +210,10 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
     // Inside the tunnels no port is closed. Their paths have findings of their own.
     let is_tunnelled = facts.tunnelled.contains(&member.id);
     let (cause, ports) = match (facts.tcp.get(&addr), is_silent(member)) {
+        (Some(TcpAnswer::Displaced), true) => (
+            codes::host_displaced(id, ip, search_advice(&[member], facts)),
+            Vec::new(),
+        ),
         (Some(TcpAnswer::Answers), true) if is_tunnelled => {
             (codes::host_returning(id, ip), Vec::new())
         }
@@ -200,7 +223,9 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
         (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
             blocked(Protocol::Tcp, Protocol::Udp)
         }
-        (Some(TcpAnswer::Answers | TcpAnswer::Hangs) | None, false) => return None,
+        (Some(TcpAnswer::Answers | TcpAnswer::Displaced | TcpAnswer::Hangs) | None, false) => {
+            return None;
+        }
         (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip), Vec::new()),
         (Some(TcpAnswer::Hangs), true) => (codes::agent_hangs(id, ip), Vec::new()),
         (Some(TcpAnswer::Silent) | None, true) => (

@@ -66,6 +66,8 @@ libnetwork::codes! {
         "{host} at {address} is down: its agent hangs", "on {host} run: networkdb down && networkdb up";
     host_down(host: Id, address: Ip, advice: Text) in "down" after 10: "{host} at {address} is down: its host does not answer",
         "check the machine and its network. {advice}. Only if it will not return, `networkdb node rm {address}` removes it";
+    host_displaced(host: Id, address: Ip, advice: Text) in "down" after 10: "{host} is down: another node answers at its address, {address}",
+        "if the host was rebuilt, run `networkdb leave --force` there, `networkdb token` here, and the printed command there. {advice}. Only if it will not return, `networkdb node rm {host}` removes it";
     host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers through WireGuard, but is no member yet",
         "if this lasts, on {host} run: networkdb status";
     host_missing(host: Id, id: Word) in "down" after 10: "{host} is down, and its address is not known",
@@ -245,6 +247,9 @@ libnetwork::codes! {
     firewall_closes_services(firewall: Text, clients: Text, range: Net, advice: Command) in "service":
         "the firewall of this host ({firewall}) closes the ports of services to {clients}: it drops {range}, to which this host translates them",
         "{advice}";
+    address_refuses(address: Ip, reason: Text) in "note":
+        "this host also looks for members at {address}, where a node refuses it: {reason}",
+        "nothing is needed if that is an old address, because no member is missing; else give that node a token of this cluster";
     host_hidden() in "note":
         "a member cannot connect to this host at its address, or this host to a member, so its gossip takes WireGuard. Plain networks may not work here",
         "nothing is needed for encrypted networks; this ends when the firewall or the VPN between them does";

@@ -79,6 +79,8 @@ pub(super) struct Facts {
     pub(super) tunnelled: BTreeSet<NodeId>,
     /// Results of connections to gossip ports.
     pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
+    /// Earlier addresses of this host.
+    pub(super) former: Vec<IpAddr>,
     /// Other nodes through which this one should join its cluster.
     pub(super) seeds: Vec<SocketAddr>,
     /// Names among them that have no address.
@@ -273,27 +275,39 @@ impl Reader {
             false => self.membership.map(),
         };
         let (me, node, members) = (self.db.id().clone(), self.db.status().await?, map.members());
-        let mismatches = self
-            .keys
-            .as_ref()
-            .map(|it| it.mismatches(&node.refused, map.lives()));
         let others: Vec<&MemberStatus> = members
             .iter()
             .filter(|member| member.id != me && member.state != MemberState::Left)
             .collect();
         let up = others.iter().find(|member| !is_silent(member));
         self.last_member = up.and_then(|it| it.addr).or(self.last_member);
-        let tcp = self.tcp.as_mut().map(|tcp| tcp.update(&others));
+        let tcp = self
+            .tcp
+            .as_mut()
+            .map(|tcp| tcp.update(&others))
+            .unwrap_or_default();
+        let mismatches = self
+            .keys
+            .as_ref()
+            .map(|it| it.mismatches(&node.refused, map.lives()));
+        let mut mismatches = mismatches.unwrap_or_default();
+        // The key of another node says nothing about that of a member.
+        for (addr, _) in tcp.iter().filter(|it| *it.1 == TcpAnswer::Displaced) {
+            mismatches.remove(&addr.ip());
+        }
         self.resolve_seeds(others.is_empty()).await;
         let data_path = self.read_data_path(is_full).await;
         self.walk_tables(&map, &members, is_full).await;
         let syncs = self.read_syncs(is_full).await;
         let state = self.address.borrow().clone();
         self.was_reached |= !map.is_alone();
+        let former = map
+            .get(&me)
+            .and_then(|it| Some(it.site.as_ref()?.former.clone()));
         let mut facts = Facts {
             firewall: FirewallFacts::default(),
             unix_time: self.db.unix_time(),
-            mismatches: mismatches.unwrap_or_default(),
+            mismatches,
             returns: self.returns.update(&me, &members, now()),
             unresolved: self.unresolved.clone(),
             last_member: self.last_member,
@@ -305,7 +319,8 @@ impl Reader {
                 state,
             },
             tunnelled: map.tunnelled().cloned().collect(),
-            tcp: tcp.unwrap_or_default(),
+            tcp,
+            former: former.unwrap_or_default(),
             seeds: self.seeds.clone(),
             syncs,
             differing: self.db.timings().await?.differing,

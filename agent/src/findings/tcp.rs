@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use networkdb::internal::node::{MemberStatus, NetworkDb};
+use networkdb::internal::node::{MemberStatus, NetworkDb, Peer};
 use overlay_sync::kernel::wireguard::WireGuard;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
@@ -28,6 +28,8 @@ const CONNECTIONS_MAX: usize = 8;
 pub(super) enum TcpAnswer {
     /// The node has answered.
     Answers,
+    /// Another node has answered in place of the member.
+    Displaced,
     /// The host has accepted the connection, but the node does nothing with it.
     Hangs,
     /// The host has refused the connection: no process listens.
@@ -108,11 +110,29 @@ impl TcpProbes {
             let member = others.iter().find(|it| it.addr == Some(addr));
             let (db, round_trip) = (self.db.clone(), member.and_then(|it| it.round_trip));
             let limit = TIMEOUT + 2 * round_trip.unwrap_or_default();
-            self.running
-                .spawn(async move { (addr, call(&db, addr, limit).await) });
+            let missed = member
+                .filter(|it| super::facts::is_silent(it))
+                .map(|it| Peer {
+                    id: it.id.clone(),
+                    addr,
+                });
+            self.running.spawn(async move {
+                let answer = call(&db, addr, limit).await;
+                match missed.filter(|_| answer == TcpAnswer::Answers) {
+                    Some(peer) if is_displaced(&db, &peer, limit).await => {
+                        (addr, TcpAnswer::Displaced)
+                    }
+                    Some(_) | None => (addr, answer),
+                }
+            });
         }
         self.answers.clone()
     }
+}
+
+async fn is_displaced(db: &NetworkDb, peer: &Peer, limit: Duration) -> bool {
+    let opened = timeout(2 * limit, db.open_channel(peer)).await;
+    matches!(opened, Ok(Err(error)) if error.is_other_node())
 }
 
 async fn call(db: &NetworkDb, addr: SocketAddr, limit: Duration) -> TcpAnswer {

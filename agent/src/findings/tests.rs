@@ -69,6 +69,7 @@ fn facts() -> Facts {
         mismatches: BTreeMap::new(),
         returns: BTreeMap::new(),
         tunnelled: [].into(),
+        former: Vec::new(),
         tcp: BTreeMap::new(),
         seeds: Vec::new(),
         unresolved: Vec::new(),
@@ -519,6 +520,10 @@ async fn clusters_whose_nodes_join_leave_and_restart_have_no_findings() {
             }
             let found = rig.findings(rng.random_range(0..8)).await;
             assert_eq!(found, [], "seed {seed}, round {round}");
+        }
+        // Their tasks would keep the nodes running.
+        for name in Vec::from_iter(rig.watchers.keys().cloned()) {
+            rig.crash(&name).await;
         }
     }
 }

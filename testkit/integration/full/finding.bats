@@ -84,6 +84,58 @@ load ../mesh
     eventually are_members 1 2 3
 }
 
+@test "a rebuilt server that has founded a cluster of its own is not taken for a rotation" {
+    mixed_cluster server home
+    containers 1 2
+    wipe 1
+    named_up 1 --encrypted
+    eventually reports 'another node answers at its address' on 2
+    reports 'networkdb leave --force' on 2
+    on 1 networkdb leave --force
+    join_with 2 1
+    add_container 1
+    works 1 2
+}
+
+@test "two hosts that swap their addresses find each other" {
+    mixed_cluster server plain
+    containers 1 2
+    on 1 networkdb down
+    on 2 networkdb down
+    lease 1 10.77.0.3
+    lease 2 10.77.0.2
+    named_up 1
+    eventually reports 'another node answers at its address' on 1
+    named_up 2
+    eventually works 1 2
+}
+
+@test "another cluster at the old address of the server is only a note" {
+    mixed_hosts server home plain
+    named_up 1 --encrypted
+    named_join 2
+    lease 1 10.77.0.50
+    eventually prints 10.77.0.50 advertised 1
+    named_join 2
+    lease 3 10.77.0.2
+    on_router 2 'ip neigh flush all'
+    named_up 3
+    on 2 networkdb down
+    named_up 2
+    eventually prints address-refuses on 2 networkdb status -o json
+    on 2 networkdb status
+    on 1 networkdb status
+}
+
+@test "an address that cannot be this host's is refused" {
+    mixed_cluster server plain
+    fails_with 'address of another member' named_up 1 --advertise-addr host2
+    fails_with 'cannot be the address of a host' named_up 1 --advertise-addr 10.77.0.255
+    fails_with 'cannot be the address of a host' named_up 1 --advertise-addr 240.0.0.5
+    fails_with 'expected a name or an address' named_up 1 --peer 10.77.0.256
+    prints 10.77.0.2 advertised 1
+}
+
 @test "a rebuilt server with another address prints the command that calls it" {
     mixed_cluster server home neighbour
     containers 1 2 3

@@ -108,6 +108,10 @@ load ../mesh
     containers 1 2 3
     redial 1 10.77.0.111
     eventually eventually prints 10.77.0.111 advertised 1
+    eventually transfers 3 1
+    eventually transfers 3 2
+    reports 'networkdb up --advertise-addr 10.77.0.111' on 1
+    named_up 1 --advertise-addr 10.77.0.111
     works 1 2 3
 }
 

@@ -111,7 +111,10 @@ pub(crate) struct RotateArgs {
 fn peer(text: &str) -> Result<String, &'static str> {
     let text = text.trim();
     let is_name = |it: &str| {
+        let is_mistyped_address =
+            it.split('.').count() >= 4 && it.bytes().all(|it| it.is_ascii_digit() || it == b'.');
         !it.is_empty()
+            && (!is_mistyped_address || it.parse::<IpAddr>().is_ok())
             && it.len() <= 253
             && it
                 .bytes()

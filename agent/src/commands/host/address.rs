@@ -5,8 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Result, bail};
 use diagnostic::api::{Node, StateName};
 use libnetwork::membership::address::{
-    Address, Choice, HostView, Named, Stored, Wanted, no_address,
+    Address, Choice, HostView, Local, Named, Stored, Wanted, no_address,
 };
+use overlay_sync::relay::is_inner;
 
 use super::home::{Config, Home};
 use super::prepared;
@@ -126,6 +127,9 @@ pub(super) async fn select(
     let Some(Choice::Usable(address)) = host.choose(wanted.as_ref(), last.as_ref(), true) else {
         return Err(no_address(&host, wanted.as_ref()).into());
     };
+    if args.advertise_addr.is_some() && host.find(address.ip).is_none() {
+        check_translated(home, &host, address.ip).await?;
+    }
     let has_family = members
         .iter()
         .any(|it| it.is_ipv4() == address.ip.is_ipv4());
@@ -136,6 +140,26 @@ pub(super) async fn select(
         );
     }
     Ok(Some(Selected { address, named }))
+}
+
+/// Refuses an address of no interface that no router can forward to this host either.
+async fn check_translated(home: &Home, host: &HostView, ip: IpAddr) -> Result<()> {
+    let is_broadcast =
+        |it: &Local| ip.is_ipv4() && it.net.prefix_len() < 31 && it.net.broadcast() == ip;
+    if is_inner(ip) || host.addresses.iter().any(is_broadcast) {
+        bail!("--advertise-addr: {ip} cannot be the address of a host");
+    }
+    let (_, others) = super::members(home).await.unwrap_or_default();
+    let has_it = |addr: &String| addr.parse::<SocketAddr>().is_ok_and(|it| it.ip() == ip);
+    if others
+        .iter()
+        .any(|it| it.state == StateName::Alive && it.addr.as_ref().is_some_and(has_it))
+    {
+        bail!(
+            "--advertise-addr: {ip} is the address of another member; `networkdb node ls` names it"
+        );
+    }
+    Ok(())
 }
 
 /// Refuses a token with no member that a new host could reach.

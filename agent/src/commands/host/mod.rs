@@ -141,7 +141,7 @@ async fn check_membership(home: &Home) -> Result<()> {
     check_key(home).await?;
     ensure!(
         !contacts(home).await?.never_joined,
-        "this host has not joined its cluster yet, so it has no token; run the command on a member"
+        "this host has not joined its cluster yet, so it has no token; run the command on a member, or add --force if none is left"
     );
     Ok(())
 }
