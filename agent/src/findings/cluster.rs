@@ -53,7 +53,11 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     let others: Vec<&MemberStatus> = facts.others().filter(|it| !is_refused(it)).collect();
     let is_gone = |member: &&MemberStatus| {
         let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
-        is_silent(member) && !matches!(answer, Some(TcpAnswer::Answers | TcpAnswer::Displaced))
+        is_silent(member)
+            && !matches!(
+                answer,
+                Some(TcpAnswer::Answers | TcpAnswer::AnswersOutside | TcpAnswer::Displaced)
+            )
     };
     let seeds = facts.seeds.iter().map(ToString::to_string);
     let unresolved = facts.unresolved.iter();
@@ -162,9 +166,7 @@ fn refused(facts: &Facts, causes: &mut Vec<Cause>) -> usize {
             .any(|(at, it)| at.ip() == ip && *it == TcpAnswer::Displaced)
     };
     let is_complete = facts.others().next().is_some() && !facts.others().any(is_silent);
-    let is_outdated = |ip| {
-        !is_member(ip) && (facts.former.contains(&ip) || facts.seeds.iter().any(|it| it.ip() == ip))
-    };
+    let is_outdated = |ip| !is_member(ip) && facts.called.contains(&ip);
     let mut count = 0;
     for node in refused {
         let is_back =
@@ -214,6 +216,7 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
             codes::host_displaced(id, ip, search_advice(&[member], facts)),
             Vec::new(),
         ),
+        (Some(TcpAnswer::AnswersOutside), true) => (codes::host_outside_tunnel(id, ip), Vec::new()),
         (Some(TcpAnswer::Answers), true) if is_tunnelled => {
             (codes::host_returning(id, ip), Vec::new())
         }
@@ -223,7 +226,16 @@ fn member_cause(member: &MemberStatus, facts: &Facts) -> Option<Cause> {
         (Some(TcpAnswer::Refuses | TcpAnswer::Silent), false) => {
             blocked(Protocol::Tcp, Protocol::Udp)
         }
-        (Some(TcpAnswer::Answers | TcpAnswer::Displaced | TcpAnswer::Hangs) | None, false) => {
+        (
+            Some(
+                TcpAnswer::Answers
+                | TcpAnswer::AnswersOutside
+                | TcpAnswer::Displaced
+                | TcpAnswer::Hangs,
+            )
+            | None,
+            false,
+        ) => {
             return None;
         }
         (Some(TcpAnswer::Refuses), true) => (codes::agent_stopped(id, ip), Vec::new()),

@@ -68,6 +68,8 @@ libnetwork::codes! {
         "check the machine and its network. {advice}. Only if it will not return, `networkdb node rm {address}` removes it";
     host_displaced(host: Id, address: Ip, advice: Text) in "down" after 10: "{host} is down: another node answers at its address, {address}",
         "if the host was rebuilt, run `networkdb leave --force` there, `networkdb token` here, and the printed command there. {advice}. Only if it will not return, `networkdb node rm {host}` removes it";
+    host_outside_tunnel(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers over TCP, but not through WireGuard",
+        "if this lasts, let UDP pass between the two, and on {host} run: networkdb status";
     host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers through WireGuard, but is no member yet",
         "if this lasts, on {host} run: networkdb status";
     host_missing(host: Id, id: Word) in "down" after 10: "{host} is down, and its address is not known",

@@ -79,8 +79,8 @@ pub(super) struct Facts {
     pub(super) tunnelled: BTreeSet<NodeId>,
     /// Results of connections to gossip ports.
     pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
-    /// Earlier addresses of this host.
-    pub(super) former: Vec<IpAddr>,
+    /// The addresses of its seeds, and its own earlier ones. It calls them, although others may have them now.
+    pub(super) called: Vec<IpAddr>,
     /// Other nodes through which this one should join its cluster.
     pub(super) seeds: Vec<SocketAddr>,
     /// Names among them that have no address.
@@ -301,9 +301,6 @@ impl Reader {
         let syncs = self.read_syncs(is_full).await;
         let state = self.address.borrow().clone();
         self.was_reached |= !map.is_alone();
-        let former = map
-            .get(&me)
-            .and_then(|it| Some(it.site.as_ref()?.former.clone()));
         let mut facts = Facts {
             firewall: FirewallFacts::default(),
             unix_time: self.db.unix_time(),
@@ -320,7 +317,7 @@ impl Reader {
             },
             tunnelled: map.tunnelled().cloned().collect(),
             tcp,
-            former: former.unwrap_or_default(),
+            called: self.called(&map),
             seeds: self.seeds.clone(),
             syncs,
             differing: self.db.timings().await?.differing,
@@ -353,6 +350,16 @@ impl Reader {
             }
         }
         syncs
+    }
+
+    fn called(&self, map: &HostMap) -> Vec<IpAddr> {
+        let site = map.get(self.db.id()).and_then(|it| it.site.as_ref());
+        let seeds = self
+            .join
+            .iter()
+            .filter_map(|it| it.parse::<SocketAddr>().ok());
+        let former = site.into_iter().flat_map(|it| it.former.iter().copied());
+        former.chain(seeds.map(|it| it.ip())).collect()
     }
 
     /// Reads the addresses of the members to join while there is no other member.

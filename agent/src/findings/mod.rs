@@ -168,24 +168,11 @@ impl Watcher {
                 causes.extend(self.limits.causes(source, users, is_full).await);
             }
         }
-        // A host that has not met its cluster is never good, even for a moment.
-        if is_full
-            && self
-                .host
-                .as_ref()
-                .is_some_and(|it| it.definitions.membership.is_searching())
-        {
-            let is_about_members = |it: &Cause| ["alone", "down"].contains(&it.coded.code.kind);
-            causes = causes
-                .into_iter()
-                .map(|it| {
-                    if is_about_members(&it) {
-                        it.after(0)
-                    } else {
-                        it
-                    }
-                })
-                .collect();
+        let (noted, mut causes): (Vec<_>, Vec<_>) =
+            causes.into_iter().partition(|it| it.coded.code.is_note());
+        let is_searching = |it: &Parts| it.definitions.membership.is_searching();
+        if is_full && self.host.as_ref().is_some_and(is_searching) {
+            causes = causes.into_iter().map(without_wait_for_members).collect();
         }
         let directory = directory::current();
         let named = |text: &str| match &self.host {
@@ -196,17 +183,10 @@ impl Watcher {
         let networks = facts.data_path.as_ref().filter(|_| is_idle);
         let count = networks.map_or(0, |it| it.networks.len().max(facts.others().count()));
         self.pause = PERIOD * calm_factor(count);
-        for change in self.tracker.update(causes, now(), &named) {
-            match change {
-                Change::Found(Located { finding, code, .. }) => {
-                    let (kind, remedy) = (finding.kind, finding.remedy);
-                    warn!(%kind, code, remedy, "not well: {}", finding.text);
-                }
-                Change::Ended(Located { finding, code, .. }) => {
-                    info!(kind = %finding.kind, code, "ended: {}", finding.text)
-                }
-            }
-        }
+        self.tracker
+            .update(causes, now(), &named)
+            .into_iter()
+            .for_each(log);
         let up = facts.members.iter().filter(|member| !is_silent(member));
         let findings = self
             .tracker
@@ -217,6 +197,7 @@ impl Watcher {
         let notes = notes.into_iter().map(|it| (it.code(), it.text, it.remedy));
         let of_facts = datapath::notes(&facts)
             .chain(firewall::note(&facts))
+            .chain(noted.into_iter().map(|it| it.coded))
             .chain(facts.address.is_hidden.then(codes::host_hidden))
             .map(|it| (it.code.name(), it.text(), it.remedy()));
         status
@@ -330,5 +311,25 @@ impl Monitor {
         let help = "Findings of `networkdb status`, by code. Codes without findings are absent.";
         families.gauges("faults", help, "code", codes);
         families
+    }
+}
+
+/// A host that has not met its cluster is never good, even for a moment.
+fn without_wait_for_members(cause: Cause) -> Cause {
+    match ["alone", "down"].contains(&cause.coded.code.kind) {
+        true => cause.after(0),
+        false => cause,
+    }
+}
+
+fn log(change: Change) {
+    match change {
+        Change::Found(Located { finding, code, .. }) => {
+            let (kind, remedy) = (finding.kind, finding.remedy);
+            warn!(%kind, code, remedy, "not well: {}", finding.text);
+        }
+        Change::Ended(Located { finding, code, .. }) => {
+            info!(kind = %finding.kind, code, "ended: {}", finding.text)
+        }
     }
 }

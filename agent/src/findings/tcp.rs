@@ -6,8 +6,11 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use networkdb::internal::node::{MemberStatus, NetworkDb, Peer};
+use futures_util::future::OptionFuture;
+use networkdb::internal::NodeTag;
+use networkdb::internal::node::{MemberStatus, NetworkDb};
 use overlay_sync::kernel::wireguard::WireGuard;
+use overlay_sync::relay::is_inner;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -28,6 +31,8 @@ const CONNECTIONS_MAX: usize = 8;
 pub(super) enum TcpAnswer {
     /// The node has answered.
     Answers,
+    /// It has answered, but not in the tunnel that its gossip takes.
+    AnswersOutside,
     /// Another node has answered in place of the member.
     Displaced,
     /// The host has accepted the connection, but the node does nothing with it.
@@ -75,7 +80,7 @@ impl TcpProbes {
             if let Some(wireguard) = self
                 .wireguard
                 .as_ref()
-                .filter(|_| answer == TcpAnswer::Silent)
+                .filter(|_| matches!(answer, TcpAnswer::Silent | TcpAnswer::AnswersOutside))
             {
                 wireguard.doubt(addr.ip());
             }
@@ -110,29 +115,35 @@ impl TcpProbes {
             let member = others.iter().find(|it| it.addr == Some(addr));
             let (db, round_trip) = (self.db.clone(), member.and_then(|it| it.round_trip));
             let limit = TIMEOUT + 2 * round_trip.unwrap_or_default();
-            let missed = member
-                .filter(|it| super::facts::is_silent(it))
-                .map(|it| Peer {
-                    id: it.id.clone(),
-                    addr,
-                });
+            let missed = member.filter(|it| super::facts::is_silent(it) && !is_inner(addr.ip()));
+            let missed = missed.map(|it| it.id.tag());
             self.running.spawn(async move {
-                let answer = call(&db, addr, limit).await;
-                match missed.filter(|_| answer == TcpAnswer::Answers) {
-                    Some(peer) if is_displaced(&db, &peer, limit).await => {
-                        (addr, TcpAnswer::Displaced)
-                    }
-                    Some(_) | None => (addr, answer),
-                }
+                let outside =
+                    OptionFuture::from(missed.map(|it| call_outside(&db, addr, it, limit)));
+                let (answer, outside) = tokio::join!(biased; call(&db, addr, limit), outside);
+                let counts =
+                    |it: &TcpAnswer| *it == TcpAnswer::Displaced || answer == TcpAnswer::Silent;
+                (addr, outside.flatten().filter(counts).unwrap_or(answer))
             });
         }
         self.answers.clone()
     }
 }
 
-async fn is_displaced(db: &NetworkDb, peer: &Peer, limit: Duration) -> bool {
-    let opened = timeout(2 * limit, db.open_channel(peer)).await;
-    matches!(opened, Ok(Err(error)) if error.is_other_node())
+/// Asks the node at the address of a member who it is, without a tunnel.
+async fn call_outside(
+    db: &NetworkDb,
+    addr: SocketAddr,
+    member: NodeTag,
+    limit: Duration,
+) -> Option<TcpAnswer> {
+    match timeout(limit, db.open_channel_outside(addr, Some(member)))
+        .await
+        .ok()?
+    {
+        Ok(_) => Some(TcpAnswer::AnswersOutside),
+        Err(error) => error.is_other_node().then_some(TcpAnswer::Displaced),
+    }
 }
 
 async fn call(db: &NetworkDb, addr: SocketAddr, limit: Duration) -> TcpAnswer {

@@ -69,7 +69,7 @@ fn facts() -> Facts {
         mismatches: BTreeMap::new(),
         returns: BTreeMap::new(),
         tunnelled: [].into(),
-        former: Vec::new(),
+        called: Vec::new(),
         tcp: BTreeMap::new(),
         seeds: Vec::new(),
         unresolved: Vec::new(),

@@ -64,6 +64,11 @@ impl Knowledge {
         }
     }
 
+    /// Returns true if this host has never had the tables of a cluster.
+    pub(super) fn is_new(&self) -> bool {
+        matches!(self.bootstrap, Bootstrap::Found | Bootstrap::Searching)
+    }
+
     fn learn(&mut self) {
         (self.has_tables, self.bootstrap) = (true, Bootstrap::Done);
         self.is_among_new = false;
@@ -138,10 +143,7 @@ impl Membership {
             return Ok(true);
         }
         let node = &self.0.node;
-        let is_new = matches!(
-            self.0.knowledge.lock().bootstrap,
-            Bootstrap::Found | Bootstrap::Searching
-        );
+        let is_new = self.0.knowledge.lock().is_new();
         let seeds = match is_new {
             true => self.other_seeds().await,
             false => Vec::new(),

@@ -95,7 +95,7 @@ impl Task {
             .as_mut()
             .filter(|it| !it.is_upgraded && !it.seeds.is_empty())
         {
-            address.is_new |= membership.is_searching();
+            address.is_new |= membership.0.knowledge.lock().is_new();
         }
         let address = address.map(Arc::new);
         let has_site = address.as_ref().is_some_and(|it| set_site(membership, it));

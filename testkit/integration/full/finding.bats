@@ -107,7 +107,7 @@ load ../mesh
     named_up 1
     eventually reports 'another node answers at its address' on 1
     named_up 2
-    eventually works 1 2
+    works 1 2
 }
 
 @test "another cluster at the old address of the server is only a note" {
@@ -122,7 +122,7 @@ load ../mesh
     named_up 3
     on 2 networkdb down
     named_up 2
-    eventually prints address-refuses on 2 networkdb status -o json
+    eventually prints 'also looks for members at 10.77.0.2' on 2 networkdb status
     on 2 networkdb status
     on 1 networkdb status
 }

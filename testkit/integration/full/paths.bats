@@ -123,6 +123,7 @@ load ../mesh
     named_up 1 --encrypted --advertise-addr 198.18.0.1
     named_join 2
     eventually prints 240.0 advertised 2
+    eventually are_members 1 2
     containers 1 2
     on_router 1 'sysctl -qw net.ipv4.ip_forward=0; ip address delete 198.18.0.1/32 dev lo'
     transfers 2 1

@@ -101,8 +101,8 @@ impl Search {
         let is_eager =
             misses_hosts(facts) || self.answered.values().any(|it| !live.contains(&it.member));
         let (mut likely, mut unlikely) = (facts.addresses_of(facts.seeds), Vec::new());
-        likely.extend(facts.addresses_of(facts.contacts));
-        likely.retain(|it| misses_hosts(facts) || !self.refused.contains(it));
+        let contacts = facts.addresses_of(facts.contacts).into_iter();
+        likely.extend(contacts.filter(|it| misses_hosts(facts) || !self.refused.contains(it)));
         likely.extend(map.lives().down().filter_map(|it| it.1));
         likely.extend(self.answered.keys());
         for (peer, site) in missing(map) {
@@ -115,13 +115,10 @@ impl Search {
             likely.extend(site.join_addresses());
             likely.extend(facts.addresses_of(site.named_address().as_slice()));
             unlikely.extend(site.possible_addresses(own, observed));
-            // DHCP may have given it an address of this host.
-            unlikely.extend(
-                own.former
-                    .iter()
-                    .map(|ip| SocketAddr::new(*ip, site.gossip_port)),
-            );
         }
+        // DHCP may have given one of these to a missing host.
+        let former = own.former.iter().filter(|_| map.has_down_hosts());
+        unlikely.extend(former.map(|ip| SocketAddr::new(*ip, own.gossip_port)));
         let is_wanted = |at: &SocketAddr| {
             let is_own = own.addresses.contains(&at.ip()) && at.port() == own.gossip_port;
             let is_found = live.contains(self.answered.get(at).map_or(at, |it| &it.member));
@@ -171,10 +168,15 @@ impl Search {
     }
 
     /// Reports the members that answer over TCP, but not through WireGuard. Returns their tunnel addresses.
-    pub(super) fn report_blocked(&mut self, map: &HostMap, plan: &mut Plan) -> BTreeSet<IpAddr> {
+    pub(super) fn report_blocked(
+        &mut self,
+        map: &HostMap,
+        is_new: bool,
+        plan: &mut Plan,
+    ) -> BTreeSet<IpAddr> {
         const NAMED_MAX: usize = 4;
         let (mut hosts, mut endpoints) = (BTreeSet::new(), Vec::new());
-        let time = if map.lives().iter().count() > 1 {
+        let time = if !is_new && map.lives().iter().count() > 1 {
             BLOCKED_TIME
         } else {
             FIRST_BLOCKED_TIME
