@@ -14,7 +14,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Pause between two attempts to connect.
 pub(crate) const PAUSE: Duration = Duration::from_millis(50);
 
-/// Tells clients that an agent will probably serve a socket again within some time.
+/// Notifies clients that an agent will probably serve a socket again within some time.
 pub fn announce(socket: &Path, within: Duration) -> io::Result<()> {
     let mut options = File::options();
     let file = options

@@ -79,7 +79,7 @@ pub(super) struct Facts {
     pub(super) tunnelled: BTreeSet<NodeId>,
     /// Results of connections to gossip ports.
     pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
-    /// The addresses of its seeds, and its own earlier ones. It calls them, although others may have them now.
+    /// The addresses that it was given, and its own earlier ones. It calls them, although others may have them now.
     pub(super) called: Vec<IpAddr>,
     /// Other nodes through which this one should join its cluster.
     pub(super) seeds: Vec<SocketAddr>,
@@ -274,7 +274,11 @@ impl Reader {
             true => self.membership.refresh().await?,
             false => self.membership.map(),
         };
-        let (me, node, members) = (self.db.id().clone(), self.db.status().await?, map.members());
+        let (me, node, members) = (
+            self.db.id().clone(),
+            self.read_node(&map).await?,
+            map.members(),
+        );
         let others: Vec<&MemberStatus> = members
             .iter()
             .filter(|member| member.id != me && member.state != MemberState::Left)
@@ -352,12 +356,26 @@ impl Reader {
         syncs
     }
 
+    /// Returns the state of the node. A member that is refused also calls with the other IP version, and is listed only once.
+    async fn read_node(&self, map: &HostMap) -> Result<NodeStatus, Closed> {
+        let mut node = self.db.status().await?;
+        let is_member = |ip| {
+            map.others()
+                .any(|it| it.address().is_some_and(|it| it.ip() == ip))
+        };
+        let members = node.refused.iter().filter(|it| is_member(it.addr));
+        let members: Vec<_> = members
+            .map(|it| (it.addr.is_ipv4(), it.reason.clone()))
+            .collect();
+        node.refused.retain(|it| {
+            is_member(it.addr) || !members.contains(&(it.addr.is_ipv6(), it.reason.clone()))
+        });
+        Ok(node)
+    }
+
     fn called(&self, map: &HostMap) -> Vec<IpAddr> {
         let site = map.get(self.db.id()).and_then(|it| it.site.as_ref());
-        let seeds = self
-            .join
-            .iter()
-            .filter_map(|it| it.parse::<SocketAddr>().ok());
+        let seeds = self.membership.given_addresses().into_iter();
         let former = site.into_iter().flat_map(|it| it.former.iter().copied());
         former.chain(seeds.map(|it| it.ip())).collect()
     }

@@ -130,7 +130,7 @@ impl TcpProbes {
     }
 }
 
-/// Asks the node at the address of a member who it is, without a tunnel.
+/// Connects to a member without a tunnel, which shows whether another node has its address.
 async fn call_outside(
     db: &NetworkDb,
     addr: SocketAddr,

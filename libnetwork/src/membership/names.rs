@@ -29,6 +29,18 @@ impl Membership {
         join_all(members.iter().map(|it| self.last_addresses(it))).await
     }
 
+    /// Returns the last addresses of the seeds of this host, and of the other members that it was given.
+    #[must_use]
+    pub fn given_addresses(&self) -> Vec<SocketAddr> {
+        let (given, names) = (self.0.settings.lock().given.clone(), self.0.names.lock());
+        given
+            .iter()
+            .filter_map(|it| names.get(it))
+            .flatten()
+            .copied()
+            .collect()
+    }
+
     /// Looks up some members at once. A late answer counts.
     pub(super) async fn look_up_all(&self, members: &[String]) {
         let lookups = members.iter().map(async |member| {

@@ -263,7 +263,9 @@ impl Task {
                     address: db.advertised_addr(),
                     host: &state.host,
                     may_move: address.may_move,
-                    is_new: address.is_new && status.uptime < NEW_TIME,
+                    is_new: address.is_new
+                        && !address.seeds.is_empty()
+                        && (!has_tables || status.uptime < NEW_TIME),
                     encrypts,
                     plain: plain.map(|it| it.name.as_str()),
                 }),

@@ -14,7 +14,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 async fn start(cluster: &Cluster, name: &str) -> Definitions {
     let definitions = Definitions::open(&cluster.start(name).await.into_node())
         .await
-        .unwrap();
+        .expect("the node runs");
     tokio::spawn(definitions.clone().maintain());
     definitions
 }

@@ -524,7 +524,7 @@ pub fn no_address(host: &HostView, wanted: Option<&Wanted>) -> AddressError {
     AddressError::NoneFits(match wanted {
         Some(Wanted::Name(name)) => {
             format!(
-                "this host has no interface {name:?} with an address, and finds no address for that name; {has}"
+                "this host has no interface {name:?} with an address; {has}. DNS has no address for that name either"
             )
         }
         Some(wanted) => format!("this host has no address in {wanted}; {has}"),

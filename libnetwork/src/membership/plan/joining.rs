@@ -22,7 +22,7 @@ pub(in crate::membership) struct Standing<'a> {
     pub(in crate::membership) host: &'a HostView,
     /// The operator has not fixed the address, and the host can store another one.
     pub(in crate::membership) may_move: bool,
-    /// It has not met its cluster in an earlier run.
+    /// It is joining its cluster for the first time.
     pub(in crate::membership) is_new: bool,
     /// The cluster has an encrypted network, or encrypts the next one.
     pub(in crate::membership) encrypts: bool,

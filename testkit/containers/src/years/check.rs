@@ -122,7 +122,7 @@ impl World {
             }
             match self.check_paths().await {
                 Err(_) if now() < end => {
-                    // The manual tells the operator to do that.
+                    // That is the remedy of the manual.
                     for home in self
                         .net
                         .misleading_routers()

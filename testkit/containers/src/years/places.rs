@@ -76,7 +76,7 @@ impl World {
     pub(super) fn move_machine(&mut self, place: &str) {
         let address = self.net.move_host(self.host(place));
         self.note(format_args!("{place} gets the address {address}"));
-        // If both have a new address, nothing tells the original from its copy.
+        // If both have a new address, nothing distinguishes the original from its copy.
         let has_twin = self.has_twin(place);
         if let Some(machine) = self.machines.get_mut(place) {
             machine.is_copy |= has_twin;

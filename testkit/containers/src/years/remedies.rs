@@ -1,4 +1,4 @@
-//! Does what the findings tell an operator.
+//! Follows the remedies of the findings, as an operator does.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -108,7 +108,7 @@ impl World {
             Finding::Outdated(needs, has) => {
                 let (needs, has) = (at(needs)?, at(has)?);
                 let token = self.token(&has).ring;
-                // The refusal of an ended token tells the operator to try the other way.
+                // The refusal of an ended token advises the other way.
                 let is_ended =
                     self.machines[&needs].file.ring.lock().fit(&token) == TokenFit::Ended;
                 let (needs, has) = if is_ended { (has, needs) } else { (needs, has) };
