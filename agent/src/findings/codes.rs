@@ -65,7 +65,7 @@ libnetwork::codes! {
     agent_hangs(host: Id, address: Ip) in "down" after 10:
         "{host} at {address} is down: its agent hangs", "on {host} run: networkdb down && networkdb up";
     host_down(host: Id, address: Ip, advice: Text) in "down" after 10: "{host} at {address} is down: its host does not answer",
-        "check the machine and its network. {advice}. Only if it will not return, `networkdb node rm {address}` removes it";
+        "start it. {advice}. Only if it will not return, `networkdb node rm {address}` removes it. To check the network, run: ping -c 3 {address}";
     host_displaced(host: Id, address: Ip, advice: Text) in "down" after 10: "{host} is down: another node answers at its address, {address}",
         "if the host was rebuilt, run `networkdb leave --force` there, `networkdb token` here, and the printed command there. {advice}. Only if it will not return, `networkdb node rm {host}` removes it";
     host_outside_tunnel(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers over TCP, but not through WireGuard",

@@ -51,18 +51,15 @@ fn service_gets_no_address_that_only_other_members_know_to_be_leased() {
     assert_eq!(done.err().map(|it| it.why), None);
 }
 
-/// In the first two an operator wants the token of a host that has never joined. In the last one a host without its tables
-/// rotates the key.
+/// A removed host returns through a tunnel, and one that takes an inner address has a neighbour that still knows its outer one.
 #[test]
-fn hosts_without_the_tables_do_not_split_their_cluster() {
-    for seed in [913, 1_529, 929] {
-        assert_eq!(run_years(seed, STEPS, false).err().map(|it| it.why), None);
-    }
+fn hosts_behind_routers_return_and_keep_their_identity() {
+    assert_eq!(run_years(6, STEPS, false).err().map(|it| it.why), None);
 }
 
 #[test]
-fn copies_of_all_hosts_find_their_originals_after_a_partition() {
-    assert_eq!(run_years(1_963, STEPS, false).err().map(|it| it.why), None);
+fn copy_of_a_host_without_its_tables_founds_no_cluster() {
+    assert_eq!(run_years(431, STEPS, false).err().map(|it| it.why), None);
 }
 
 #[test]

@@ -621,6 +621,11 @@ fn refused_node_receives_the_reason() {
             SealError::Receiver,
             SealError::Receiver,
         ),
+        (
+            Hello::opening("c", None, NodeTag(3), [1; 16]),
+            SealError::Receiver,
+            SealError::Receiver,
+        ),
     ] {
         let refused = Hello::answer(&opening, NodeTag(2), "c", keys, [2; 16]).unwrap_err();
         assert_eq!(refused, reason);

@@ -233,6 +233,29 @@ mod tests {
         );
     }
 
+    #[test]
+    fn reachable_peer_keeps_another_port_but_not_another_address() {
+        let (mut config, usual) = (config(&[(1, (1, 1))].into()), endpoint((1, 1)));
+        let heard = |config: &Config, at| config.endpoint(usual, Some(endpoint(at))).unwrap();
+        assert_eq!(heard(&config, (1, 7)), usual);
+        let site = |number| Site {
+            number: Some(Number::wrapping(number)),
+            is_inner: false,
+            is_up: true,
+            endpoints: Vec::new(),
+        };
+        config.topology = Some(Topology {
+            address: config.local.ip(),
+            own: site(9),
+            peers: [1, 2]
+                .map(|it| (endpoint((it, 1)).ip(), site(it.into())))
+                .into(),
+            relays_all: true,
+        });
+        assert_eq!(heard(&config, (1, 7)), endpoint((1, 7)));
+        assert_eq!(heard(&config, (60, 7)), usual);
+    }
+
     proptest! {
         #[test]
         fn one_plan_repairs_any_device_and_keeps_the_sessions(
