@@ -298,6 +298,12 @@ impl Lives {
         origin.filter(|_| members.clone().count() > 1 && members.all(|(_, it)| it.has_moved()))
     }
 
+    /// Returns true if the tables of this host list another one. A member that it has only heard of does not count.
+    pub(crate) fn has_stored_others(&self) -> bool {
+        let mut others = self.hosts.iter().filter(|it| *it.0 != self.me);
+        others.any(|(_, it)| it.1.profile().is_some())
+    }
+
     /// Returns the profile that a host should have, or `None` if nothing new is known.
     fn wanted_profile(&self, id: &NodeId, facts: &Facts) -> Option<Profile> {
         let (stored, member) = (facts.profile(), facts.member.as_ref());

@@ -46,11 +46,7 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
         return;
     }
     let refused = refused(facts, causes);
-    let is_refused = |it: &&MemberStatus| {
-        it.addr
-            .is_some_and(|it| facts.mismatches.contains_key(&it.ip()))
-    };
-    let others: Vec<&MemberStatus> = facts.others().filter(|it| !is_refused(it)).collect();
+    let others: Vec<&MemberStatus> = facts.others().filter(|it| !is_refused(it, facts)).collect();
     let is_gone = |member: &&MemberStatus| {
         let answer = member.addr.and_then(|addr| facts.tcp.get(&addr));
         is_silent(member)
@@ -109,6 +105,21 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     silent(facts, causes);
     shared_ids(&others, facts, causes);
     clocks(&others, facts.address.advertised.ip(), causes);
+}
+
+/// Returns true if a member is missing because one of the two refuses the other. Its ports are open then.
+fn is_refused(member: &MemberStatus, facts: &Facts) -> bool {
+    let refuses = |addr: SocketAddr| {
+        let mut recent = facts
+            .node
+            .refused
+            .iter()
+            .filter(|it| it.silent_for < REFUSED_TIME);
+        facts.tcp.get(&addr) == Some(&TcpAnswer::Answers) && recent.any(|it| it.addr == addr.ip())
+    };
+    member.addr.is_some_and(|it| {
+        facts.mismatches.contains_key(&it.ip()) || is_silent(member) && refuses(it)
+    })
 }
 
 /// Returns the way to find hosts again that may run, but at addresses that their members do not know.

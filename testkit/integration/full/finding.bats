@@ -97,6 +97,17 @@ load ../mesh
     works 1 2
 }
 
+@test "a host with another key blames no port" {
+    mixed_cluster server plain
+    on 2 sh -c 'networkdb keygen >/var/lib/networkdb/gossip.key; networkdb down'
+    on 2 sh -c 'networkdb up 3>&-' || true
+    eventually sees 1 down 2
+    for _ in {1..8}; do
+        prints_no 'is blocked' on 2 sh -c '! networkdb status'
+        sleep 1
+    done
+}
+
 @test "two hosts that swap their addresses find each other" {
     mixed_cluster server plain
     containers 1 2

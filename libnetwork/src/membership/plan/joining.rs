@@ -134,9 +134,7 @@ impl Joining {
             .iter()
             .for_each(|(at, pace)| plan.add(Step::Join(*at, *pace)));
         self.search.call_hosts(own, facts.map, plan);
-        let blocked =
-            self.search
-                .report_blocked(facts.map, standing.is_new && !facts.has_tables, plan);
+        let blocked = self.search.report_blocked(facts.map, plan);
         plan.faults
             .extend(nat::missing_paths(own, facts.map.neighbours(), |it| {
                 !blocked.contains(&it) && super::search::works(facts.map, it) == Some(false)

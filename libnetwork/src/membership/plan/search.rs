@@ -168,15 +168,10 @@ impl Search {
     }
 
     /// Reports the members that answer over TCP, but not through WireGuard. Returns their tunnel addresses.
-    pub(super) fn report_blocked(
-        &mut self,
-        map: &HostMap,
-        is_new: bool,
-        plan: &mut Plan,
-    ) -> BTreeSet<IpAddr> {
+    pub(super) fn report_blocked(&mut self, map: &HostMap, plan: &mut Plan) -> BTreeSet<IpAddr> {
         const NAMED_MAX: usize = 4;
         let (mut hosts, mut endpoints) = (BTreeSet::new(), Vec::new());
-        let time = if !is_new && map.lives().iter().count() > 1 {
+        let time = if map.lives().has_stored_others() {
             BLOCKED_TIME
         } else {
             FIRST_BLOCKED_TIME
