@@ -101,8 +101,8 @@ load ../mesh
     mixed_cluster server plain
     on 2 sh -c 'networkdb keygen >/var/lib/networkdb/gossip.key; networkdb down'
     on 2 sh -c 'networkdb up 3>&-' || true
-    eventually sees 1 down 2
-    for _ in {1..8}; do
+    eventually reports 'are refused' on 2
+    for _ in {1..12}; do
         prints_no 'is blocked' on 2 sh -c '! networkdb status'
         sleep 1
     done

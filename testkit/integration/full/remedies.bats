@@ -34,9 +34,11 @@ agent() {
 @test "a host has another key" {
     cluster
     on 2 sh -c 'cd /var/lib/networkdb; cp -p gossip.key right; networkdb keygen >gossip.key; networkdb down && networkdb up'
-    eventually reports 'are refused' on 1
+    eventually reports 'restore the key file of that host' on 1
+    eventually reports 'are refused' on 2
     on 2 mv /var/lib/networkdb/right /var/lib/networkdb/gossip.key
-    mend 'are refused' 1 2
+    on 2 sh -c "$(on 1 networkdb status | cut -s -d '`' -f 4)" 3>&-
+    works 1 2 3
 }
 
 @test "a node has left through Docker's call" {
