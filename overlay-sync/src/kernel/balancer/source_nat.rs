@@ -185,7 +185,9 @@ fn table() -> Table {
     let sources = [
         "ct original ip daddr @frontends4 ip daddr != @frontends4 snat ip to ip daddr map @sources4",
         "ct original ip6 daddr @frontends6 ip6 daddr != @frontends6 snat ip6 to ip6 daddr map @sources6",
-        &format!("oifname \"{NAMESPACE_END}\" masquerade"),
+        // Release 0.1.2 counts these rules. With three, it would keep the guard after a downgrade, and its ports would not pass that.
+        &format!("oifname \"{NAMESPACE_END}\" meta nfproto ipv4 masquerade"),
+        &format!("oifname \"{NAMESPACE_END}\" meta nfproto ipv6 masquerade"),
     ];
     let clamp = ["tcp flags syn tcp option maxseg size set rt mtu"];
     let untrusted = [
