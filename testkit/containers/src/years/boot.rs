@@ -198,6 +198,9 @@ impl World {
                 let is_excused = || {
                     self.copied.as_ref().is_some_and(had_twin)
                         || !self.net.misleading_routers().is_empty()
+                        || self
+                            .freed
+                            .is_some_and(|it| now() < it + Duration::from_secs(30))
                 };
                 let mut faults = agent.definitions.faults.list(|_| true).into_iter();
                 if let Some(fault) = faults

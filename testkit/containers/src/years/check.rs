@@ -93,6 +93,10 @@ impl World {
                 .running()
                 .all(|(_, it)| it.db.cluster_peers().len() == self.machines.len())
             {
+                // The last of them may have become a member just now.
+                if self.check_changes().await.is_err() {
+                    self.wait(SETTLE).await?;
+                }
                 self.check_changes().await?;
             }
             let Some((finding, place)) = all.pop_first() else {
@@ -133,6 +137,7 @@ impl World {
                             "the router of home {home} is restarted to free its ports"
                         ));
                         self.net.restart_router(home, false);
+                        self.freed = Some(now());
                     }
                     self.wait(SETTLE / 4).await?;
                 }

@@ -68,6 +68,8 @@ struct World {
     has_twins: bool,
     /// The original of the last copy that may have been a twin for some seconds, and the time of its start.
     copied: Option<(NodeId, Instant)>,
+    /// The last time at which a router was restarted because it misled.
+    freed: Option<Instant>,
     /// Gets a signal when an agent must start again.
     ended: Arc<Notify>,
     /// An operator has removed a running host since the last check.
@@ -143,6 +145,7 @@ fn simulate(
                 homes,
                 has_twins,
                 copied: None,
+                freed: None,
                 ended: Arc::default(),
                 has_mistaken: false,
                 rng: StdRng::seed_from_u64(seed),
