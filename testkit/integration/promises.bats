@@ -241,6 +241,7 @@ is_confined() {
     in_network 1 'setpriv --reuid 65534 curl -sS -m 5 -v 10.9.9.3:1 2>&1 | grep refused'
 
     read -r address _ < <(at 1 docker exec ours busybox ip -o -4 address show eth1 | awk '{ print $4 }' | tr / ' ')
+    # shellcheck disable=SC2016 # The inner shell expands it.
     eventually at 1 sh -c '[ "$(for port in $(ls /sys/class/net/docker_gwbridge/brif); do tc filter show dev $port ingress; done | grep -c "28260.*handle")" = 3 ]'
     at 1 ping -c 1 "$address"
     before=$(at 1 ip neigh show "$address" | cut -d ' ' -f 5)

@@ -24,7 +24,7 @@ load ../mesh
 @test "neighbours follow the name of their peer" {
     mixed_hosts server home neighbour
     name_is 10.77.0.2
-    for host in 1 2 3; do keyed_up $host --encrypted --peer $NAME; done
+    for host in 1 2 3; do keyed_up $host --encrypted --peer "$NAME"; done
     containers 1 2 3
     lease 1 10.77.0.50
     name_is 10.77.0.50
@@ -34,11 +34,11 @@ load ../mesh
 @test "a name for the server's address reaches all homes, also if DNS is late" {
     mixed_hosts server home neighbour home
     name_is 10.77.0.2
-    prints 'address is 10.77.0.2' named_up 1 --encrypted --advertise-addr $NAME
+    prints 'address is 10.77.0.2' named_up 1 --encrypted --advertise-addr "$NAME"
     named_join 2
     join_with 2 3
     join_with 3 4
-    on 4 grep $NAME $STATE_DIR/address.json
+    on 4 grep "$NAME" "$STATE_DIR"/address.json
     containers 1 2 3 4
     lease 1 10.77.0.50
     eventually prints 10.77.0.50 advertised 1
@@ -183,7 +183,7 @@ load ../mesh
 @test "a rebuilt server with another address is found by its name" {
     mixed_hosts server home home
     name_is 10.77.0.2
-    named_up 1 --encrypted --advertise-addr $NAME
+    named_up 1 --encrypted --advertise-addr "$NAME"
     named_join 2
     named_join 3
     containers 1 2 3
@@ -201,8 +201,8 @@ load ../mesh
     mixed_hosts plain plain
     silence_names 1
     silence_names 2
-    keyed_up 1 --encrypted --peer $NAME,10.77.0.2,10.77.0.3
-    within 18 keyed_up 2 --encrypted --peer $NAME,10.77.0.2,10.77.0.3
+    keyed_up 1 --encrypted --peer "$NAME",10.77.0.2,10.77.0.3
+    within 18 keyed_up 2 --encrypted --peer "$NAME",10.77.0.2,10.77.0.3
     sees 2 alive 2
     containers 1 2
 }
@@ -210,7 +210,7 @@ load ../mesh
 @test "a home joins and returns while the name in its token gets no answer" {
     mixed_hosts server home
     name_is 10.77.0.2
-    named_up 1 --encrypted --advertise-addr $NAME
+    named_up 1 --encrypted --advertise-addr "$NAME"
     echo >"/etc/netns/tk-$HOSTS-2/hosts"
     silence_names 2
     within 18 named_join 2
@@ -223,7 +223,7 @@ load ../mesh
     mixed_hosts plain plain
     keyed_up 1 --encrypted --peer 10.77.0.2
     silence_names 2
-    keyed_up 2 --peer $NAME
+    keyed_up 2 --peer "$NAME"
     within 8 has_only not-joined 2
     name_is 10.77.0.2
     eventually eventually are_members 1 2
@@ -311,7 +311,7 @@ load ../mesh
 @test "hosts of the last release take the tokens of this one, and reach a hidden host" {
     mixed_hosts server public home plain
     name_is 10.77.0.2
-    named_up 1 --encrypted --advertise-addr $NAME
+    named_up 1 --encrypted --advertise-addr "$NAME"
     filter 2
     named_join 2
     token=$(on 1 networkdb token | cut -d ' ' -f 3-)

@@ -78,8 +78,8 @@ load ../mesh
     name_is 10.77.0.101
     named_up 1 --encrypted --advertise-addr 10.77.0.101
     named_join 2
-    on 1 cat $STATE_DIR/gossip.key | (umask 077 && cat >"$BATS_TEST_TMPDIR/key")
-    keyed_up 3 --peer $NAME
+    on 1 cat "$STATE_DIR"/gossip.key | (umask 077 && cat >"$BATS_TEST_TMPDIR/key")
+    keyed_up 3 --peer "$NAME"
     containers 1 2 3
     redial 1 10.77.0.111
     name_is 10.77.0.111
