@@ -21,7 +21,7 @@ libnetwork::codes! {
         "if one of the two has an ended token, join it again with a new one; else use the same --key-file, --cluster and version on both, then run: networkdb down && networkdb up";
     own_key_outdated(host: Text) in "refused":
         "this host is cut off, because its cluster has rotated the gossip key without it: {host} has the new one",
-        "on that host run `networkdb token`, and on this one the command that it prints. If nobody has rotated the key, restore the key file of that host, and there run `networkdb down && networkdb up`";
+        "on that host run `networkdb token`, and on this one the command that it prints. If the key was not rotated, restore the key file of that host, and there run `networkdb down && networkdb up`";
     member_key_outdated(host: Text) in "refused":
         "messages of {host} are refused: it has missed a rotation of the gossip key, and still accepts earlier tokens",
         "here run `networkdb token`, and on that host the command that it prints";
