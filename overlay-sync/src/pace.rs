@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 /// Number of networks that are checked at the full rate.
 pub(crate) const NETWORKS_PER_PERIOD: usize = 8;
 
@@ -28,6 +30,11 @@ pub fn calm_factor(count: usize) -> u32 {
 pub fn until_beat(unix: Duration, period: Duration) -> Duration {
     let passed = (unix + period / 4).as_nanos() % period.as_nanos().max(1);
     period + period / 4 - Duration::from_nanos(u64::try_from(passed).unwrap_or_default())
+}
+
+/// Returns the CPU time of this process, which includes the threads that enter namespaces.
+pub(crate) fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use crate::kernel::balancer::{Balancer, BalancerState};
 use crate::kernel::fast_path::FastPath;
 use crate::kernel::{KernelError, OpFailure};
 use crate::network::NetworkConfig;
+use crate::pace::cpu_time;
 use crate::service::plan::{ServiceOp, plan};
 use crate::service::table::{ServiceClaim, Services};
 use crate::service::{BalancerConfig, DefinedService, Frontend, PortScopes, ReturnPaths, Target};
@@ -284,7 +285,7 @@ impl ServiceSync {
         }
     }
 
-    /// Ends the drains without connections. They can last for days, so this takes at most two percent of the time.
+    /// Ends the drains without connections. They can last for days, so this takes at most two percent of a core.
     fn check_drains(
         &mut self,
         (balancer, fast): (&mut dyn Balancer, Option<&mut dyn FastPath>),
@@ -292,6 +293,7 @@ impl ServiceSync {
         now: Instant,
     ) {
         self.drain_due = None;
+        let before = cpu_time();
         let counts = balancer.connections(&self.network).and_then(|mut counts| {
             for path in fast.map_or(Ok(Vec::new()), |it| it.connections(&self.network))? {
                 *counts.entry(path).or_default() += 1;
@@ -301,7 +303,9 @@ impl ServiceSync {
         match counts {
             Ok(counts) => {
                 let is_changed = self.services.end_idle_drains(&counts, now);
-                self.drain_due = Some(now + DRAIN_PERIOD.max(50 * (clock.now() - now)));
+                // On a busy machine most of the time is spent waiting for a core.
+                let took = (clock.now() - now).min(cpu_time().saturating_sub(before));
+                self.drain_due = Some(now + DRAIN_PERIOD.max(50 * took));
                 self.schedule_changes(is_changed, now);
             }
             Err(error) => {

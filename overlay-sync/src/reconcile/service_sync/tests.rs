@@ -26,6 +26,8 @@ struct Rig {
     reconciler: Reconciler<MemoryKernel>,
     balancer: MemoryBalancer,
     now: Arc<Mutex<Instant>>,
+    /// Time that passes with each reading of the clock, as on a busy machine.
+    stall: Arc<Mutex<Duration>>,
     network: NetworkId,
 }
 
@@ -79,7 +81,13 @@ impl Rig {
                 ..Timing::default()
             },
         };
-        let clock = Clock::new(move || *hands.lock().unwrap());
+        let stall = Arc::new(Mutex::new(Duration::ZERO));
+        let step = Arc::clone(&stall);
+        let clock = Clock::new(move || {
+            let mut now = hands.lock().unwrap();
+            *now += *step.lock().unwrap();
+            *now
+        });
         let mut reconciler = Reconciler::new(MemoryKernel::default(), settings, clock);
         reconciler.set_balancer(Some(Box::new(balancer.clone())), Balancing::On);
         let network = NetworkId::new("net").unwrap();
@@ -90,6 +98,7 @@ impl Rig {
             reconciler,
             balancer,
             now,
+            stall,
             network,
         }
     }
@@ -140,7 +149,7 @@ impl Rig {
             let mut now = self.now.lock().unwrap();
             if next > *now {
                 *now = next;
-            } else if *now == end {
+            } else if *now >= end {
                 return;
             }
         }
@@ -184,6 +193,25 @@ fn service_gets_a_source_address_and_follows_its_records() {
     assert_eq!(rig.weights(), [(target(11), 1)].into());
     let ended = ServiceOp::EndConnections(Frontend::Address(ip(200)), target(12));
     assert_eq!(rig.balancer.take_applied().last(), Some(&ended));
+}
+
+#[test]
+fn busy_machine_does_not_delay_the_end_of_a_drain() {
+    let mut rig = Rig::start();
+    rig.set(11, 1, false, 1);
+    rig.set(12, 2, false, 2);
+    rig.second();
+    rig.set(12, 2, true, 3);
+    rig.balancer
+        .set_connections([((Frontend::Address(ip(200)), target(12)), 1)].into());
+    rig.pass(Duration::from_millis(500));
+    *rig.stall.lock().unwrap() = Duration::from_secs(1);
+    rig.second();
+    *rig.stall.lock().unwrap() = Duration::ZERO;
+    assert_eq!(rig.weights(), [(target(11), 1), (target(12), 0)].into());
+    rig.balancer.set_connections(BTreeMap::new());
+    rig.pass(Duration::from_secs(30));
+    assert_eq!(rig.weights(), [(target(11), 1)].into());
 }
 
 #[test]
