@@ -45,6 +45,8 @@ INLINE int is_tcp(struct bpf_sock_addr *call) {
 INLINE __be32 choose(struct bpf_sock_addr *call, const struct address *from, const struct address *to) {
     struct client *client = bpf_get_local_storage(&ndb_clients, 0);
     if (call->sk->bound_dev_if || (client->namespace && client->namespace != bpf_get_netns_cookie(call))) return to->words[3];
+    // With a port of its own, the connections of a socket to two VIPs could get the same addresses.
+    if (call->sk->src_port) return to->words[3];
     int is_bound = from->words[3] || (!is_mapped(from) && (from->words[0] | from->words[1] | from->words[2]));
 #pragma unroll
     for (int at = 0; at < NETWORKS_MAX; at++) {

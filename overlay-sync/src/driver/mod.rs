@@ -143,6 +143,7 @@ pub(crate) enum Request {
     ),
     SetDefinitions(BTreeMap<NetworkId, NetworkConfig>),
     SetMulticast(BTreeSet<NetworkId>),
+    SetDiscovery(BTreeSet<NetworkId>),
     SetPresentHosts(BTreeSet<NodeId>),
     DefineServices(DefinedServices),
     /// Sets the nodes that answer neither gossip nor probes.
@@ -353,6 +354,14 @@ impl DataPath {
     #[doc(hidden)]
     pub async fn set_multicast(&self, networks: BTreeSet<NetworkId>) -> Result<(), Ended> {
         let sent = self.requests.send(Request::SetMulticast(networks)).await;
+        sent.map_err(|_| Ended)
+    }
+
+    /// Replaces the networks with discovery. The balancer has an address in them also without services, because the checks of containers
+    /// come from it.
+    #[doc(hidden)]
+    pub async fn set_discovery(&self, networks: BTreeSet<NetworkId>) -> Result<(), Ended> {
+        let sent = self.requests.send(Request::SetDiscovery(networks)).await;
         sent.map_err(|_| Ended)
     }
 

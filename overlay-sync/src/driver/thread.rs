@@ -169,6 +169,7 @@ impl<K: Kernel> Driver<K> {
             }
             Request::SetPresentHosts(hosts) => self.reconciler.set_present_hosts(hosts),
             Request::SetMulticast(networks) => self.reconciler.set_multicast(networks),
+            Request::SetDiscovery(networks) => self.reconciler.set_discovery(networks),
             Request::DefineServices(defined) => self.reconciler.define_services(defined),
             Request::SetUnreachable(network, nodes) => {
                 self.reconciler.set_unreachable(&network, nodes)

@@ -81,7 +81,14 @@ pub fn open_name_server(network: &Path, gateway: IpAddr) -> io::Result<(UdpSocke
 }
 
 /// Makes systemd-resolved query a server for the names in `NETWORK.internal`, and for no others. Does nothing if it does not run.
-pub fn announce_name_server(interface: &str, server: IpAddr, network: &str) -> io::Result<()> {
+///
+/// With `renew` it also repeats the settings that seem right, because systemd-resolved does not show all of them.
+pub fn announce_name_server(
+    interface: &str,
+    server: IpAddr,
+    network: &str,
+    renew: bool,
+) -> io::Result<()> {
     if UnixStream::connect(format!("{RESOLVED}/io.systemd.Resolve")).is_err() {
         return Ok(());
     }
@@ -90,12 +97,13 @@ pub fn announce_name_server(interface: &str, server: IpAddr, network: &str) -> i
     let link = link.ok_or_else(|| io::Error::other(format!("interface {interface} is missing")))?;
     let domain = format!("~{network}.internal");
     let held = fs::read_to_string(format!("{RESOLVED}/netif/{}", link.index)).unwrap_or_default();
-    if held.contains(&format!("SERVERS={server}")) && held.contains(&domain) {
+    if !renew && held.contains(&format!("SERVERS={server}")) && held.contains(&domain) {
         return Ok(());
     }
     let Ok(mut helper) = UnixStream::connect(HELPER) else {
         let settings = [
             ("default-route", "no"),
+            ("dnsovertls", "no"),
             ("domain", &domain),
             ("dns", &server.to_string()),
         ];

@@ -39,6 +39,18 @@ impl<K: Kernel> Reconciler<K> {
         self.multicast = networks;
     }
 
+    /// Replaces the networks with discovery.
+    pub(crate) fn set_discovery(&mut self, networks: BTreeSet<NetworkId>) {
+        let now = self.clock.now();
+        for id in &networks ^ &self.discovery {
+            if let Some(network) = self.running_network(&id) {
+                network.has_discovery = networks.contains(&id);
+                network.schedule_address_selection(now);
+            }
+        }
+        self.discovery = networks;
+    }
+
     /// Replaces the hosts that get multicast.
     pub(crate) fn set_present_hosts(&mut self, hosts: BTreeSet<NodeId>) {
         let now = self.clock.now();

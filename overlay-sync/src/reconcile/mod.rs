@@ -151,6 +151,7 @@ pub struct Reconciler<K> {
     defined: DefinedServices,
     /// The networks whose multicast crosses hosts.
     multicast: BTreeSet<NetworkId>,
+    discovery: BTreeSet<NetworkId>,
     /// The hosts that get it.
     present_hosts: Arc<BTreeSet<NodeId>>,
     /// A network may have changed since [`Reconciler::take_changed`].
@@ -202,6 +203,7 @@ impl<K: Kernel> Reconciler<K> {
             source_leases: None,
             defined: DefinedServices::new(),
             multicast: BTreeSet::new(),
+            discovery: BTreeSet::new(),
             present_hosts: Arc::default(),
             is_changed: false,
         }

@@ -52,6 +52,8 @@ pub(crate) struct Network {
     pub(super) pending_records: Vec<PendingRecord>,
     /// Subnets without a free address for the balancer.
     pub(super) exhausted_subnets: BTreeSet<IpNet>,
+    /// The balancer needs an address for the checks of containers, also without services.
+    pub(super) has_discovery: bool,
     /// Subnets in which the balancer needs an address, with the one that it uses.
     pub(super) source_needs: BTreeMap<IpNet, Option<IpAddr>>,
     /// Answers to these needs; none if the host has no address management.
@@ -125,6 +127,7 @@ impl Network {
             node,
             pending_records: Vec::new(),
             exhausted_subnets: BTreeSet::new(),
+            has_discovery: false,
             source_needs: BTreeMap::new(),
             source_leases: None,
             selection_due: Some(now),

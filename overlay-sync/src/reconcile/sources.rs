@@ -74,10 +74,12 @@ impl Network {
         self.pending_records.clear();
         self.exhausted_subnets.clear();
         self.source_needs.clear();
-        let needed = self
-            .service_sync
-            .as_ref()
-            .map(|service_sync| service_sync.services.needed_sources());
+        let needed = self.service_sync.as_ref().map(|service_sync| {
+            let mut needed = service_sync.services.needed_sources();
+            let first = self.config.subnets().next().filter(|_| self.has_discovery);
+            needed.extend(first.map(IpNet::trunc));
+            needed
+        });
         let mut sources = BTreeMap::new();
         let all: Vec<(IpNet, Vni)> = self
             .config
@@ -118,6 +120,7 @@ impl Network {
         if let Some(service_sync) = &mut self.service_sync {
             service_sync.set_return_paths(paths, now);
             service_sync.set_sources(sources, now);
+            service_sync.change(now, |it| it.keep_sources(self.has_discovery));
         }
     }
 

@@ -47,6 +47,10 @@ pub struct PortScope {
     pub spared: BTreeSet<IpAddr>,
     /// The port is one of so many that no socket reserves it.
     pub is_unreserved: bool,
+    /// The port moves between two networks, and new connections belong to the other one. This one serves those that reach it.
+    pub stands_by: bool,
+    /// Another network stands by. This one takes the port from it, and leaves it its open connections.
+    pub takes_over: bool,
 }
 
 /// All that the host has to know about the published ports of a network.

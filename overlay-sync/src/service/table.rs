@@ -110,6 +110,8 @@ pub struct Services {
     /// Addresses of the balancer by subnet.
     sources: BTreeMap<IpNet, IpAddr>,
     desired: BalancerConfig,
+    /// The namespace has these addresses also without services.
+    keeps_sources: bool,
     changed: BTreeSet<Frontend>,
     removed_targets: BTreeSet<(Frontend, Target)>,
 }
@@ -134,6 +136,7 @@ impl Services {
             changed: BTreeSet::new(),
             contenders: BTreeMap::new(),
             sources: BTreeMap::new(),
+            keeps_sources: false,
             desired: BalancerConfig::default(),
             removed_targets: BTreeSet::new(),
         }
@@ -145,6 +148,7 @@ impl Services {
         let subnets: BTreeSet<IpNet> = new.config.subnets().map(IpNet::trunc).collect();
         new.draining = std::mem::take(&mut self.draining);
         new.sources = std::mem::take(&mut self.sources);
+        new.keeps_sources = self.keeps_sources;
         new.sources.retain(|subnet, _| subnets.contains(subnet));
         new.removed_targets = std::mem::take(&mut self.removed_targets);
         new.unreachable = std::mem::take(&mut self.unreachable);
@@ -207,6 +211,14 @@ impl Services {
         self.update_services(&all, now);
         self.update_addresses();
         true
+    }
+
+    /// Gives the balancer its addresses also without services, or ends that. Returns true if the desired state changed.
+    pub(crate) fn keep_sources(&mut self, is_on: bool) -> bool {
+        let before = self.desired.sources.len();
+        self.keeps_sources = is_on;
+        self.update_addresses();
+        self.desired.sources.len() != before
     }
 
     /// Ends drains whose time is over. Returns true if the desired state changed.
@@ -462,7 +474,10 @@ impl Services {
             Frontend::Published(_) => None,
         });
         let has_services = !self.desired.services.is_empty();
-        let sources = self.sources.iter().filter(|_| has_services);
+        let sources = self
+            .sources
+            .iter()
+            .filter(|_| has_services || self.keeps_sources);
         self.desired.sources = sources.clone().map(|(net, ip)| (*net, *ip)).collect();
         for ip in vips.chain(sources.map(|(_, ip)| *ip)) {
             if let Some((_, vni)) = self.subnet_of(ip) {

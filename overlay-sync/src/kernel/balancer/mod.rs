@@ -343,6 +343,25 @@ impl KernelBalancer {
         resets::provoke(namespace.file(), ops, &cut);
         failures.extend(failed_ops.map(|(position, error)| (positions[position], error)));
         self.fingerprints.remove(&namespace.id);
+        let failed: BTreeSet<usize> = failures.iter().map(|(at, _)| *at).collect();
+        let served = ops.iter().enumerate().filter_map(|(at, op)| {
+            let ServiceOp::Set(Frontend::Published(port), service) = op else {
+                return None;
+            };
+            service
+                .targets
+                .values()
+                .any(|it| *it > 0)
+                .then_some((at, *port))
+        });
+        let (positions, ports): (Vec<_>, Vec<_>) =
+            served.filter(|(at, _)| !failed.contains(at)).unzip();
+        if let Err(error) = self
+            .uplinks
+            .take_over(&mut self.host, (network, namespace), &ports)
+        {
+            failures.extend(positions.into_iter().map(|at| (at, error.clone())));
+        }
         let withdrawn = ops.iter().enumerate();
         let withdrawn = withdrawn.filter_map(|(at, op)| {
             let ServiceOp::Remove(Frontend::Published(port)) = op else {

@@ -72,7 +72,13 @@ impl Uplinks {
                 .map(|it| Forward::new(*port, number, &it));
             wanted.is_some_and(|it| ports.get(port) == Some(&it) && self.reserved[port].0 == it)
         };
-        Ok(self.ports_of(number).filter(is_held).collect())
+        let held = self.ports_of(number).filter(is_held);
+        let others = self
+            .reserved
+            .keys()
+            .copied()
+            .filter(|it| self.scope(network, *it).is_some_and(|it| it.stands_by));
+        Ok(held.chain(others).collect())
     }
 
     /// Forwards ports of the host into a namespace. Returns the positions and errors of those that failed.
@@ -93,6 +99,9 @@ impl Uplinks {
                 continue;
             };
             let forward = Forward::new(*port, number, &scope);
+            if scope.stands_by || scope.takes_over && self.is_elsewhere(*port, number) {
+                continue;
+            }
             if let Err(error) = self.reserve(*port, &forward, &scope) {
                 failures.push((at, error));
                 closed.insert(*port, forward);
@@ -118,6 +127,50 @@ impl Uplinks {
                 .publish((reserved.collect(), is_closed), is_new.then_some(number))
         });
         done.map_or_else(all, |()| failures)
+    }
+
+    /// Forwards the ports that a network takes over. Its namespace must have their rules.
+    pub(super) fn take_over(
+        &mut self,
+        host: &mut Socket,
+        (network, namespace): Place<'_>,
+        ports: &[Published],
+    ) -> Result<(), RequestError> {
+        let Some(number) = self.numbers.get(network).copied() else {
+            return Ok(());
+        };
+        let taken = ports
+            .iter()
+            .filter(|it| self.is_elsewhere(**it, number))
+            .filter_map(|port| {
+                let scope = self.scope(network, *port).filter(|it| it.takes_over)?;
+                Some((*port, Forward::new(*port, number, &scope)))
+            });
+        let taken: BTreeMap<Published, Forward> = taken.collect();
+        if taken.is_empty() {
+            return Ok(());
+        }
+        let subnets = self.scopes.get(network).map(|it| it.subnets.clone());
+        self.rules
+            .subnets
+            .insert(number, subnets.unwrap_or_default());
+        create_link(
+            host,
+            namespace,
+            number,
+            self.has_v6(number) || taken.keys().any(|it| it.is_v6),
+        )?;
+        self.rules.redirect(&taken)?;
+        for (port, forward) in taken {
+            self.reserved.entry(port).and_modify(|it| it.0 = forward);
+        }
+        Ok(())
+    }
+
+    fn is_elsewhere(&self, port: Published, number: UplinkNumber) -> bool {
+        self.reserved
+            .get(&port)
+            .is_some_and(|it| it.0.link != number)
     }
 
     /// Returns the scope of a port, `None` if it is unknown.
@@ -188,6 +241,9 @@ impl Uplinks {
         };
         let ports = BTreeSet::from_iter(ports);
         let left = self.rules.withdraw(number, |port| ports.contains(port))?;
+        if ports.iter().any(|it| self.is_elsewhere(**it, number)) {
+            Ingress::end_former_flows(number)?;
+        }
         self.reserved
             .retain(|port, (it, _)| it.link != number || !ports.contains(port));
         match left == 0 && self.ports_of(number).next().is_none() {

@@ -64,8 +64,14 @@ fn table_of(gateways: &[IpNet]) -> Table {
         .map(|(ip, subnet)| format!("{ip} daddr {subnet} goto guard"));
     let returns = format!("iifname \"{DOCKER_GATEWAY}\" goto guard");
     // The filter of a port drops a reply that does not pass the host.
-    let hairpins = subnets.map(|(ip, subnet)| {
+    let hairpins = subnets.clone().map(|(ip, subnet)| {
         format!("oifname \"{DOCKER_GATEWAY}\" {ip} saddr {subnet} ct status dnat masquerade")
+    });
+    // Before version 27, Docker translates no IPv6 by default.
+    let local =
+        subnets.filter(|(_, it)| matches!(it, IpNet::V6(it) if it.addr().is_unique_local()));
+    let leaving = local.map(|(ip, subnet)| {
+        format!("{ip} saddr {subnet} oifname != \"{DOCKER_GATEWAY}\" masquerade")
     });
     Table::new(INET, TABLE, "")
         .chain("guard", "", bridge::guard(DOCKER_GATEWAY, true))
@@ -77,6 +83,6 @@ fn table_of(gateways: &[IpNet]) -> Table {
         .chain(
             "postrouting",
             "nat hook postrouting priority srcnat",
-            hairpins,
+            hairpins.chain(leaving),
         )
 }

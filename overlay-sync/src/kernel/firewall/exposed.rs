@@ -29,11 +29,15 @@ pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
     let link = format!("\"{PREFIX}*\"");
     let begin = [
         "ct state established,related accept",
+        "meta iif . udp dport @searching accept",
         "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
         "drop",
     ];
     let forward = ["iifname", "oifname"].map(|it| format!("{it} {link} drop"));
-    Table::new(INET, TABLE, "")
+    // The answer to a search comes from another address than the group, so connection tracking does not match it.
+    let searching = "set searching { type iface_index . inet_service; flags dynamic, timeout; timeout 1m; size 65536; }";
+    let search = "meta l4proto udp fib daddr type { multicast, broadcast } update @searching { meta oif . udp sport }";
+    Table::new(INET, TABLE, searching)
         .chain("begin", "", begin)
         .chain(
             "input",
@@ -42,7 +46,7 @@ pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
         )
         .chain("forward", "filter hook forward priority filter", forward)
         // A program can choose another hop limit than that of the route.
-        .chain("own", "", LARGEST_HOP_LIMIT)
+        .chain("own", "", [search].into_iter().chain(LARGEST_HOP_LIMIT))
         .chain(
             "output",
             "filter hook output priority filter",
@@ -60,6 +64,7 @@ pub(in crate::kernel) fn guard_network(
 ) -> Result<(), RequestError> {
     let from_host = [
         &format!("meta priority set {FROM_HOST}"),
+        "ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 update @asking { udp sport }",
         "ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 accept",
         "ip ttl != 255 drop",
         "ip6 hoplimit != 255 drop",

@@ -35,6 +35,24 @@ pub(in crate::kernel) fn is_off(is_v6: bool) -> bool {
     forwarding(VERSIONS[usize::from(is_v6)], "all").is_some_and(|value| value == OFF)
 }
 
+/// Returns true if the host would lose its default route of IPv6 when another program turns forwarding on.
+#[doc(hidden)]
+#[must_use]
+pub fn needs_advertisements() -> bool {
+    /// Flag of a route from a router advertisement (`RTF_ADDRCONF` in linux/ipv6_route.h).
+    const ADVERTISED: u32 = 0x4_0000;
+    let routes = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
+    routes.lines().any(
+        |line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [_, "00", .., flags, link] => {
+                u32::from_str_radix(flags, 16).is_ok_and(|it| it & ADVERTISED != 0)
+                    && read(&format!("ipv6/conf/{link}/accept_ra")).is_some_and(|it| it == "1")
+            }
+            _ => false,
+        },
+    )
+}
+
 /// Returns an error if our links need forwarding that is off, as when `/proc/sys` is read-only.
 pub(super) fn check(own: &[OwnLink]) -> Result<(), RequestError> {
     let subnets = own

@@ -64,6 +64,20 @@ impl Ingress {
         }
     }
 
+    /// Leads new connections to some ports through other links, which must exist. Open ones keep their way.
+    pub(in crate::kernel) fn redirect(&self, ports: &Ports) -> Result<(), RequestError> {
+        let known = elements::held()?;
+        let mut wanted = known.clone();
+        wanted.extend(ports.clone());
+        host::reconcile()?;
+        self.update(&known, &wanted).map(drop)
+    }
+
+    /// Deletes the flows that still lead through a link after [`Ingress::redirect`].
+    pub(in crate::kernel) fn end_former_flows(link: UplinkNumber) -> Result<(), RequestError> {
+        follow([link].into_iter(), &elements::held()?)
+    }
+
     /// Stops forwarding some ports of a link. Returns the number of those that it keeps.
     pub(in crate::kernel) fn withdraw(
         &self,
@@ -81,15 +95,21 @@ impl Ingress {
 
     /// Returns true if the rules were not intact.
     fn write(&self, known: &Ports, wanted: &Ports) -> Result<bool, RequestError> {
+        let is_new = self.update(known, wanted)?;
+        if is_new || known != wanted {
+            follow(known.values().map(|it| it.link), wanted)?;
+        }
+        Ok(is_new)
+    }
+
+    /// Like [`Ingress::write`], but leaves the tracked flows alone.
+    fn update(&self, known: &Ports, wanted: &Ports) -> Result<bool, RequestError> {
         let inside = elements::inside(&self.subnets);
         let [changes, all] =
             [known, &Ports::new()].map(|held| elements::script(held, wanted) + &inside);
         let is_new = self.table(wanted)?.update(&changes, &all)?;
         if is_new {
             follow_addresses()?;
-        }
-        if is_new || known != wanted {
-            follow(known, wanted)?;
         }
         Ok(is_new)
     }
@@ -265,13 +285,9 @@ pub(super) fn follow_addresses() -> Result<(), RequestError> {
 }
 
 /// Makes the tracked flows through the links of these ports follow the `wanted` ones.
-fn follow(known: &Ports, wanted: &Ports) -> Result<(), RequestError> {
+fn follow(former: impl Iterator<Item = UplinkNumber>, wanted: &Ports) -> Result<(), RequestError> {
     // A new table lacks the ports of networks that have not been synced yet. Their flows stay.
-    let links: BTreeSet<_> = known
-        .values()
-        .chain(wanted.values())
-        .map(|it| it.link)
-        .collect();
+    let links: BTreeSet<_> = former.chain(wanted.values().map(|it| it.link)).collect();
     let local = addresses::list(&mut Socket::open()?, None)?;
     let ports = wanted.iter().flat_map(|(port, it)| {
         let own = local

@@ -40,6 +40,7 @@ mod source;
 mod tunnels;
 
 #[doc(hidden)]
+pub use self::forwarding::needs_advertisements;
 pub use self::ingress::open_ports;
 pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};
 pub use self::reconciler::{Firewall, Members, clear};

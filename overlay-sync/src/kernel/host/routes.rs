@@ -117,6 +117,12 @@ impl Routes {
         OUTSIDE.into_iter().find_map(|ip| self.mtu_to(ip, None))
     }
 
+    /// Returns true if this host has a default route of IPv6.
+    #[doc(hidden)]
+    pub fn has_ipv6(&mut self) -> bool {
+        self.mtu_to(OUTSIDE[1], None).is_some()
+    }
+
     /// Returns the MTU of the route to another host, or of its interface. Returns `None` if there is no such route.
     ///
     /// The `source` selects among tables. It is ignored if this host does not have it.

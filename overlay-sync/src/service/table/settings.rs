@@ -58,7 +58,8 @@ impl Services {
 
     /// Sets the nodes whose backends get new connections only if a service has no others. Returns true if the desired state
     /// changed.
-    pub(crate) fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, now: Instant) -> bool {
+    #[doc(hidden)]
+    pub fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, now: Instant) -> bool {
         let before = std::mem::replace(&mut self.unreachable, nodes);
         let changed = before.symmetric_difference(&self.unreachable);
         let keys = changed.filter_map(|node| self.by_owner.get(node)).flatten();
