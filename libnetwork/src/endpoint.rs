@@ -1,5 +1,6 @@
 //! Endpoints: the connections of containers to networks.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -105,6 +106,9 @@ pub struct Endpoint {
     /// The container has passed the check of its service, or has opened its port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_serving: bool,
+    /// The TCP ports to which the clients of discovery connect. The host checks them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) listed_ports: BTreeSet<u16>,
     /// Set if the plugin of an engine has requested it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) plug: Option<Plug>,

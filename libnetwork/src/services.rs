@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 pub use self::check::{Check, CheckError};
 #[doc(hidden)]
-pub use self::member::{LABEL_PREFIX, is_for_containers};
+pub use self::member::{LABEL_PREFIX, is_for_containers, is_own_label};
 pub(crate) use self::member::{Labels, Member, read_labels};
 pub(crate) use self::ports::{HostPort, host_port, host_port_text, port_owners};
 pub use self::ports::{PortsError, checked_ports, parse_ports, ports_text};
@@ -34,6 +34,21 @@ const EXCERPT_MAX: usize = 100;
 
 /// Field of a record with the [`PortRule`]s.
 const PORT_RULES: &str = "port_rules";
+
+/// Field of a record with its [`Handover`].
+const HANDOVER: &str = "handover";
+
+/// The part of a service whose ports move to another network. Of two services with a port, the lower one gets the connections.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Handover {
+    #[default]
+    None,
+    /// The hosts prepare it for the ports.
+    Incoming,
+    /// It only keeps its open connections.
+    Outgoing,
+}
 
 /// Definition of a service.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -181,6 +196,37 @@ impl ServiceDefinition {
         self.unknown.extend(rules);
         self.ports = ports.plain;
         self
+    }
+
+    pub(crate) fn handover(&self) -> Handover {
+        let field = self.unknown.get(HANDOVER);
+        field
+            .and_then(|it| Handover::deserialize(it).ok())
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn with_handover(mut self, handover: Handover) -> Self {
+        match handover {
+            Handover::None => self.unknown.remove(HANDOVER),
+            Handover::Incoming | Handover::Outgoing => {
+                self.unknown.insert(HANDOVER.to_owned(), json!(handover))
+            }
+        };
+        self
+    }
+
+    /// Returns true if labels have defined another service with the same name, as in the networks of one container.
+    pub(crate) fn is_namesake_of(&self, other: &Self) -> bool {
+        self.name.as_str().eq_ignore_ascii_case(other.name.as_str())
+            && self.options().is_from_labels
+            && other.options().is_from_labels
+    }
+
+    /// Returns true if it has a port of `owner` only because that moves between them.
+    pub(crate) fn stands_by_for(&self, owner: &Self) -> bool {
+        self.handover() != Handover::None
+            && self.network != owner.network
+            && self.is_namesake_of(owner)
     }
 
     /// Returns true if hosts open ports for it.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use agent::api::check::{CheckRequest, CheckStep, Outcome, Step};
 use agent::api::cluster::{Cluster, ClusterContainer, ClusterService, Health, HostState};
+use libnetwork::controller::EXPOSED_NAME;
 use overlay_sync::record::Protocol;
 
 use super::judge::remedy::by_engine;
@@ -15,6 +16,9 @@ use crate::rpc::probe::Side;
 
 /// Longest text of one end, in bytes.
 const TEXT_MAX: usize = 1_024;
+
+/// End of the names that the programs of a host use.
+const INTERNAL: &str = ".internal";
 
 /// Largest edit distance to a name that is suggested.
 const TYPOS_MAX: usize = 2;
@@ -146,8 +150,13 @@ pub(super) fn flows<'a>(
             continue;
         };
         let name = &wanted.to.name;
+        let suffix = format!(".{}", cluster.network_name(network));
         let query = match wanted.network.is_some() && !name.contains('.') {
-            true => format!("{name}.{}", cluster.network_name(network)),
+            _ if is_host(from) => format!(
+                "{}{suffix}{INTERNAL}",
+                short_name(&name.to_lowercase(), &suffix.to_lowercase())
+            ),
+            true => format!("{name}{suffix}"),
             false => name.clone(),
         };
         let known = address.or(service.and_then(|it| it.vip));
@@ -195,11 +204,37 @@ fn sources<'a>(
     let all = cluster.containers.iter();
     let all = all.filter(|it| nodes.as_ref().is_none_or(|nodes| nodes.contains(&it.node)));
     let mut found: Vec<_> = all.clone().filter(|it| it.name == named.name).collect();
+    let mut hosts = cluster
+        .hosts
+        .iter()
+        .filter(|it| named.host.is_none() && it.name == named.name);
     if found.is_empty() {
         let is_member = |it: &ClusterContainer| it.service.as_ref() == Some(&named.name);
         found = all
             .filter(|it| is_called(it, &named.name) || is_member(it))
             .collect();
+    }
+    if let Some(host) = hosts
+        .next()
+        .filter(|it| found.is_empty() && it.reason.is_none())
+    {
+        found = cluster
+            .containers
+            .iter()
+            .filter(|it| it.node == host.node && is_host(it))
+            .collect();
+        if found.is_empty() {
+            let (name, remedy) = (shown(&host.name), "run: networkdb expose NETWORK");
+            let text = format!(
+                "the programs of host {name} reach no network, because none is exposed there"
+            );
+            return Err(Unresolved::Failed(failed(
+                Step::Network,
+                text,
+                Some(&host.name),
+                &format!("on {name} {remedy}"),
+            )));
+        }
     }
     let found: BTreeSet<(&str, &str)> = found.iter().map(|it| (&*it.name, &*it.node)).collect();
     if found.len() > 1 {
@@ -250,9 +285,7 @@ fn targets<'a>(
             .filter(|it| it.service.as_ref() == Some(&service.name));
         members.collect::<Vec<_>>()
     };
-    let mut forms = [Some(text.as_str()), text.strip_suffix(&suffix)]
-        .into_iter()
-        .flatten();
+    let mut forms = [text.as_str(), short_name(&text, &suffix)].into_iter();
     forms.find_map(|name| {
         if let Some(service) = service(name) {
             return Some((Some(service), members(service)));
@@ -269,6 +302,19 @@ fn targets<'a>(
         };
         (!found.is_empty()).then_some((None, found))
     })
+}
+
+/// Returns a name without the `suffix` of its network, and without the domain that hosts use.
+fn short_name<'a>(name: &'a str, suffix: &str) -> &'a str {
+    let long = name
+        .strip_suffix(INTERNAL)
+        .and_then(|it| it.strip_suffix(suffix));
+    long.or(name.strip_suffix(suffix)).unwrap_or(name)
+}
+
+/// Returns true for the endpoint that a host has in an exposed network.
+pub(super) fn is_host(container: &ClusterContainer) -> bool {
+    container.name == EXPOSED_NAME && container.engine.is_none()
 }
 
 fn is_called(container: &ClusterContainer, text: &str) -> bool {
@@ -364,6 +410,11 @@ fn apart(cluster: &Cluster, from: &[&ClusterContainer], to: &str, networks: &[&s
         .iter()
         .filter(|it| networks.contains(&it.id.as_str()));
     let remedy = match shared.find(|it| it.free_addresses.is_some()) {
+        Some(network) if is_host(from[0]) => format!(
+            "on {} run: networkdb expose {}",
+            shown(host),
+            line(&network.name)
+        ),
         Some(network) => by_engine(
             from[0],
             &shown(host),

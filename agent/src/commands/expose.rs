@@ -74,7 +74,7 @@ fn print(exposed: &ExposedNetwork, finds_names: bool) {
         true => format!("Its programs find containers and services as NAME.{domain}."),
         false => format!(
             "Its programs reach the addresses, but do not find the names yet. Let the resolver of this host ask {name_server} for the \
-             domain {domain}:\n  systemd-resolved: start it, and link /etc/resolv.conf to /run/systemd/resolve/stub-resolv.conf\n  \
+             domain {domain}:\n  systemd-resolved: it must run, and /etc/resolv.conf must be a link to /run/systemd/resolve/stub-resolv.conf\n  \
              dnsmasq: add the line server=/{domain}/{name_server}"
         ),
     });

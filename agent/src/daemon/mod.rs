@@ -401,6 +401,9 @@ async fn serve_containers(
     started: &watch::Sender<Started>,
 ) -> Result<()> {
     let (db, definitions) = (&parts.db, &parts.definitions);
+    if path.is_some() {
+        Discovery::prepare(parts.socket.as_deref());
+    }
     let Some(addresses) = start_addresses(db, definitions).await else {
         return Ok(());
     };

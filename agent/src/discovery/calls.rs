@@ -1,27 +1,27 @@
 //! Answers the calls of Docker's API that list containers. All others are refused.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::iter::from_fn;
-use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::Query;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Method, Response, StatusCode, Uri};
 use futures_util::stream::{iter, unfold};
 use libnetwork::NetworkDefinition;
 use libnetwork::discovery::Listing;
 use networkdb::internal::input::shorten;
-use serde::Deserialize;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::describe::{self, Network};
+use super::events::{Containers, Listed, now};
 use super::filters::Filters;
+use super::parameters::Parameters;
 
 /// The version that clients negotiate. The answers fit all versions.
 const VERSION: &str = "1.44";
@@ -32,36 +32,66 @@ const KNOWN_MAX: Duration = Duration::from_secs(10);
 /// Limit on a text of the client in an error.
 const QUOTED_MAX: usize = 80;
 
-/// The containers of a network, by their ids.
-pub(super) type Containers = Arc<BTreeMap<String, Listing>>;
+/// Reason for the refusal of sizes.
+const NO_SIZES: &str = "it does not know the files of containers";
 
-type Answer = Result<Response<Body>, (StatusCode, String)>;
+/// Limit on an error that quotes the client.
+const ERROR_MAX: usize = 240;
+
+/// Time after its list in which a process gets the events that it has missed since.
+const CATCH_UP: Duration = Duration::from_secs(5);
+
+/// Limit on the processes for which that is noted.
+const READERS_MAX: usize = 1_024;
+
+/// Time by which `since` may precede the history, because clients round the present down to seconds.
+const ROUNDING: Duration = Duration::from_secs(1);
+
+type Refusal = (StatusCode, String);
+type Answer = Result<Response<Body>, Refusal>;
 
 /// The API of one network. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Api {
     network: Arc<Network>,
-    /// `None` while they are not known.
-    containers: watch::Receiver<Option<Containers>>,
+    /// `None` while the containers are not known.
+    listed: watch::Receiver<Option<Listed>>,
+    /// The time of the last list of each process, and the number of the events until then.
+    readers: Arc<Mutex<BTreeMap<i32, (Duration, usize)>>>,
+    /// The process of the client.
+    process: Option<i32>,
 }
 
-#[derive(Debug, Deserialize)]
-struct Parameters {
-    filters: Option<String>,
-}
-
-pub(super) fn by_id(all: Vec<Listing>) -> Containers {
-    Arc::new(all.into_iter().map(|it| (it.id.clone(), it)).collect())
+/// The state of a stream of events.
+#[derive(Debug)]
+struct Stream {
+    listed: watch::Receiver<Option<Listed>>,
+    filters: Filters,
+    /// Number of the next event.
+    next: usize,
+    breaks: usize,
+    since: Duration,
+    until: Option<Duration>,
 }
 
 impl Api {
     pub(super) fn new(
         network: &NetworkDefinition,
-        containers: watch::Receiver<Option<Containers>>,
+        listed: watch::Receiver<Option<Listed>>,
     ) -> Self {
         Self {
             network: Arc::new(network.into()),
-            containers,
+            listed,
+            readers: Arc::default(),
+            process: None,
+        }
+    }
+
+    /// Returns the API for the connection of a process.
+    pub(super) fn of_process(&self, process: Option<i32>) -> Self {
+        Self {
+            process,
+            ..self.clone()
         }
     }
 
@@ -97,42 +127,47 @@ impl Api {
         if path.first().is_some_and(is_version) {
             path.remove(0);
         }
-        let filters = |known: &[&str]| {
-            let Query(parameters) =
-                Query::<Parameters>::try_from_uri(uri).map_err(|it| it.body_text())?;
-            Filters::parse(parameters.filters.as_deref().unwrap_or_default(), known)
-        };
-        let filters = |known| {
-            filters(known).map_err(|it| {
-                (
-                    StatusCode::BAD_REQUEST,
-                    shorten(&it, 2 * QUOTED_MAX).into_owned(),
-                )
-            })
-        };
-        let network = Arc::clone(&self.network);
+        let (network, mut parameters) = (
+            Arc::clone(&self.network),
+            Parameters::parse(uri).map_err(bad)?,
+        );
         let value = match path.as_slice() {
-            ["_ping"] => return Ok(Response::new("OK".into())),
+            ["_ping"] => {
+                return parameters
+                    .finish()
+                    .map(|()| Response::new("OK".into()))
+                    .map_err(bad);
+            }
             ["version"] => {
                 json!({"ApiVersion": VERSION, "MinAPIVersion": "1.12", "Version": env!("CARGO_PKG_VERSION"), "Os": "linux", "Platform": {"Name": "NetworkDB"}})
             }
             ["info"] => {
                 json!({"ID": network.id, "Name": network.name, "OSType": "linux", "Swarm": {"LocalNodeState": "inactive"}})
             }
-            ["networks"] => json!([network.describe()]),
-            ["networks", name] if network.is_called(name) => network.describe(),
-            ["containers", "json"] => {
-                let (filters, all) = (filters(Filters::OF_LIST)?, self.known().await?);
-                return Ok(list(all, filters, network));
+            ["networks"] => {
+                let filters = Filters::parse(parameters.take("filters"), Filters::OF_NETWORKS)
+                    .map_err(bad)?;
+                filters
+                    .accept_network(&network)
+                    .then(|| network.describe())
+                    .into_iter()
+                    .collect()
             }
+            ["networks", name] if network.is_called(name) => {
+                parameters
+                    .refuse("verbose", "it has no services of swarm")
+                    .map_err(bad)?;
+                network.describe()
+            }
+            ["containers", "json"] => return self.list(parameters).await,
             ["containers", name, "json"] => {
-                describe::inspected(find(&*self.known().await?, name)?, &network)
+                parameters.refuse("size", NO_SIZES).map_err(bad)?;
+                describe::inspected(find(&self.known().await?.containers, name)?, &network)
             }
-            ["events"] => {
-                return Ok(self
-                    .clone()
-                    .events(filters(Filters::OF_EVENTS)?, self.known().await?));
+            ["images", name @ .., "json"] if !name.is_empty() => {
+                image(&self.known().await?.containers, &name.join("/"))?
             }
+            ["events"] => return self.events(parameters).await,
             _ => {
                 let path = shorten(uri.path(), QUOTED_MAX);
                 return Err((
@@ -141,12 +176,13 @@ impl Api {
                 ));
             }
         };
+        parameters.finish().map_err(bad)?;
         Ok(of_json(&value))
     }
 
     /// Returns the containers. An error lets a client keep what it has; an incomplete list would not.
-    async fn known(&mut self) -> Result<Containers, (StatusCode, String)> {
-        let known = timeout(KNOWN_MAX, self.containers.wait_for(Option::is_some)).await;
+    async fn known(&mut self) -> Result<Listed, Refusal> {
+        let known = timeout(KNOWN_MAX, self.listed.wait_for(Option::is_some)).await;
         let known = known.ok().and_then(|it| it.ok()?.clone());
         known.ok_or_else(|| {
             (
@@ -156,59 +192,152 @@ impl Api {
         })
     }
 
-    /// Streams the changes, until the containers are no longer known.
+    /// Streams the list, so that a client that does not read holds no copy of its text.
+    async fn list(mut self, mut parameters: Parameters) -> Answer {
+        let mut filters =
+            Filters::parse(parameters.take("filters"), Filters::OF_LIST).map_err(bad)?;
+        // A stopped container is in no network, so `all` adds none.
+        parameters.is_on("all");
+        parameters.refuse("size", NO_SIZES).map_err(bad)?;
+        parameters
+            .refuse("trunc_cmd", "it lists no commands")
+            .map_err(bad)?;
+        let limit = parameters
+            .take("limit")
+            .map(|it| it.parse::<i64>())
+            .transpose();
+        let limit = limit.map_err(|_| bad("limit is no number".to_owned()))?;
+        let limit = limit
+            .and_then(|it| usize::try_from(it).ok())
+            .filter(|it| *it > 0);
+        let [before, since] = ["before", "since"]
+            .map(|it| [filters.take(it), parameters.take(it).into_iter().collect()].concat());
+        parameters.finish().map_err(bad)?;
+        let listed = self.known().await?;
+        filters.check_labels(&listed.prefixes).map_err(bad)?;
+        let created = |it: &Listing| describe::time(&it.created);
+        let limits = |names: Vec<String>| {
+            names
+                .iter()
+                .map(|it| find(&listed.containers, it).map(created))
+                .collect::<Result<Vec<_>, _>>()
+        };
+        let (before, since) = (limits(before)?, limits(since)?);
+        let is_between =
+            |time| before.iter().all(|it| time < *it) && since.iter().all(|it| time > *it);
+        let all = listed
+            .containers
+            .values()
+            .filter(|it| filters.accept(it, &self.network) && is_between(created(it)));
+        let mut all: Vec<Arc<Listing>> = all.cloned().collect();
+        all.sort_by_cached_key(|it| Reverse(created(it)));
+        all.truncate(limit.unwrap_or(usize::MAX));
+        let mut readers = self.readers.lock();
+        readers.retain(|_, (time, _)| now() < *time + CATCH_UP);
+        let process = self.process.filter(|_| readers.len() < READERS_MAX);
+        readers.extend(process.map(|it| (it, (now(), listed.count))));
+        let network = Arc::clone(&self.network);
+        let items = all.into_iter().enumerate().map(move |(at, it)| {
+            format!(
+                "{}{}",
+                if at == 0 { "" } else { "," },
+                describe::listed(&it, &network)
+            )
+        });
+        let pieces = ["[".to_owned()]
+            .into_iter()
+            .chain(items)
+            .chain(["]".to_owned()]);
+        Ok(with_json_type(Body::from_stream(iter(
+            pieces.map(Ok::<_, Infallible>),
+        ))))
+    }
+
+    /// Streams the changes of the list.
     ///
-    /// A client lists the containers before it requests the events. So the stream begins with an event, lest it miss a change
-    /// between the two.
-    fn events(self, filters: Filters, present: Containers) -> Response<Body> {
-        let stream = unfold(
-            (self, filters, present, 1),
-            async |(mut api, filters, before, mut repeated): (Self, Filters, Containers, usize)| {
-                loop {
-                    let after = api.containers.borrow_and_update().clone()?;
-                    let first = before.values().take(std::mem::take(&mut repeated));
-                    let first = first
-                        .filter(|it| after.get(&it.id) == Some(it))
-                        .map(|it| ("start", it));
-                    let events = first.chain(describe::events(&before, &after));
-                    let events = events
-                        .filter(|(action, it)| filters.accept_event(action, it, &api.network));
-                    let text: String = events
-                        .map(|(action, it)| format!("{}\n", describe::event(action, it)))
-                        .collect();
-                    if !text.is_empty() {
-                        return Some((Ok::<_, Infallible>(text), (api, filters, after, 0)));
-                    }
-                    api.containers.changed().await.ok()?;
-                }
-            },
+    /// A proxy lists the containers before it requests the events. It gets those in between as well, because it would never learn of them.
+    async fn events(mut self, mut parameters: Parameters) -> Answer {
+        let filters =
+            Filters::parse(parameters.take("filters"), Filters::OF_EVENTS).map_err(bad)?;
+        let (since, until) = (
+            parameters.time("since").map_err(bad)?,
+            parameters.time("until").map_err(bad)?,
         );
-        with_json_type(Body::from_stream(stream))
+        parameters.finish().map_err(bad)?;
+        if since.zip(until).is_some_and(|(since, until)| since > until) {
+            return Err(bad("since is later than until".to_owned()));
+        }
+        let listed = self.known().await?;
+        filters.check_labels(&listed.prefixes).map_err(bad)?;
+        if since.is_some_and(|it| it + ROUNDING < listed.since) {
+            return Err(bad(format!(
+                "this host has the events only since {}: it keeps the last ones, and only while the socket has clients",
+                listed.since.as_secs()
+            )));
+        }
+        let read = self.process.and_then(|it| self.readers.lock().remove(&it));
+        let read = read.filter(|(time, _)| listed.since <= *time && now() < *time + CATCH_UP);
+        let next = match since.or(until) {
+            Some(_) => listed.first(),
+            None => read.map_or(listed.count, |(_, count)| count),
+        };
+        let stream = Stream {
+            listed: self.listed,
+            filters,
+            next,
+            breaks: listed.breaks,
+            since: since.unwrap_or_default(),
+            until,
+        };
+        Ok(with_json_type(Body::from_stream(unfold(
+            stream,
+            Stream::next,
+        ))))
     }
 }
 
-/// Streams the list, so that a client that does not read holds no copy of it.
-fn list(all: Containers, filters: Filters, network: Arc<Network>) -> Response<Body> {
-    let mut last = Unbounded;
-    let items = from_fn(move || {
-        let mut rest = all.range((last.clone(), Unbounded));
-        let (id, found) = rest.find(|(_, it)| filters.accept(it, &network))?;
-        let comma = if last == Unbounded { "" } else { "," };
-        last = Excluded(id.clone());
-        Some(format!("{comma}{}", describe::listed(found, &network)))
-    });
-    let pieces = ["[".to_owned()]
-        .into_iter()
-        .chain(items)
-        .chain(["]".to_owned()]);
-    with_json_type(Body::from_stream(iter(pieces.map(Ok::<_, Infallible>))))
+impl Stream {
+    /// Returns the next events. It ends when it cannot report a change, so that its client lists the containers again.
+    async fn next(mut self) -> Option<(Result<String, Infallible>, Self)> {
+        loop {
+            let left = self.until.map(|it| it.saturating_sub(now()));
+            let listed = self
+                .listed
+                .borrow_and_update()
+                .clone()
+                .filter(|it| it.breaks == self.breaks)?;
+            let events = listed.from(std::mem::replace(&mut self.next, listed.count))?;
+            let events = events.filter(|it| {
+                (self.since..=self.until.unwrap_or(Duration::MAX)).contains(&it.time)
+                    && self.filters.accept_event(it)
+            });
+            let text: String = events
+                .map(|it| format!("{}\n", describe::event(it)))
+                .collect();
+            if !text.is_empty() {
+                return Some((Ok(text), self));
+            }
+            match left {
+                None => self.listed.changed().await.ok()?,
+                Some(Duration::ZERO) => return None,
+                Some(left) => timeout(left, self.listed.changed())
+                    .await
+                    .unwrap_or(Ok(()))
+                    .ok()?,
+            }
+        }
+    }
+}
+
+fn bad(reason: String) -> Refusal {
+    (
+        StatusCode::BAD_REQUEST,
+        shorten(&reason, ERROR_MAX).into_owned(),
+    )
 }
 
 /// Finds a container by its id, its name or the start of its id.
-fn find<'a>(
-    all: &'a BTreeMap<String, Listing>,
-    text: &str,
-) -> Result<&'a Listing, (StatusCode, String)> {
+fn find<'a>(all: &'a Containers, text: &str) -> Result<&'a Listing, Refusal> {
     let matching =
         |is_it: &dyn Fn(&Listing) -> bool| all.values().filter(|it| is_it(it)).collect::<Vec<_>>();
     let mut found = Vec::from_iter(all.get(text));
@@ -231,6 +360,25 @@ fn find<'a>(
     }
 }
 
+/// Describes the image of a container, which is given by its name or by the start of its id.
+fn image(all: &Containers, text: &str) -> Result<Value, Refusal> {
+    let id = format!("sha256:{}", text.strip_prefix("sha256:").unwrap_or(text));
+    let is_it = |it: &&Arc<Listing>| {
+        it.image_id.starts_with(&id)
+            || !it.image_id.is_empty() && describe::tagged(&it.image) == describe::tagged(text)
+    };
+    let mut ids = all.values().filter(is_it).map(|it| &it.image_id);
+    let text = shorten(text, QUOTED_MAX);
+    match ids.next() {
+        None => Err((StatusCode::NOT_FOUND, format!("No such image: {text}"))),
+        Some(id) if ids.all(|it| it == id) => Ok(describe::image(id, all.values().map(|it| &**it))),
+        Some(_) => Err((
+            StatusCode::CONFLICT,
+            format!("several images match {text}; use an id"),
+        )),
+    }
+}
+
 fn of_json(value: &Value) -> Response<Body> {
     with_json_type(value.to_string().into())
 }
@@ -249,21 +397,49 @@ mod tests {
 
     use super::*;
 
-    fn containers(all: &[(&str, &str)]) -> Option<Containers> {
-        let listing = |(id, name): &(&str, &str)| Listing {
+    fn set(sender: &watch::Sender<Option<Listed>>, all: &[(&str, &str)]) {
+        let listing = |(second, (id, name)): (usize, &(&str, &str))| Listing {
             id: (*id).into(),
             name: (*name).into(),
+            image: "nginx".into(),
+            image_id: "sha256:ff".into(),
+            created: format!("2026-01-02T03:04:0{second}Z"),
             ..Listing::default()
         };
-        Some(by_id(all.iter().map(listing).collect()))
+        let all = (
+            all.iter().enumerate().map(listing).collect(),
+            ["traefik.".to_owned()].into(),
+        );
+        sender.send_if_modified(|it| Listed::update(it, all, now(), now()));
     }
 
-    fn api(all: Option<Containers>) -> (watch::Sender<Option<Containers>>, Api) {
+    fn api() -> (watch::Sender<Option<Listed>>, Api) {
         let network =
             serde_json::from_value(json!({"name": "app", "vni": 5000, "subnets": ["10.0.0.0/24"]}))
                 .unwrap();
-        let (sender, receiver) = watch::channel(all);
+        let (sender, receiver) = watch::channel(None);
         (sender, Api::new(&network, receiver))
+    }
+
+    async fn get(api: &Api, path: &str) -> Body {
+        api.clone()
+            .answer(&Method::GET, &path.parse().unwrap())
+            .await
+            .into_body()
+    }
+
+    /// Returns the actions and the containers of some events.
+    fn actions(lines: &[u8]) -> Value {
+        let events = serde_json::Deserializer::from_slice(lines)
+            .into_iter::<Value>()
+            .map(Result::unwrap);
+        events
+            .map(|it| json!([it["Action"], it["Actor"]["ID"]]))
+            .collect()
+    }
+
+    async fn next(body: &mut Body) -> Option<Value> {
+        Some(actions(&body.frame().await?.unwrap().into_data().unwrap()))
     }
 
     async fn status(api: &Api, method: &str, path: &str) -> u16 {
@@ -276,7 +452,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_lists_are_served() {
-        let (_sender, api) = api(containers(&[("a1", "web"), ("a2", "web"), ("b1", "db")]));
+        let (sender, api) = api();
+        set(&sender, &[("a1", "web"), ("a2", "web"), ("b1", "db")]);
         for (method, path, expected) in [
             ("HEAD", "/_ping", 200),
             ("GET", "/v1.24/containers/json?all=1", 200),
@@ -289,6 +466,19 @@ mod tests {
                 "/containers/json?filters=%7B%22volume%22:%5B%22x%22%5D%7D",
                 400,
             ),
+            (
+                "GET",
+                "/containers/json?limit=-1&all=0&size=0&trunc_cmd=0",
+                200,
+            ),
+            ("GET", "/containers/json?size=1", 400),
+            ("GET", "/containers/json?colour=red", 400),
+            ("GET", "/containers/db/json?size=true", 400),
+            ("GET", "/images/ff/json", 200),
+            ("GET", "/images/nginx:latest/json", 200),
+            ("GET", "/images/redis/json", 404),
+            ("GET", "/events?since=1", 400),
+            ("GET", "/events?until=soon", 400),
             ("GET", "/containers/a1/logs", 404),
             ("GET", "/containers/a1/archive?path=/", 404),
             ("POST", "/containers/a1/stop", 403),
@@ -304,32 +494,65 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unknown_containers_are_no_empty_list() {
-        let (_sender, api) = api(None);
+        let (_sender, api) = api();
         assert_eq!(status(&api, "GET", "/containers/json").await, 503);
     }
 
     #[tokio::test]
-    async fn events_follow_the_list_until_it_is_unknown() {
-        let (sender, api) = api(containers(&[("a", "web")]));
-        let mut body = api
-            .answer(&Method::GET, &"/events".parse().unwrap())
-            .await
-            .into_body();
-        let mut next = async || {
-            let lines = body.frame().await?.unwrap().into_data().unwrap();
-            let events = serde_json::Deserializer::from_slice(&lines)
-                .into_iter::<Value>()
-                .map(Result::unwrap);
-            Some(
-                events
-                    .map(|it| json!([it["Action"], it["Actor"]["ID"]]))
-                    .collect::<Value>(),
-            )
-        };
-        assert_eq!(next().await, Some(json!([["start", "a"]])));
-        sender.send_replace(containers(&[("b", "web")]));
-        assert_eq!(next().await, Some(json!([["start", "b"], ["die", "a"]])));
+    async fn newest_container_is_first() {
+        let (sender, api) = api();
+        set(&sender, &[("b", "one"), ("c", "two"), ("a", "three")]);
+        for (query, expected) in [
+            ("", "a c b"),
+            ("limit=2", "a c"),
+            ("before=three", "c b"),
+            ("since=b&limit=1", "a"),
+        ] {
+            let text = get(&api, &format!("/containers/json?{query}"))
+                .await
+                .collect()
+                .await
+                .unwrap()
+                .to_bytes();
+            let all: Vec<Value> = serde_json::from_slice(&text).unwrap();
+            assert!(
+                all.iter().map(|it| &it["Id"]).eq(expected.split(' ')),
+                "{query}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn stream_has_the_changes_since_the_list_of_its_process() {
+        let (sender, api) = api();
+        let [proxy, other] = [1, 2].map(|it| api.of_process(Some(it)));
+        set(&sender, &[("a", "web")]);
+        drop(get(&proxy, "/containers/json").await);
+        set(&sender, &[("a", "web"), ("b", "db")]);
+        let (mut proxy, mut other) = (get(&proxy, "/events").await, get(&other, "/events").await);
+        set(&sender, &[("b", "db")]);
+        assert_eq!(
+            next(&mut proxy).await,
+            Some(json!([["start", "b"], ["die", "a"]]))
+        );
+        assert_eq!(next(&mut other).await, Some(json!([["die", "a"]])));
         sender.send_replace(None);
-        assert_eq!(next().await, None);
+        assert_eq!(next(&mut other).await, None);
+    }
+
+    #[tokio::test]
+    async fn stream_ends_at_its_time() {
+        let (sender, api) = api();
+        set(&sender, &[]);
+        let text = |time: Duration| format!("{}.{:09}", time.as_secs(), time.subsec_nanos());
+        set(&sender, &[("a", "web")]);
+        let since = text(now());
+        set(&sender, &[]);
+        let path = format!(
+            "/events?since={since}&until={}",
+            text(now() + Duration::from_millis(50))
+        );
+        let lines = get(&api, &path).await.collect().await.unwrap().to_bytes();
+        assert_eq!(actions(&lines), json!([["die", "a"]]));
     }
 }

@@ -1,12 +1,13 @@
-//! Describes containers as Docker's API does. The members are those that Traefik, Prometheus and `docker ps` read.
+//! Describes containers as Docker's API does. A member that a record lacks is left out or null, and never has a made-up value.
 
-use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
 use libnetwork::discovery::Listing;
 use serde_json::{Map, Value, json};
+
+use super::events::{Event, now};
 
 /// The network of a socket. None of this changes.
 #[derive(Debug)]
@@ -27,6 +28,8 @@ impl From<&NetworkDefinition> for Network {
 }
 
 impl Network {
+    pub(super) const DRIVER: &str = "networkdb";
+
     pub(super) fn is_called(&self, text: &str) -> bool {
         text == self.name || self.id.starts_with(text)
     }
@@ -37,7 +40,16 @@ impl Network {
             .iter()
             .map(|it| json!({"Subnet": it}))
             .collect();
-        json!({"Id": self.id, "Name": self.name, "Driver": "networkdb", "Scope": "global", "IPAM": {"Config": subnets}, "Labels": {}})
+        json!({"Id": self.id, "Name": self.name, "Driver": Self::DRIVER, "Scope": "global", "IPAM": {"Config": subnets}, "Labels": {}})
+    }
+
+    /// Returns the mode of a container's network.
+    fn mode(&self, container: &Listing) -> Value {
+        let shared = container
+            .shares
+            .as_ref()
+            .map(|it| format!("container:{it}"));
+        json!({"NetworkMode": shared.as_ref().unwrap_or(&self.name)})
     }
 
     /// Describes the connection of a container.
@@ -61,21 +73,25 @@ pub(super) fn listed(container: &Listing, network: &Network) -> Value {
         let (number, protocol) = it.split_once('/')?;
         Some(json!({"PrivatePort": number.parse::<u16>().ok()?, "Type": protocol}))
     });
-    let status = match container.health.as_deref() {
-        None => "Up".to_owned(),
-        Some("starting") => "Up (health: starting)".to_owned(),
-        Some(health) => format!("Up ({health})"),
+    let uptime =
+        time(&container.started).map(|it| format!(" {}", rounded(now().saturating_sub(it))));
+    let health = match container.health.as_deref() {
+        _ if container.is_paused => " (Paused)".to_owned(),
+        None => String::new(),
+        Some("starting") => " (health: starting)".to_owned(),
+        Some(health) => format!(" ({health})"),
     };
     json!({
         "Id": container.id,
         "Names": [format!("/{}", container.name)],
         "Image": container.image,
-        "Created": seconds(&container.created),
-        "State": "running",
-        "Status": status,
+        "ImageID": known(&container.image_id),
+        "Created": time(&container.created).map(|it| it.as_secs()),
+        "State": state(container),
+        "Status": format!("Up{}{health}", uptime.unwrap_or_default()),
         "Labels": container.labels,
         "Ports": ports.collect::<Vec<_>>(),
-        "HostConfig": {"NetworkMode": network.name},
+        "HostConfig": network.mode(container),
         "NetworkSettings": {"Networks": network.of(container)},
     })
 }
@@ -89,7 +105,14 @@ pub(super) fn inspected(container: &Listing, network: &Network) -> Value {
             .map(|it| (it.clone(), value.clone()))
             .collect::<Map<_, _>>()
     };
-    let mut state = json!({"Status": "running", "Running": true});
+    let mut state = json!({
+        "Status": state(container),
+        "Running": true,
+        "Paused": container.is_paused,
+        "Restarting": false,
+        "Dead": false,
+        "StartedAt": known(&container.started),
+    });
     if let Some(health) = &container.health {
         state["Health"] = json!({"Status": health});
     }
@@ -97,63 +120,110 @@ pub(super) fn inspected(container: &Listing, network: &Network) -> Value {
         "Id": container.id,
         "Name": format!("/{}", container.name),
         "Created": container.created,
+        "Image": known(&container.image_id),
         "State": state,
         "Config": {"Image": container.image, "Labels": container.labels, "ExposedPorts": ports(json!({}))},
-        "HostConfig": {"NetworkMode": network.name},
+        "HostConfig": network.mode(container),
         "NetworkSettings": {"Ports": ports(Value::Null), "Networks": network.of(container)},
     })
 }
 
-/// Returns the events between two lists. A container that has changed starts again, which all clients follow.
-pub(super) fn events<'a>(
-    before: &'a BTreeMap<String, Listing>,
-    after: &'a BTreeMap<String, Listing>,
-) -> impl Iterator<Item = (&'static str, &'a Listing)> {
-    let started = after.values().filter(|it| before.get(&it.id) != Some(it));
-    let ended = before.values().filter(|it| !after.contains_key(&it.id));
-    started
-        .map(|it| ("start", it))
-        .chain(ended.map(|it| ("die", it)))
+/// Describes the image with an id, by the containers that run it.
+pub(super) fn image<'a>(id: &str, containers: impl Iterator<Item = &'a Listing>) -> Value {
+    let names = containers
+        .filter(|it| it.image_id == id && !id.contains(&it.image) && !it.image.contains('@'));
+    let mut tags: Vec<String> = names.map(|it| tagged(&it.image)).collect();
+    tags.sort();
+    tags.dedup();
+    json!({"Id": id, "RepoTags": tags})
 }
 
-pub(super) fn event(action: &str, container: &Listing) -> Value {
+/// Returns the name of an image with its tag.
+pub(super) fn tagged(image: &str) -> String {
+    let has_tag = image.rsplit('/').next().is_some_and(|it| it.contains(':'));
+    format!("{image}{}", if has_tag { "" } else { ":latest" })
+}
+
+pub(super) fn event(
+    Event {
+        action,
+        container,
+        old_name,
+        time,
+    }: &Event,
+) -> Value {
     let mut attributes = container.labels.clone();
     attributes.extend(
         [("name", &container.name), ("image", &container.image)]
             .map(|(name, it)| (name.to_owned(), it.clone())),
     );
-    let time = UNIX_EPOCH.elapsed().unwrap_or_default();
+    attributes.extend(
+        old_name
+            .as_ref()
+            .map(|it| ("oldName".to_owned(), format!("/{it}"))),
+    );
     json!({
         "Type": "container",
         "Action": action,
         "Actor": {"ID": container.id, "Attributes": attributes},
+        "scope": "local",
         "status": action,
         "id": container.id,
+        "from": container.image,
         "time": time.as_secs(),
         "timeNano": u64::try_from(time.as_nanos()).unwrap_or_default(),
     })
 }
 
-/// Returns the Unix time of a text such as `2026-01-02T03:04:05.6+02:00`, or 0. Podman uses the local time zone.
-fn seconds(text: &str) -> i64 {
-    let read = || {
-        let local = humantime::parse_rfc3339_weak(text.get(..19)?)
-            .ok()?
-            .duration_since(UNIX_EPOCH)
-            .ok()?;
-        let zone = text
-            .get(text.len() - 6..)?
-            .split_once(':')
-            .filter(|_| !text.ends_with('Z'));
-        let (hours, minutes) = zone.unwrap_or(("0", "0"));
-        let minutes = minutes.parse::<i64>().ok()? * if hours.starts_with('-') { -1 } else { 1 };
-        Some(
-            i64::try_from(local.as_secs()).ok()?
-                - hours.parse::<i64>().ok()? * 3_600
-                - minutes * 60,
-        )
+pub(super) fn state(container: &Listing) -> &'static str {
+    if container.is_paused {
+        "paused"
+    } else {
+        "running"
+    }
+}
+
+/// Returns a text of a record. Those of release 0.1.3 lack some.
+fn known(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}
+
+/// Returns a duration in its largest unit, as `docker ps` shows it.
+fn rounded(duration: Duration) -> String {
+    const DAY: u64 = 24;
+    let (seconds, hours) = (duration.as_secs(), (duration.as_secs() + 1_800) / 3_600);
+    match (seconds, hours) {
+        (0, _) => "Less than a second".to_owned(),
+        (1, _) => "1 second".to_owned(),
+        (..60, _) => format!("{seconds} seconds"),
+        (..120, _) => "About a minute".to_owned(),
+        (..3_600, _) => format!("{} minutes", seconds / 60),
+        (_, 1) => "About an hour".to_owned(),
+        _ if hours < 2 * DAY => format!("{hours} hours"),
+        _ if hours < 14 * DAY => format!("{} days", hours / DAY),
+        _ if hours < 60 * DAY => format!("{} weeks", hours / DAY / 7),
+        _ if hours < 730 * DAY => format!("{} months", hours / DAY / 30),
+        _ => format!("{} years", hours / DAY / 365),
+    }
+}
+
+/// Returns the Unix time of a text such as `2026-01-02T03:04:05.6+02:00`. Podman uses the local time zone.
+pub(super) fn time(text: &str) -> Option<Duration> {
+    let (local, zone) = match text.strip_suffix('Z') {
+        Some(local) => (local, "+00:00"),
+        None => text.split_at_checked(text.len().checked_sub(6)?)?,
     };
-    read().unwrap_or_default()
+    let local = humantime::parse_rfc3339_weak(local)
+        .ok()?
+        .duration_since(UNIX_EPOCH)
+        .ok()?;
+    let (hours, minutes) = zone.get(1..)?.split_once(':')?;
+    let offset =
+        Duration::from_secs(hours.parse::<u64>().ok()? * 3_600 + minutes.parse::<u64>().ok()? * 60);
+    match zone.starts_with('-') {
+        true => local.checked_add(offset),
+        false => local.checked_sub(offset),
+    }
 }
 
 #[cfg(test)]
@@ -168,8 +238,9 @@ mod tests {
             "2001-09-09T07:16:40.5+05:30",
             "2001-09-08T22:16:40-03:30",
         ] {
-            assert_eq!(seconds(text), 1_000_000_000, "{text}");
+            assert_eq!(time(text).unwrap().as_secs(), 1_000_000_000, "{text}");
         }
-        assert_eq!(seconds("ü"), 0);
+        assert!(time("2001-09-09T01:46:40.2Z") > time("2001-09-09T01:46:40.19Z"));
+        assert_eq!(time("üüüü"), None);
     }
 }

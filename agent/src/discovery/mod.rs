@@ -7,13 +7,15 @@
 
 mod calls;
 mod describe;
+mod events;
 mod filters;
+mod parameters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +26,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use libnetwork::cluster::Definitions;
 use libnetwork::connections::Connections;
-use libnetwork::fault::codes;
+use libnetwork::fault::{Coded, codes};
 use libnetwork::{Controller, NetworkDefinition, Subject};
-use networkdb::NetworkId;
 use networkdb::internal::tasks::named;
+use networkdb::{BoxError, NetworkId};
 use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
@@ -35,7 +37,8 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tokio_io_timeout::TimeoutStream;
 
-use self::calls::{Api, Containers};
+use self::calls::Api;
+use self::events::{Listed, now};
 
 /// Limit on the connections of a socket. A further one replaces one of the client that has the most.
 const CONNECTIONS_MAX: usize = 128;
@@ -81,16 +84,30 @@ impl Drop for Served {
 }
 
 impl Discovery {
+    /// Creates the directory of the sockets. Otherwise Docker would, as root, for a proxy that starts before its network has discovery.
+    pub(crate) fn prepare(socket: Option<&Path>) {
+        // An error returns when a network needs the directory.
+        drop(
+            DirBuilder::new()
+                .mode(0o700)
+                .create(Self::directory(socket)),
+        );
+    }
+
+    fn directory(socket: Option<&Path>) -> PathBuf {
+        socket
+            .and_then(Path::parent)
+            .unwrap_or(Path::new("/run/networkdb"))
+            .join("discovery")
+    }
+
     /// Serves the networks with discovery until the node stops. `socket` is that of the agent.
     pub(crate) async fn run(
         controller: Controller,
         definitions: Definitions,
         socket: Option<&Path>,
     ) {
-        let dir = socket
-            .and_then(Path::parent)
-            .unwrap_or(Path::new("/run/networkdb"))
-            .join("discovery");
+        let dir = Self::directory(socket);
         let Ok(mut changes) = definitions.watch_networks().await else {
             return;
         };
@@ -115,12 +132,12 @@ impl Discovery {
             {
                 task.shutdown().await;
             }
-            for (id, network) in wanted {
-                served.entry(id).or_insert_with(|| {
+            for (id, network) in &wanted {
+                served.entry(id.clone()).or_insert_with(|| {
                     let mut task = JoinSet::new();
                     task.spawn(named(
                         "discovery-socket",
-                        Arc::clone(&this).serve(network.clone()),
+                        Arc::clone(&this).serve((*network).clone()),
                     ));
                     task
                 });
@@ -129,12 +146,16 @@ impl Discovery {
                 .controller
                 .release_listings(|id| this.read.lock().contains(id))
                 .await;
+            let forgotten = this
+                .controller
+                .forget_listings(|id| wanted.contains_key(id))
+                .await;
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() {
                     return;
                 },
                 () = this.released.notified() => {}
-                () = sleep(RETRY_PAUSE), if released.is_err() => {}
+                () = sleep(RETRY_PAUSE), if released.is_err() || forgotten.is_err() => {}
             }
         }
     }
@@ -144,7 +165,10 @@ impl Discovery {
         let served = Served(Arc::clone(&self), network.id(), path);
         let listener = loop {
             let bound = self.bind(&served.2);
-            self.report(&network, bound.as_ref().err().map(|it| format!("{it:#}")));
+            self.report(
+                &network,
+                bound.as_ref().err().map(|it| self.explain(&network, it)),
+            );
             match bound {
                 Ok(listener) => break listener,
                 Err(_) => sleep(RETRY_PAUSE).await,
@@ -155,6 +179,24 @@ impl Discovery {
         tokio::select! {
             never = accept(listener, api, &clients) => never,
             never = self.follow(&network, clients.subscribe(), &containers) => never,
+        }
+    }
+
+    /// Returns why a network has no socket.
+    fn explain(&self, network: &NetworkDefinition, error: &anyhow::Error) -> Coded {
+        let user = rustix::process::geteuid().as_raw();
+        let is_foreign = |dir: &PathBuf, mode: u32| {
+            fs::metadata(dir).is_ok_and(|it| it.uid() != user && it.mode() & 0o777 != mode)
+        };
+        let all = [
+            (self.dir.clone(), 0o700),
+            (self.dir.join(network.name.as_str()), 0o755),
+        ];
+        match all.into_iter().find(|(dir, mode)| is_foreign(dir, *mode)) {
+            Some((dir, _)) => {
+                codes::discovery_directory_foreign(&network.name, dir.display(), user)
+            }
+            None => codes::discovery_unavailable(&network.name, format!("{error:#}")),
         }
     }
 
@@ -195,7 +237,7 @@ impl Discovery {
         &self,
         network: &NetworkDefinition,
         mut clients: watch::Receiver<bool>,
-        containers: &watch::Sender<Option<Containers>>,
+        containers: &watch::Sender<Option<Listed>>,
     ) -> Infallible {
         let id = network.id();
         loop {
@@ -203,16 +245,40 @@ impl Discovery {
             self.read.lock().insert(id.clone());
             let read = async {
                 loop {
+                    let (since, last) = (now(), Mutex::new(Vec::new()));
+                    let publish = || {
+                        let known = self.definitions.known_networks();
+                        let prefixes = known
+                            .find(id.as_str())
+                            .and_then(NetworkDefinition::discovery)
+                            .unwrap_or_default();
+                        containers.send_if_modified(|it| {
+                            Listed::update(it, (last.lock().clone(), prefixes), since, now())
+                        });
+                    };
                     let report = |all| {
                         self.report(network, None);
-                        containers.send_replace(Some(calls::by_id(all)));
+                        *last.lock() = all;
+                        publish();
                     };
-                    let Err(error) = self
-                        .controller
-                        .follow_listings(&id, &self.definitions.membership, report)
-                        .await;
+                    let prefixes = async {
+                        let mut networks = self.definitions.watch_networks().await?;
+                        loop {
+                            networks.changed().await?;
+                            if containers.borrow().is_some() {
+                                publish();
+                            }
+                        }
+                    };
+                    let Err::<Infallible, BoxError>(error) = tokio::select! {
+                    ended = self.controller.follow_listings(&id, &self.definitions, report) => ended,
+                    ended = prefixes => ended,
+                    };
                     containers.send_replace(None);
-                    self.report(network, Some(error.to_string()));
+                    self.report(
+                        network,
+                        Some(codes::discovery_unavailable(&network.name, error)),
+                    );
                     sleep(RETRY_PAUSE).await;
                 }
             };
@@ -232,11 +298,8 @@ impl Discovery {
         }
     }
 
-    fn report(&self, network: &NetworkDefinition, error: Option<String>) {
-        let name = &network.name;
-        let fault = error.map(|it| {
-            codes::discovery_unavailable(name, it).of(Subject::Network(name.to_string()))
-        });
+    fn report(&self, network: &NetworkDefinition, cause: Option<Coded>) {
+        let fault = cause.map(|it| it.of(Subject::Network(network.name.to_string())));
         self.definitions
             .faults
             .set(FAULTS, network.id().as_str(), fault);
@@ -255,7 +318,7 @@ async fn accept(listener: UnixListener, api: Api, clients: &watch::Sender<bool>)
             Some(()) = connections.ended() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
-                    let api = api.clone();
+                    let api = api.of_process(stream.peer_cred().ok().and_then(|it| it.pid()));
                     let service = service_fn(move |request: hyper::Request<_>| {
                         let (api, (head, _)) = (api.clone(), request.into_parts());
                         async move { Ok::<_, Infallible>(api.answer(&head.method, &head.uri).await) }

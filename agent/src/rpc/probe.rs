@@ -199,18 +199,19 @@ impl Prober {
 
     async fn resolve(&self, end: &End, name: &str, is_v6: bool) -> Result<Resolved> {
         let endpoint = self.endpoint(end, None)?;
-        let server = self
-            .parts
-            .controller()
-            .ok()
-            .and_then(|it| it.name_server(&endpoint));
+        let server = match self.parts.controller() {
+            Ok(controller) => controller.server_for(&endpoint).await,
+            Err(_) => None,
+        };
         let Some(server) = server else {
             return Ok(Resolved::NoServer);
         };
-        let socket = inside(&endpoint, |it| {
-            Ok(it.udp_socket(Ipv4Addr::UNSPECIFIED.into())?)
-        })
-        .await?;
+        let any: IpAddr = if server.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        let socket = inside(&endpoint, move |it| Ok(it.udp_socket(any)?)).await?;
         let socket = UdpSocket::from_std(socket)?;
         let mut query = Packet::new_query(1);
         query.set_flags(PacketFlag::RECURSION_DESIRED);

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use networkdb::internal::NodeTag;
 use networkdb::{NetworkId, Raw, Table, TableName, WriteError};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, Protocol};
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ const HOLDERS: &str = "service-holders";
 /// A running container that does not answer as its services need.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Trouble {
-    /// Keys of its services.
+    /// Keys of its services, and that of the list of discovery.
     pub(crate) services: Vec<String>,
     pub(crate) addresses: Vec<IpAddr>,
     /// The ports on which it does not answer, `None` for all.
@@ -40,6 +41,7 @@ pub(crate) type Troubles = BTreeMap<(String, IpAddr), Trouble>;
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Replica {
     pub(crate) name: String,
+    pub(crate) host: NodeTag,
     pub(crate) address: IpAddr,
     /// False if its host has failed.
     pub(crate) is_visible: bool,
@@ -51,11 +53,14 @@ pub(crate) struct Replica {
 impl From<ServiceRecord> for Replica {
     fn from(
         ServiceRecord {
-            record, is_visible, ..
+            record,
+            is_visible,
+            host,
         }: ServiceRecord,
     ) -> Self {
         Self {
             name: record.name,
+            host: host.tag(),
             address: record.endpoint_ip,
             is_visible,
             is_ready: !record.is_service_disabled,
@@ -101,7 +106,7 @@ fn by_address(troubles: impl Iterator<Item = Trouble>) -> Troubles {
 }
 
 impl Definitions {
-    pub(super) fn trouble_table(&self) -> Table<Raw> {
+    pub(crate) fn trouble_table(&self) -> Table<Raw> {
         let name = TableName::new(TROUBLES).expect("a short name");
         self.node.typed_table(&self.cluster, &name)
     }

@@ -17,7 +17,9 @@ use tokio::time::sleep;
 use super::leases::disk;
 use super::{Definitions, Troubles, services_of};
 use crate::fault::{Fault, Subject, codes};
-use crate::services::{HostPort, ServiceDefinition, host_port, host_port_text, port_owners};
+use crate::services::{
+    Handover, HostPort, ServiceDefinition, host_port, host_port_text, port_owners,
+};
 use crate::tables::delete;
 
 /// Table of this host with the sockets of other programs, and our part in the registry of faults.
@@ -199,6 +201,10 @@ fn for_balancer(
 ) -> (DefinedServices, Vec<Fault>) {
     let (owners, rivals) = (port_owners(services), rivals.by_port());
     let (mut all, mut notes) = (DefinedServices::new(), Vec::new());
+    let moving: Vec<_> = services
+        .iter()
+        .filter(|it| it.handover() != Handover::None)
+        .collect();
     for service in services {
         let (key, ports, mut defined) = (
             service.key(),
@@ -216,14 +222,17 @@ fn for_balancer(
             .collect();
         let numerous: BTreeSet<HostPort> =
             ports.numerous().map(|it| host_port(&it.config)).collect();
-        let mut configs = BTreeMap::new();
+        let (mut configs, has_standby) = (
+            BTreeMap::new(),
+            moving.iter().any(|it| it.stands_by_for(service)),
+        );
         for port in ports.published() {
             let number = host_port(&port.config);
-            if owners
-                .get(&number)
-                .is_some_and(|it| std::ptr::eq(*it, service))
-            {
+            let owner = owners.get(&number).copied();
+            let stands_by = owner.is_some_and(|it| service.stands_by_for(it));
+            if stands_by || owner.is_some_and(|it| std::ptr::eq(it, service)) {
                 let scope = defined.scopes.entry(number).or_default();
+                (scope.stands_by, scope.takes_over) = (stands_by, !stands_by && has_standby);
                 scope.subnets.extend(port.addresses);
                 scope.is_unreserved = numerous.contains(&number);
                 configs.entry(number).or_insert(port.config);
@@ -232,11 +241,7 @@ fn for_balancer(
         let mut shared = None;
         for (number, scope) in &mut defined.scopes {
             for ip in rivals.get(number).into_iter().flatten().copied() {
-                let any: IpAddr = if ip.is_ipv4() {
-                    Ipv4Addr::UNSPECIFIED.into()
-                } else {
-                    Ipv6Addr::UNSPECIFIED.into()
-                };
+                let any = unspecified(ip);
                 if ip != any
                     && !scope.subnets.is_empty()
                     && !scope.subnets.iter().any(|it| it.contains(&ip))
@@ -262,6 +267,13 @@ fn for_balancer(
             .insert(key, defined);
     }
     (all, notes)
+}
+
+fn unspecified(like: IpAddr) -> IpAddr {
+    match like {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use networkdb::internal::tasks::blocking;
 use networkdb::{NetworkId, WriteError};
-use overlay_sync::driver::Ended;
+use overlay_sync::driver::{BrokenTunnels, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::{KernelError, wireguard};
 use overlay_sync::network::overlay_mtu;
@@ -45,6 +45,8 @@ pub(crate) struct Local {
     implied_mtu: Option<u32>,
     /// MTU of the way to the outside.
     pub(crate) outside_mtu: Option<u32>,
+    /// It has a default route of IPv6.
+    has_ipv6: bool,
 }
 
 impl Local {
@@ -90,6 +92,7 @@ impl Local {
             underlay,
             implied_mtu: own.map(inside),
             outside_mtu: outside.or(smallest),
+            has_ipv6: routes.has_ipv6(),
         })
     }
 
@@ -170,12 +173,7 @@ impl Definitions {
             let earliest = now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
             let layouts = networks.iter().filter_map(|it| local.layout(it));
             let layouts: BTreeMap<NetworkId, NetworkConfig> = layouts.collect();
-            let multicast = networks.iter().filter(|it| it.has_multicast());
-            if path
-                .set_multicast(multicast.map(|it| it.id()).collect())
-                .await
-                .is_err()
-            {
+            if pass_features(path, &networks).await.is_err() {
                 return;
             }
             if passed.as_ref() != Some(&layouts) {
@@ -274,6 +272,22 @@ impl Definitions {
         self.local.borrow().as_ref()?.outside_mtu
     }
 
+    /// Returns true if the containers of a network should reach the outside over IPv6: this host does, and either the network or the
+    /// cluster uses that version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_ipv6_gateway(&self, subnets: &[IpNet]) -> bool {
+        let is_used =
+            self.node.advertised_addr().is_ipv6() || subnets.iter().any(|it| it.addr().is_ipv6());
+        is_used && self.local.borrow().as_ref().is_some_and(|it| it.has_ipv6)
+    }
+
+    /// Sets the tunnels that answer no probes, for simulations without a kernel.
+    #[doc(hidden)]
+    pub fn simulate_broken_tunnels(&self, broken: BrokenTunnels) {
+        self.membership.set_broken_tunnels(broken);
+    }
+
     /// Returns the network of this host.
     async fn read_local(
         &self,
@@ -285,6 +299,23 @@ impl Definitions {
         let is_inner = self.membership.is_inner();
         blocking(move || Local::read(vxlan, is_inner, &peers, &subnets)).await
     }
+}
+
+/// Passes the networks with multicast and those with discovery to the data path.
+async fn pass_features(path: &DataPath, networks: &Networks) -> Result<(), Ended> {
+    let with = |feature: fn(&NetworkDefinition) -> bool| {
+        networks
+            .iter()
+            .filter(|it| feature(it))
+            .map(NetworkDefinition::id)
+            .collect()
+    };
+    let (multicast, discovery) = (
+        with(NetworkDefinition::has_multicast),
+        with(|it| it.discovery().is_some()),
+    );
+    path.set_multicast(multicast).await?;
+    path.set_discovery(discovery).await
 }
 
 #[expect(clippy::disallowed_methods, reason = "measures the time of a reading")]

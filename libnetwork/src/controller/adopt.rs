@@ -1,5 +1,6 @@
 //! Endpoints whose interface a container engine moves into the container.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ pub(crate) struct Identity {
     pub(crate) namespace: Option<PathBuf>,
     pub(crate) member: Option<Option<Member>>,
     pub(crate) is_serving: Option<bool>,
+    pub(crate) listed_ports: Option<BTreeSet<u16>>,
 }
 
 impl Controller {
@@ -116,6 +118,7 @@ impl Host {
         endpoint.mac = identity.mac.or(endpoint.mac);
         endpoint.member = identity.member.unwrap_or(endpoint.member);
         endpoint.is_serving = identity.is_serving.unwrap_or(endpoint.is_serving);
+        endpoint.listed_ports = identity.listed_ports.unwrap_or(endpoint.listed_ports);
         if let Some(path) = identity.namespace {
             endpoint.namespace_id = self.namespaces.open(&path)?;
             let interface = self.namespaces.interface_with(&path, endpoint.mac());

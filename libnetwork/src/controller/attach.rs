@@ -130,6 +130,7 @@ impl Host {
             is_of_engine: false,
             engine: None,
             plug: None,
+            listed_ports: std::collections::BTreeSet::new(),
             is_exposed: false,
         };
         match owner {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use networkdb::{BoxError, NetworkId};
 use overlay_sync::kernel::exposed;
 use overlay_sync::kernel::netns::NamespaceId;
-use overlay_sync::kernel::routes::Routes;
 use overlay_sync::shim::Entry;
 use sha2::{Digest as _, Sha256};
 
@@ -23,7 +22,7 @@ use crate::drivers::{Network, blocking, port_name};
 use crate::fault::{Subject, codes};
 
 /// Name of the endpoint, the same on all hosts.
-const NAME: &str = "networkdb-host";
+pub const EXPOSED_NAME: &str = "networkdb-host";
 
 /// A network that the programs of this host use.
 #[derive(Clone, Debug)]
@@ -51,6 +50,16 @@ impl Controller {
         run_to_end(async move { host.expose(&network).await }).await
     }
 
+    /// Returns the address at which the container of an endpoint, or the host, finds the names of its network.
+    #[doc(hidden)]
+    pub async fn server_for(&self, endpoint: &Endpoint) -> Option<IpAddr> {
+        if !endpoint.is_exposed {
+            return self.name_server(endpoint).map(IpAddr::V4);
+        }
+        let driver = self.0.driver_of(&endpoint.network).await.ok()?;
+        Some(driver.inner_gateway(&endpoint.network).await.ok()??.1)
+    }
+
     /// Reverses [`Controller::expose`]. Does nothing if the network is not exposed.
     #[doc(hidden)]
     pub async fn unexpose(&self, network: &NetworkId) -> Result<(), DetachError> {
@@ -72,7 +81,7 @@ impl Controller {
             self.delete_endpoint(&endpoint).await?;
             if let Some((namespace, _)) = namespace {
                 // The namespace may have ended. Rules that stay match no port.
-                drop(blocking(move || exposed::guard(&namespace, None, &[])).await);
+                drop(self.0.namespaces.release_host(namespace).await);
             }
         }
         Ok(())
@@ -89,7 +98,7 @@ impl Host {
             )));
         }
         let interface = exposed::interface_name(name.as_str(), &network.id);
-        let routes = blocking(|| Routes::open()?.list()).await?;
+        let routes = self.namespaces.host_routes().await?;
         let is_inside = |net| {
             network
                 .subnets
@@ -105,11 +114,11 @@ impl Host {
             )));
         }
         let new = NewEndpoint::new(
-            NAME.to_owned().try_into().expect("a valid name"),
+            EXPOSED_NAME.to_owned().try_into().expect("a valid name"),
             HOST.into(),
         );
         let endpoint = self.attach(network.id.as_str(), new, Owner::Host).await?;
-        self.serve_host(&network, &endpoint, false).await;
+        self.serve_host(&network, &endpoint, true).await;
         let gateway = driver.inner_gateway(&network.id).await?;
         let (_, name_server) = gateway
             .ok_or_else(|| AttachError::Request(format!("network {name} has no gateway")))?;
@@ -177,6 +186,7 @@ impl Host {
                 &endpoint.interface,
                 gateway,
                 network.name.as_str(),
+                renew || !is_open,
             )?)
         })
         .await

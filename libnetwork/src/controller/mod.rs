@@ -39,7 +39,7 @@ use self::attach::Owner;
 use self::endpoints::{Endpoints, Stored};
 pub(crate) use self::engines::temporary_name;
 #[doc(hidden)]
-pub use self::exposed::Exposure;
+pub use self::exposed::{EXPOSED_NAME, Exposure};
 use self::local::LocalNetworks;
 pub use self::local::NewNetwork;
 pub(crate) use self::locks::Locks;

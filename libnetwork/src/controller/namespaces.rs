@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -17,8 +17,10 @@ use ipnet::IpNet;
 use networkdb::BoxError;
 use overlay_sync::Mac;
 use overlay_sync::kernel::container::Namespace;
+use overlay_sync::kernel::exposed;
 use overlay_sync::kernel::host_bridge::DOCKER_GATEWAY;
 use overlay_sync::kernel::netns::NamespaceId;
+use overlay_sync::kernel::routes::{Route, Routes};
 use overlay_sync::record::Protocol;
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
@@ -64,6 +66,21 @@ pub trait Namespaces: fmt::Debug + Send + Sync {
     /// Routes the multicast of a container. Returns false if its interface is not up. Simulated ones have no routes.
     async fn route_multicast(&self, _sender: &Sender) -> Result<bool, AttachError> {
         Ok(true)
+    }
+
+    /// Returns a group that a container has joined only on its interface in a gateway bridge. Simulated ones join none.
+    async fn group_on_gateway(&self, _sender: &Sender) -> Result<Option<IpAddr>, AttachError> {
+        Ok(None)
+    }
+
+    /// Returns the routes of the host. A simulated one has none.
+    async fn host_routes(&self) -> Result<Vec<Route>, AttachError> {
+        Ok(Vec::new())
+    }
+
+    /// Removes the rules that guard the interface of the host from the namespace of a network. A simulated one has none.
+    async fn release_host(&self, _network: PathBuf) -> Result<(), AttachError> {
+        Ok(())
     }
 
     /// Keeps the container of an endpoint from the others on Docker's gateway bridge, and on our `own`. Simulated ones have no bridges.
@@ -175,6 +192,37 @@ impl Namespaces for OfKernel {
             Ok(container.route_multicast(is_ours.then(|| endpoint.mac()), has_v6)?)
         })
         .await
+    }
+
+    async fn group_on_gateway(&self, sender: &Sender) -> Result<Option<IpAddr>, AttachError> {
+        let Sender {
+            endpoint, gateway, ..
+        } = sender.clone();
+        blocking(move || {
+            let mut container = open_container(&endpoint)?;
+            let Some(group) = container
+                .group_on_way_out()
+                .map_err(|it| AttachError::Other(it.into()))?
+            else {
+                return Ok(None);
+            };
+            let way_out = container.way_out().flatten();
+            let is_gateway = way_out.is_some() && way_out == gateway
+                || way_out != Some(endpoint.mac())
+                    && Namespace::host()?
+                        .port_to(DOCKER_GATEWAY, &mut container)?
+                        .is_some();
+            Ok(is_gateway.then_some(group))
+        })
+        .await
+    }
+
+    async fn host_routes(&self) -> Result<Vec<Route>, AttachError> {
+        Ok(blocking(|| Routes::open()?.list()).await?)
+    }
+
+    async fn release_host(&self, network: PathBuf) -> Result<(), AttachError> {
+        Ok(blocking(move || exposed::guard(&network, None, &[])).await?)
     }
 
     async fn confine(&self, endpoint: &Endpoint, own: Option<String>) -> Result<(), AttachError> {

@@ -74,7 +74,7 @@ impl Reconciler {
                 controller.revisit(&endpoint);
                 self.state().memory.revisited.insert(endpoint.id, stage);
             }
-            Action::List(id, listing) => controller.set_listing(&id, listing.as_ref()).await?,
+            Action::List(id, listing) => controller.set_listing(&id, listing.as_deref()).await?,
             Action::RemoveEndpoint(endpoint) => {
                 controller.delete_endpoint(&endpoint).await?;
                 info!(engine = name, endpoint = %endpoint.name, "container has ended, its endpoint is removed");

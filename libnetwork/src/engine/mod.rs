@@ -28,11 +28,11 @@ use async_trait::async_trait;
 
 pub use self::reconciler::Reconciler;
 pub use self::requests::{NetworkRequest, RequestError};
-#[doc(hidden)]
-pub use self::snapshot::Details;
 pub use self::snapshot::{
     Attachment, Container, Health, Network, Role, Settings, Snapshot, Swarm, Task,
 };
+#[doc(hidden)]
+pub use self::snapshot::{Details, SwarmService};
 use crate::NetworkDefinition;
 
 /// A container engine of this host. Networks and containers are given by their ids in the engine.

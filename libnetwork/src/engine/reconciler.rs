@@ -209,6 +209,10 @@ impl Reconciler {
             .filter(|it| it.has_ports())
             .map(|it| it.key().to_ascii_lowercase())
             .collect();
+        let with_ipv6 = snapshot
+            .networks
+            .iter()
+            .filter(|it| shared.definitions.needs_ipv6_gateway(&it.settings.subnets));
         let mut plan = plan(Facts {
             engine,
             snapshot: &snapshot,
@@ -220,6 +224,7 @@ impl Reconciler {
             held_services: &shared.definitions.services_held_by(engine),
             published: &published,
             listings: &controller.own_listings(endpoints.iter().map(|(it, _)| it)),
+            with_ipv6: &with_ipv6.map(|it| it.id.clone()).collect(),
             memory: &state.memory,
         });
         let ids: BTreeSet<_> = endpoints.into_iter().map(|(it, _)| it.id).collect();

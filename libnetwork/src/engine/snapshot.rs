@@ -51,8 +51,23 @@ pub struct Swarm {
     pub without_plugin: Vec<(String, Role)>,
     /// Services that have a label for containers themselves, each with that label. Only a manager knows them.
     pub misplaced_labels: Vec<(String, String)>,
+    /// Its services, also those without tasks. Only a manager knows them.
+    #[doc(hidden)]
+    pub services: Vec<SwarmService>,
     /// Why the role is unknown.
     pub error: Option<String>,
+}
+
+/// A service of swarm.
+#[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+#[non_exhaustive]
+pub struct SwarmService {
+    /// Its name.
+    pub name: String,
+    /// The labels of its containers that begin with `networkdb.`.
+    pub labels: BTreeMap<String, String>,
+    /// Ids of its networks.
+    pub networks: Vec<String>,
 }
 
 /// Role of an engine in a swarm.
@@ -172,8 +187,16 @@ pub struct Container {
 pub struct Details {
     /// Name of its image.
     pub image: String,
+    /// Id of its image, as in `sha256:…`.
+    pub image_id: String,
     /// Time of its creation, as RFC 3339 has it.
     pub created: String,
+    /// Time of its last start, in the same form.
+    pub started: String,
+    /// It has its network, but the engine does not list it as running yet.
+    pub is_entering: bool,
+    /// Id or name of the container whose network namespace it uses.
+    pub shares: Option<String>,
     /// All its labels.
     pub labels: BTreeMap<String, String>,
     /// Its exposed ports, such as `80/tcp` or `80`.

@@ -154,12 +154,18 @@ crate::codes! {
         "network {networks} needs a newer version on some hosts for multicast or discovery: {hosts}", "upgrade networkdb on those hosts";
     container_without_multicast(container: Text, error: Text) in "endpoint" after 1:
         "container {container} cannot send multicast to its network: {error}", RETRIED_OR_RESTART;
+    group_on_gateway(container: Text, group: Ip, network: Text, address: Ip) in "endpoint" after 1:
+        "container {container} has joined the group {group} only on its interface to the outside, so it gets no multicast of network {network}",
+        "let its program use the interface with {address}; for JGroups, set jgroups.bind_addr";
     container_not_confined(container: Text, error: Text) in "endpoint" after 1:
         "container {container} can take the addresses of other containers on its gateway bridge: {error}", RETRIED;
     container_not_listed(container: Text, error: Text) in "endpoint" after 1:
         "discovery does not list container {container} as it is: {error}", RETRIED;
     discovery_unavailable(network: Text, error: Text) in "definition" after 1:
         "this host does not list the containers of network {network}: {error}", RETRIED;
+    discovery_directory_foreign(network: Text, directory: Word, user: Number) in "definition" after 1:
+        "this host does not list the containers of network {network}: {directory} belongs to another user than the agent",
+        "run: chown {user} {directory}";
     host_not_connected(network: Word, error: Text) in "endpoint" after 1:
         "programs of this host do not reach network {network}: {error}",
         "remove the cause; to end their access instead, run: networkdb unexpose {network}";
@@ -225,6 +231,9 @@ crate::codes! {
     container_without_gateway(container: Text, engine: Word, network: Text, target: Word) in "endpoint" after 1:
         "container {container} does not reach the outside and publishes no ports: {engine} uses the gateway of the internal network {network}",
         "run `{engine} network connect bridge {target}`, or upgrade to Docker 25";
+    gateway_without_ipv6(network: Text, gateway: Word, engine: Word) in "note":
+        "containers of {engine} in network {network} do not reach the outside over IPv6, because {gateway} has only IPv4",
+        "if this host has its route from router advertisements, set accept_ra to 2; then stop the containers in {gateway}, and run `{engine} network rm {gateway}`";
     container_not_started(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
         "container {container} has a restart policy, but does not start: {error}",
         "remove the cause, or run `{engine} rm {target}`";

@@ -123,7 +123,16 @@ pub(crate) fn read_labels(all: &BTreeMap<String, String>) -> (Option<(Name, Labe
             excerpt(&format!("{LABEL_PREFIX}{key}"))
         ))
     });
-    let errors = errors.collect();
+    let misspelled = all
+        .keys()
+        .filter(|it| is_own_label(it) && !it.starts_with(LABEL_PREFIX));
+    let misspelled = misspelled.map(|it| {
+        format!(
+            "label {:?} has no effect: write it in lower case",
+            excerpt(it)
+        )
+    });
+    let errors = errors.chain(misspelled).collect();
     let mut services = services.into_iter();
     let first = services.next().map(|(name, labels)| {
         (
@@ -137,9 +146,17 @@ pub(crate) fn read_labels(all: &BTreeMap<String, String>) -> (Option<(Name, Labe
     (first, errors)
 }
 
+/// Returns true if a label is meant for us, although it may be in the wrong case.
+#[must_use]
+pub fn is_own_label(key: &str) -> bool {
+    key.get(..LABEL_PREFIX.len())
+        .is_some_and(|it| it.eq_ignore_ascii_case(LABEL_PREFIX))
+}
+
 /// Returns true if a label has an effect only on a container.
 #[must_use]
 pub fn is_for_containers(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
     let setting = key
         .strip_prefix(LABEL_PREFIX)
         .and_then(|it| it.split('.').next());
@@ -274,6 +291,7 @@ mod tests {
             (("networkdb.service", "a b"), r#""a b""#),
             (("networkdb.publish", "80:80"), "needs the label"),
             (("networkdb.services", "web"), "there are only"),
+            (("NetworkDB.Service", "web"), "write it in lower case"),
         ] {
             let (member, errors) = read(&[labels]);
             assert!(member.is_none() && errors.contains(reason), "{errors}");

@@ -127,6 +127,18 @@ fn names_mean_what_they_mean_to_a_container() {
 }
 
 #[test]
+fn host_means_its_endpoint_in_an_exposed_network() {
+    let mut cluster = cluster();
+    assert!(found(&cluster, "host1", "web").ends_with("run: networkdb expose NETWORK"));
+    (cluster.containers[0].name, cluster.containers[0].engine) = (EXPOSED_NAME.to_owned(), None);
+    for to in ["web", "web.app", "Web.app.internal."] {
+        let flows = flows(&cluster, &wanted("host1", to).unwrap()).unwrap();
+        assert_eq!(flows[0].query.as_deref(), Some("web.app.internal"), "{to}");
+    }
+    assert!(found(&cluster, "host1", "postgres").ends_with("run: networkdb expose db"));
+}
+
+#[test]
 fn unknown_name_may_be_on_a_host_that_does_not_answer() {
     let mut cluster = cluster();
     cluster.hosts[1].reason = Some("timeout".to_owned());

@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use agent::api::check::Step;
+use agent::api::check::{CheckStep, Step};
 use agent::api::cluster::Health;
 use overlay_sync::record::Protocol;
 
 use super::{Judged, Observed, Path, listed, ok, remedy, skipped};
+use crate::check::ends::is_host;
 use crate::names::shown;
 use crate::rpc::probe::{Connected, Side};
 
@@ -25,6 +26,7 @@ impl<'a> Observed<'a> {
     pub(super) fn port(&self, path: &Path<'a>) -> Judged {
         let (step, to, ip) = (Step::Port, path.to, path.addresses[1]);
         let ([_, side], name, host) = (self.sides(step, path)?, &to.name, shown(self.host(to)));
+        self.check_host(path)?;
         if to.health == Some(Health::Paused) {
             let remedy =
                 remedy::by_engine(to, &host, "let it continue", &format!("unpause {name}"));
@@ -90,6 +92,23 @@ impl<'a> Observed<'a> {
             }),
         };
         self.fail(step, to, text, &remedy)
+    }
+
+    /// Ends a check that leads to a port of an exposed host.
+    fn check_host(&self, path: &Path<'a>) -> Result<(), Box<CheckStep>> {
+        if !is_host(path.to) || path.port.is_none() || path.to == self.flow.from {
+            return Ok(());
+        }
+        let text = format!(
+            "{} accepts no connections at its address in an exposed network",
+            shown(self.host(path.to))
+        );
+        self.fail(
+            Step::Port,
+            path.to,
+            text,
+            "use another address of that host",
+        )
     }
 
     /// Returns cause and remedy for a server that listens, but gets no connection.

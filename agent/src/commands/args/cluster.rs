@@ -74,7 +74,7 @@ pub(crate) struct PsArgs {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct CheckArgs {
-    /// Container that sends: NAME, NAME@HOST or its address. Without TO, a published port: HOST:PORT or HOST:PORT/udp
+    /// Container that sends: NAME, NAME@HOST or its address; or a host that exposes the network. Without TO, a published port: HOST:PORT or HOST:PORT/udp
     pub(crate) from: String,
     /// Container or service, in the same forms; with :PORT or :PORT/udp to check a server
     #[arg(value_name = "TO[:PORT]")]

@@ -11,8 +11,8 @@ use bollard::models::{
 use ipnet::IpNet;
 use libnetwork::NetworkDefinition;
 use libnetwork::engine::{Attachment, Container, Health, Network, Settings, Task};
-use libnetwork::services::LABEL_PREFIX;
 use libnetwork::services::image::SWARM_SERVICE;
+use libnetwork::services::is_own_label;
 use serde_json::{Value, json};
 
 use super::swarm::PLUGIN;
@@ -171,12 +171,14 @@ pub(super) fn global(network: &NetworkDefinition) -> Value {
     })
 }
 
-/// Returns the body of the request that creates Docker's gateway network, as Docker would, but with a certain subnet.
-pub(super) fn gateway(subnet: IpNet) -> Value {
+/// Returns the body of the request that creates Docker's gateway network, as Docker would, but with certain subnets.
+pub(super) fn gateway(subnets: &[IpNet]) -> Value {
+    let pools: Vec<_> = subnets.iter().map(|it| json!({"Subnet": it})).collect();
     json!({
         "Name": GATEWAY,
         "CheckDuplicate": true,
-        "IPAM": {"Config": [{"Subnet": subnet}]},
+        "EnableIPv6": subnets.iter().any(|it| it.addr().is_ipv6()),
+        "IPAM": {"Config": pools},
         "Options": {
             "com.docker.network.bridge.name": GATEWAY,
             "com.docker.network.bridge.enable_icc": "false",
@@ -219,7 +221,8 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         found.state.unwrap_or_default(),
         found.network_settings.unwrap_or_default(),
     );
-    let policy = found.host_config.and_then(|it| it.restart_policy?.name);
+    let host = found.host_config.unwrap_or_default();
+    let policy = host.restart_policy.and_then(|it| it.name);
     let has_policy = !matches!(
         policy,
         None | Some(RestartPolicyNameEnum::EMPTY | RestartPolicyNameEnum::NO)
@@ -247,17 +250,22 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         config.image.unwrap_or_default(),
         found.created.unwrap_or_default(),
     );
+    (details.image_id, details.started) = (
+        found.image.unwrap_or_default(),
+        state.started_at.unwrap_or_default(),
+    );
+    details.shares = host
+        .network_mode
+        .and_then(|it| Some(it.strip_prefix("container:")?.to_owned()));
     details.ports = config.exposed_ports.into_iter().flatten().collect();
     details.labels = config.labels.into_iter().flatten().collect();
     container.labels = details.labels.clone();
     container.task = task(&container.labels);
-    container
-        .labels
-        .retain(|key, _| key.starts_with(LABEL_PREFIX));
+    container.labels.retain(|key, _| is_own_label(key));
     container.is_refused =
         has_policy && state.running != Some(true) && REFUSALS.iter().any(|it| error.contains(it));
     container.attachments = attachments(settings.networks.into_iter().flatten());
-    if container.is_running {
+    if container.is_running && container.details.shares.is_none() {
         let key = settings.sandbox_key.unwrap_or_default();
         container.namespace = process::namespace(process, &key);
         let error = || format!("its network namespace {key:?} is not visible to the agent");

@@ -15,6 +15,7 @@ use libnetwork::plugin::{
 };
 use networkdb::internal::tasks;
 use overlay_sync::kernel::container::Namespace;
+use overlay_sync::kernel::firewall::needs_advertisements;
 use tokio::join;
 use tokio::time::sleep;
 use tracing::debug;
@@ -96,23 +97,34 @@ impl Docker {
     }
 
     /// Creates Docker's gateway network if Docker is about to, and could choose a subnet that a network of the cluster has, or an
-    /// MTU that is too large for this host.
+    /// MTU that is too large for this host, or would leave out IPv6.
     async fn prepare_gateway(&self) -> Result<()> {
         let networks = self.reconciler.networks();
         let is_in_pools = |subnet: &IpNet| matches!(subnet.addr(), IpAddr::V4(ip) if ip.is_private() && ip.octets()[0] != 10);
-        let mut exposed = networks
+        let exposed = networks
             .iter()
             .filter(|(it, _)| it.is_ours && !it.settings.internal);
+        let exposed: Vec<&[IpNet]> = exposed.map(|(it, _)| &it.settings.subnets[..]).collect();
+        if exposed.is_empty() || networks.iter().any(|(it, _)| it.is_gateway) {
+            return Ok(());
+        }
         let mtu = self.definitions.outside_mtu().filter(|mtu| *mtu < 1_500);
-        if networks.iter().any(|(it, _)| it.is_gateway)
-            || !exposed.any(|(it, _)| mtu.is_some() || it.settings.subnets.iter().any(is_in_pools))
-        {
+        // Docker turns forwarding on for such a bridge.
+        let has_ipv6 = exposed
+            .iter()
+            .any(|it| self.definitions.needs_ipv6_gateway(it))
+            && !needs_advertisements();
+        if mtu.is_none() && !has_ipv6 && !exposed.concat().iter().any(is_in_pools) {
             return Ok(());
         }
         let _alone = self.gateway.lock().await;
         let snapshot = self.client.observe(false).await?.unwrap_or_default();
         if !snapshot.networks.iter().any(|it| it.is_gateway) {
-            let mut request = describe::gateway(self.free_subnet(false, None).await?);
+            let mut subnets = vec![self.free_subnet(false, None).await?];
+            if has_ipv6 {
+                subnets.push(self.free_subnet(true, None).await?);
+            }
+            let mut request = describe::gateway(&subnets);
             if let Some(mtu) = mtu {
                 request["Options"]["com.docker.network.driver.mtu"] = mtu.to_string().into();
             }

@@ -340,6 +340,7 @@ impl Observer {
             (attachment.address, attachment.mac) = (Some(address), None);
             // The description can still be that of its last run.
             container.is_ready &= container.namespace.as_ref() == Some(&namespace);
+            container.details.is_entering |= container.namespace.as_ref() != Some(&namespace);
             (container.is_running, container.namespace) = (true, Some(namespace));
             self.changed.notify_one();
         }
@@ -458,7 +459,7 @@ fn agrees(known: &Container, listed: &Container) -> bool {
     };
     (&known.name, known.is_running) == (&listed.name, listed.is_running)
         && known.error.is_none()
-        && known.namespace.is_some() == known.is_running
+        && (known.namespace.is_some() == known.is_running || known.details.shares.is_some())
         && networks(known) == networks(listed)
 }
 

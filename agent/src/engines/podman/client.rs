@@ -309,8 +309,10 @@ impl Reading {
             .flat_map(|it| &it.networks)
             .collect();
         let mut unknown = BTreeMap::new();
-        for Listed { id, networks, .. } in &self.listed {
-            if networks.iter().any(|it| shared.contains(it)) && !self.inspected.contains_key(id) {
+        for listed @ Listed { id, networks, .. } in &self.listed {
+            let matters = networks.iter().any(|it| shared.contains(it))
+                || !shared.is_empty() && listed.may_share();
+            if matters && !self.inspected.contains_key(id) {
                 match get(&format!("/containers/{id}/json")).await {
                     Ok(found) => self.inspected.extend(found.map(|it| (id.clone(), it))),
                     // As after a refused `network connect`. A container that is not listed keeps its endpoints.

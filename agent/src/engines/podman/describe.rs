@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
 
 use libnetwork::engine::{self, Attachment, Container, Health, Settings};
-use libnetwork::services::LABEL_PREFIX;
 use libnetwork::services::image::Inherited;
+use libnetwork::services::is_own_label;
 use libnetwork::{NetworkDefinition, Networks};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -40,6 +41,8 @@ pub(super) struct Listed {
     /// It holds the namespace of its pod.
     is_infra: bool,
     pub(super) pid: i64,
+    /// Unix time of its last start.
+    started_at: i64,
     state: String,
     /// Its health.
     pub(super) status: String,
@@ -106,6 +109,7 @@ struct Connection {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct HostConfig {
+    network_mode: String,
     #[serde(deserialize_with = "or_default")]
     dns: Vec<String>,
     #[serde(deserialize_with = "or_default")]
@@ -135,16 +139,18 @@ impl Listed {
         }
     }
 
+    /// Returns true if it runs, and may use the network of another container.
+    pub(super) fn may_share(&self) -> bool {
+        self.is_running() && self.pod.is_empty() && self.networks.is_empty()
+    }
+
     /// Returns true if it uses the namespace of a pod.
     fn is_member(&self) -> bool {
         !self.pod.is_empty() && !self.is_infra && self.networks.is_empty()
     }
 
     fn own_labels(&self) -> impl Iterator<Item = (String, String)> {
-        let own = self
-            .labels
-            .iter()
-            .filter(|(key, _)| key.starts_with(LABEL_PREFIX));
+        let own = self.labels.iter().filter(|(key, _)| is_own_label(key));
         own.map(|(key, value)| (key.clone(), value.clone()))
     }
 }
@@ -223,6 +229,18 @@ fn container(listed: &Listed, inspected: &Inspected, is_refused: bool) -> Contai
     let details = &mut container.details;
     (details.image, details.created, details.labels) =
         (listed.image.clone(), created.clone(), listed.labels.clone());
+    details.image_id = Some(&listed.image_id)
+        .filter(|it| !it.is_empty())
+        .map(|it| format!("sha256:{it}"))
+        .unwrap_or_default();
+    let started = UNIX_EPOCH
+        + Duration::from_secs(u32::try_from(listed.started_at).unwrap_or_default().into());
+    details.started = humantime::format_rfc3339_seconds(started).to_string();
+    details.is_entering = listed.state == "initialized";
+    details.shares = host_config
+        .network_mode
+        .strip_prefix("container:")
+        .map(str::to_owned);
     details.ports = config
         .exposed_ports
         .keys()

@@ -8,7 +8,7 @@ use agent::api::endpoints::AttachedEndpoint;
 use agent::api::plugins::NewPluggedEndpoint;
 use ipnet::IpNet;
 use libnetwork::controller::PublishedPort;
-use libnetwork::services::LABEL_PREFIX;
+use libnetwork::services::is_own_label;
 use overlay_sync::kernel::inventory::Inventory;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -278,9 +278,7 @@ impl Config {
         let labels = labels
             .chain(runtime.annotations.clone())
             .chain(described.labels);
-        new.labels = labels
-            .filter(|(key, _)| key.starts_with(LABEL_PREFIX))
-            .collect();
+        new.labels = labels.filter(|(key, _)| is_own_label(key)).collect();
         new.image = described.image;
         Ok(new)
     }

@@ -16,7 +16,7 @@ use crate::controller::services::{
 use crate::controller::{AttachError, Controller, Endpoint, GATEWAY, Host, Identity, Stored};
 use crate::fault::{Fault, Subject, codes};
 use crate::hosts::Hosts;
-use crate::services::{ServiceDefinition, ServiceOptions};
+use crate::services::{Handover, ServiceDefinition, ServiceOptions};
 
 impl Controller {
     /// Performs an action, and notes its effect in the memory.
@@ -44,6 +44,7 @@ impl Controller {
                 host.route(*sender).await?;
             }
             Action::Confine(endpoint) => host.confine_again(&endpoint).await?,
+            Action::FindGroup(sender) => host.find_group(&sender).await?,
             Action::Announce(id, service) => {
                 if let Some((endpoint, _lock)) = host.lock_current(&id).await {
                     let driver = host.driver_of(&endpoint.network).await?;
@@ -139,7 +140,9 @@ impl Host {
             routed,
         };
         memory.backends.insert(id.clone(), prepared);
-        let is_serving = self.endpoints.any(|it| it.id == id && it.is_serving);
+        let is_serving = self
+            .endpoints
+            .any(|it| it.id == id && (it.is_serving || it.member.is_none()));
         let (host, own, mut task) = (Arc::downgrade(self), backend.clone(), JoinSet::new());
         task.spawn(named("backend-check", async move {
             let report = |verdict: Verdict| {
@@ -196,7 +199,7 @@ impl Host {
                 let name = has_failed.then_some(wanted.endpoint.name.as_str())?;
                 codes::container_mtu(name, wanted.mtu, error).of(container(name))
             }
-            Action::Route(sender) => {
+            Action::Route(sender) | Action::FindGroup(sender) => {
                 let name = has_failed.then_some(sender.endpoint.name.as_str())?;
                 codes::container_without_multicast(name, error).of(container(name))
             }
@@ -206,6 +209,10 @@ impl Host {
             }
             Action::Announce(id, _) => codes::backend_not_announced(name_of(id)?, error)
                 .of(Subject::Service(id.to_string())),
+            Action::Prepare(Backend { id, .. }) if self.endpoints.with_id(id)?.member.is_none() => {
+                let name = name_of(id)?;
+                codes::container_not_listed(&name, error).of(container(&name))
+            }
             Action::Prepare(Backend { id, .. }) | Action::SetServing(id, _) => {
                 let name = name_of(id)?;
                 codes::backend_not_prepared(&name, error).of(container(&name))
@@ -272,6 +279,27 @@ async fn change_service(
                 .replace_service(&service, Some(&changed))
                 .await?;
         }
+        (Step::Inherit(ports), Some(service)) => {
+            let changed = service
+                .clone()
+                .with_ports(ports)
+                .with_handover(Handover::Incoming);
+            definitions.require_rules(&service, &changed).await?;
+            definitions
+                .replace_service(&service, Some(&changed))
+                .await?;
+        }
+        (Step::HandOver(heir), Some(service)) => {
+            for (service, handover) in [(&service, Handover::Outgoing), (&*heir, Handover::None)] {
+                definitions
+                    .replace_service(service, Some(&service.clone().with_handover(handover)))
+                    .await?;
+            }
+            info!(
+                service = key,
+                "the ports of a service have moved to another network"
+            );
+        }
         (Step::SetScheduler(scheduler), Some(service)) => {
             let changed = service.clone().with_options(&ServiceOptions {
                 scheduler,
@@ -285,7 +313,7 @@ async fn change_service(
             definitions.replace_service(&service, None).await?;
             info!(service = key, "service has ended with its last container");
         }
-        (Step::SetPorts(_) | Step::SetScheduler(_) | Step::End, None) => {}
+        (_, None) => {}
     }
     Ok(())
 }

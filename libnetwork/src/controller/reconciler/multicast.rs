@@ -14,7 +14,8 @@ use crate::definitions::Networks;
 /// The way of a container's multicast.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Sender {
-    pub(in crate::controller) endpoint: Endpoint,
+    /// The endpoint in the network that gets it.
+    pub endpoint: Endpoint,
     /// Its network has multicast between hosts.
     pub(in crate::controller) is_preferred: bool,
     /// The container's interface in our gateway network.
@@ -80,6 +81,22 @@ impl Host {
         self.reconciler
             .report(|it| drop(it.senders.remove(&container)));
         routed.unwrap_or(true)
+    }
+
+    /// Notes a group that a container has joined only on its gateway's interface.
+    pub(super) async fn find_group(&self, sender: &Sender) -> Result<(), AttachError> {
+        let _permit = self.reconciler.repairs.acquire().await;
+        let found = match self.namespaces.group_on_gateway(sender).await {
+            Err(_) if self.phase(&sender.endpoint) != crate::endpoint::Phase::Running => None,
+            found => found?,
+        };
+        let looked = (self.reconciler.now(), found);
+        self.reconciler
+            .memory
+            .lock()
+            .groups
+            .insert(sender.endpoint.namespace_id, looked);
+        Ok(())
     }
 
     /// Sets the routes of a container. An interface that is missing causes another step when it returns.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use networkdb::{Key, NetworkId};
@@ -20,6 +21,12 @@ use crate::services::ServiceDefinition;
 
 /// Time without containers after which a service of labels ends. One that is replaced in time keeps its VIP.
 const END_DELAY: Duration = Duration::from_secs(5);
+
+/// Time in which the hosts join the network to which a published port moves.
+const MOVE_DELAY: Duration = Duration::from_secs(2);
+
+/// Interval between two looks at the multicast groups of a container.
+const GROUPS_PERIOD: Duration = Duration::from_secs(15);
 
 /// Interval at which the routes of replies are set again.
 const ROUTES_PERIOD: Duration = Duration::from_secs(60);
@@ -88,6 +95,8 @@ pub(super) struct Memory {
     pub(super) has_features: bool,
     /// The way of multicast that each container has got.
     pub(super) senders: BTreeMap<NamespaceId, Sender>,
+    /// The time of the last look at the groups of each container, and one that it has joined only on its gateway's interface.
+    pub(super) groups: BTreeMap<NamespaceId, (Duration, Option<IpAddr>)>,
     /// Containers whose port on a gateway bridge may lack its filters.
     pub(super) unconfined: BTreeSet<NamespaceId>,
 }
@@ -113,6 +122,8 @@ pub(super) enum Action {
     Fit(Box<Wanted>),
     /// Route the multicast of a container.
     Route(Box<Sender>),
+    /// Look for a group that a container has joined only on its gateway's interface.
+    FindGroup(Box<Sender>),
     /// Keep the container of an endpoint from the others on its gateway bridge.
     Confine(Box<Endpoint>),
     /// Write the records of a member with its services.
@@ -147,6 +158,7 @@ impl Action {
             Self::Inspect(_)
                 | Self::Repair(_)
                 | Self::Route(_)
+                | Self::FindGroup(_)
                 | Self::Confine(_)
                 | Self::FindOldHosts
                 | Self::Observe
@@ -158,6 +170,9 @@ impl Step for Action {
     fn after(&self) -> Duration {
         if let Self::Report(_, after) = self {
             return *after;
+        }
+        if matches!(self, Self::Change(_, services::Step::HandOver(_), _)) {
+            return MOVE_DELAY;
         }
         match matches!(self, Self::Change(_, services::Step::End, _)) {
             true => END_DELAY,
@@ -199,8 +214,12 @@ pub(super) fn plan(facts: &Facts<'_>, memory: &mut Memory) -> Steps {
         steps.insert(format!("mtu/{:?}", wanted.interface), action);
     }
     plan_containers(facts, memory, &mut steps);
+    plan_groups(facts, memory, &mut steps);
     if let Some(services) = &facts.services {
-        let members = facts.endpoints.iter().filter(|it| it.member.is_some());
+        let members = facts
+            .endpoints
+            .iter()
+            .filter(|it| it.member.is_some() || !it.listed_ports.is_empty());
         let members: Vec<Endpoint> = members.cloned().collect();
         plan_members(facts, services.known, &members, memory, &mut steps);
         let plan = services::plan(services.known, facts.networks, &members, services.census);
@@ -256,7 +275,38 @@ fn plan_containers(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
     }
 }
 
-/// Keeps the records and the checks of this host's containers in line with their services.
+/// Reports the containers whose multicast cannot cross hosts, because a program has chosen the interface to the outside.
+fn plan_groups(facts: &Facts<'_>, memory: &mut Memory, steps: &mut Steps) {
+    memory
+        .groups
+        .retain(|id, _| facts.senders.get(id).is_some_and(|it| it.is_preferred));
+    for (id, sender) in facts.senders.iter().filter(|(_, it)| it.is_preferred) {
+        let (time, group) = *memory.groups.entry(*id).or_insert((facts.now, None));
+        if facts.now >= time + GROUPS_PERIOD {
+            steps.insert(
+                format!("groups/{}", id.number()),
+                Action::FindGroup(Box::new(sender.clone())),
+            );
+        }
+        let Endpoint {
+            name,
+            network,
+            addresses,
+            ..
+        } = &sender.endpoint;
+        if let Some((group, own)) = group.zip(addresses.first()) {
+            let network = services::network_name(facts.networks, network);
+            let fault = codes::group_on_gateway(name, group, network, own.addr())
+                .of(Subject::Container(name.to_string()));
+            steps.insert(
+                format!("group/{}", id.number()),
+                Action::Report(fault, Duration::ZERO),
+            );
+        }
+    }
+}
+
+/// Keeps the records and the checks of this host's containers in line with their services. Those that discovery lists are checked too.
 fn plan_members(
     facts: &Facts<'_>,
     known: &Known,
@@ -269,10 +319,11 @@ fn plan_members(
         let id = &endpoint.id;
         ids.insert(id);
         let services = known.of(endpoint);
-        if memory
-            .announced
-            .get(id)
-            .is_none_or(|it| !it.iter().map(Option::as_ref).eq(services.iter().copied()))
+        if endpoint.member.is_some()
+            && memory
+                .announced
+                .get(id)
+                .is_none_or(|it| !it.iter().map(Option::as_ref).eq(services.iter().copied()))
         {
             let services = services.iter().map(|it| it.cloned()).collect();
             steps.insert(
@@ -289,7 +340,7 @@ fn plan_members(
         backends.extend(prepared.map(|_| id));
         if let Some(verdict) = prepared
             .and_then(|it| Some(it.verdict.as_ref()?.is_serving))
-            .filter(|it| *it != endpoint.is_serving)
+            .filter(|it| endpoint.member.is_some() && *it != endpoint.is_serving)
         {
             steps.insert(
                 format!("serving/{id}"),

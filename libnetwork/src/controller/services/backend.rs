@@ -17,6 +17,7 @@ use super::health::{Failure, Seen, targets};
 use crate::cluster::Trouble;
 use crate::controller::{AttachError, Endpoint, Inside, Namespaces};
 use crate::definitions::{Name, NetworkDefinition};
+use crate::discovery;
 use crate::drivers::Driver;
 use crate::services::{Check, ServiceDefinition};
 
@@ -50,12 +51,14 @@ pub(in crate::controller) struct Backend {
     /// Its addresses, each with its gateway.
     addresses: Vec<(IpNet, IpAddr)>,
     pub(in crate::controller) network: NetworkId,
-    /// Keys of its services.
+    /// Keys of its services, and that of the list of discovery.
     services: Vec<String>,
     /// The protocols of their published ports.
     protocols: BTreeSet<Protocol>,
     /// The ports on which it should listen.
     targets: BTreeSet<(Protocol, u16)>,
+    /// The TCP ports to which the clients of discovery connect.
+    listed: BTreeSet<u16>,
     checks: Vec<Check>,
 }
 
@@ -72,6 +75,7 @@ type Observed = (bool, Option<String>, Option<Failure>);
 
 impl Backend {
     /// Describes a member of some `services`. Returns `None` until its container has the interface, and one of those is defined.
+    /// Without services, it describes a container that discovery lists with ports.
     pub(in crate::controller) fn new(
         endpoint: &Endpoint,
         services: &[Option<&ServiceDefinition>],
@@ -89,16 +93,24 @@ impl Backend {
                 .or_else(|| service.and_then(|it| it.options().check));
             checks.extend(check.filter(|it| !checks.contains(it)));
         }
+        let is_only_listed = services.is_empty() && !endpoint.listed_ports.is_empty();
+        let list =
+            (!endpoint.listed_ports.is_empty()).then(|| discovery::trouble_key(&endpoint.network));
         let services = services.iter().flatten().copied();
         let is_there = !endpoint.is_starting && !endpoint.interface.is_empty();
-        (is_there && services.clone().next().is_some()).then(|| Self {
+        (is_there && (is_only_listed || services.clone().next().is_some())).then(|| Self {
             id: endpoint.id.clone(),
             name: endpoint.name.clone(),
             namespace: endpoint.namespace.clone(),
             interface: endpoint.interface.clone(),
             addresses: addresses.collect(),
             network: endpoint.network.clone(),
-            services: services.clone().map(ServiceDefinition::key).collect(),
+            services: services
+                .clone()
+                .map(ServiceDefinition::key)
+                .chain(list)
+                .collect(),
+            listed: endpoint.listed_ports.clone(),
             protocols: services
                 .clone()
                 .flat_map(ServiceDefinition::host_ports)
@@ -179,6 +191,7 @@ impl Backend {
     ) {
         let (mut seen, mut has_failed) = (Seen::default(), is_new);
         seen.targets.clone_from(&self.targets);
+        seen.listed.clone_from(&self.listed);
         let Some((net, _)) = self.addresses.first() else {
             return report(None);
         };

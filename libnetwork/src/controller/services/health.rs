@@ -14,6 +14,7 @@ use overlay_sync::record::Protocol;
 
 use super::Known;
 use crate::cluster::{Definitions, Trouble};
+use crate::discovery::Closed;
 use crate::drivers::{Driver, Knock};
 use crate::services::{HostPort, ServiceDefinition, host_port_text};
 
@@ -24,7 +25,7 @@ const KNOCKS_MAX: usize = 8;
 const LISTED_MAX: usize = 8;
 
 /// Number of containers of other hosts at which a host knocks at a time.
-const PARALLEL: usize = 64;
+pub(in crate::controller) const PARALLEL: usize = 64;
 
 /// A port without a server. Its refusal shows that the container is there.
 const UNUSED: u16 = 1;
@@ -37,6 +38,8 @@ pub(super) type Failure = (Option<BTreeSet<HostPort>>, String);
 pub(super) struct Seen {
     /// The ports on which it should listen.
     pub(super) targets: BTreeSet<HostPort>,
+    /// Further TCP ports, to which the clients of discovery connect. They do not decide whether it serves its services.
+    pub(super) listed: BTreeSet<u16>,
     pub(super) knocks: Vec<(u16, Knock)>,
     /// The ports on which it listens, `None` if this host has not looked.
     pub(super) open: Option<BTreeSet<HostPort>>,
@@ -62,9 +65,11 @@ impl Seen {
         if ports.is_empty() {
             ports.push(self.open.iter().flat_map(tcp).next().unwrap_or(UNUSED));
         }
+        ports.truncate(KNOCKS_MAX);
+        let further = self.listed.iter().filter(|it| !ports.contains(it));
+        ports.extend(further.take(KNOCKS_MAX).collect::<Vec<_>>());
         let knocks = ports
             .into_iter()
-            .take(KNOCKS_MAX)
             .map(async |port| Some((port, driver.knock(network, (ip, port).into()).await?)));
         self.knocks = join_all(knocks).await.into_iter().flatten().collect();
         self.has_answered |= self.knocks.iter().any(|(_, it)| *it != Knock::Unanswered);
@@ -79,6 +84,10 @@ impl Seen {
             .first()
             .is_some_and(|it| it.1 == Knock::Accepted)
             && self.targets.iter().all(is_accepted)
+            && self
+                .listed
+                .iter()
+                .all(|it| is_accepted(&(Protocol::Tcp, *it)))
     }
 
     pub(super) fn failure(&self) -> Option<Failure> {
@@ -101,11 +110,13 @@ impl Seen {
             knock(port).map_or_else(|| is_missing(port), |it| it != Knock::Accepted)
         };
         let closed: BTreeSet<HostPort> = self.targets.iter().filter(is_closed).copied().collect();
-        let Some(first) = closed.first() else {
-            let is_idle =
-                self.targets.is_empty() && self.open.as_ref().is_some_and(BTreeSet::is_empty);
-            return is_idle.then(|| (None, "listens on no port".to_owned()));
-        };
+        if self.targets.is_empty() && self.open.as_ref().is_some_and(BTreeSet::is_empty) {
+            return Some((None, "listens on no port".to_owned()));
+        }
+        let is_lost = !closed.is_empty() && closed == self.targets;
+        let listed = self.listed.iter().map(|it| (Protocol::Tcp, *it));
+        let listed: Vec<HostPort> = listed.filter(|it| is_closed(&it)).collect();
+        let first = closed.first().or(listed.first())?;
         let open: Vec<String> = self
             .open
             .iter()
@@ -119,7 +130,10 @@ impl Seen {
             (true, true) => format!("does not listen on {port}, or only on its loopback address"),
             (true, false) => format!("does not listen on {port}, but on {}", open.join(", ")),
         };
-        Some(((closed != self.targets).then_some(closed), cause))
+        Some((
+            (!is_lost).then(|| closed.into_iter().chain(listed).collect()),
+            cause,
+        ))
     }
 }
 
@@ -141,6 +155,25 @@ pub(in crate::controller) async fn observe_unattended(
         .into_iter()
         .flatten()
         .collect()
+}
+
+/// Knocks at the listed ports of a container of another host. Returns `None` if this host cannot.
+pub(in crate::controller) async fn observe_listed(
+    place: (&dyn Driver, &NetworkId),
+    ip: IpAddr,
+    listed: BTreeSet<u16>,
+) -> Option<Closed> {
+    let mut seen = Seen {
+        listed,
+        has_answered: true,
+        ..Seen::default()
+    };
+    seen.knock(place, ip).await;
+    seen.knocks.first()?;
+    Some(
+        seen.failure()
+            .map_or_else(Closed::default, |(ports, _)| ports.into()),
+    )
 }
 
 async fn observe(
@@ -222,7 +255,7 @@ mod tests {
                 targets: ports(targets),
                 knocks: knocks.to_vec(),
                 open: open.map(ports),
-                has_answered: false,
+                ..Seen::default()
             };
             let found = seen.failure();
             assert_eq!(
@@ -236,6 +269,23 @@ mod tests {
                     .is_none_or(|(found, it)| found.1.starts_with(it.1)),
                 "{seen:?}"
             );
+        }
+    }
+
+    #[test]
+    fn closed_port_of_discovery_takes_no_container_out_of_its_service() {
+        for (targets, first, expected) in [
+            ("", (81, Accepted), Some("80")),
+            ("81", (81, Accepted), Some("80")),
+            ("81", (81, Refused), None),
+        ] {
+            let seen = Seen {
+                targets: ports(targets),
+                listed: [80].into(),
+                knocks: vec![first, (80, Refused)],
+                ..Seen::default()
+            };
+            assert_eq!(seen.failure().unwrap().0, expected.map(ports), "{seen:?}");
         }
     }
 }

@@ -16,7 +16,7 @@ use networkdb::{Closed, NetworkId};
 use tokio::time::Instant;
 
 pub(super) use self::backend::{Backend, Verdict};
-pub(super) use self::health::observe_unattended;
+pub(super) use self::health::{PARALLEL, observe_listed, observe_unattended};
 pub(super) use self::plan::{Census, Known, Step, network_name, plan};
 use super::{AttachError, Controller, Endpoint, Identity};
 use crate::cluster::{Definitions, Replica};

@@ -51,6 +51,10 @@ pub(in crate::controller) struct Census {
 pub(in crate::controller) enum Step {
     Define(NetworkId, Name, ServiceSettings),
     SetPorts(Ports),
+    /// Get the ports of the same service in another network. That one keeps them until it hands them over.
+    Inherit(Ports),
+    /// Leave new connections to this successor, as soon as the hosts have had time to join its network.
+    HandOver(Box<ServiceDefinition>),
     SetScheduler(Option<Scheduler>),
     /// It has no containers.
     End,
@@ -70,6 +74,7 @@ struct Asking<'a> {
     known: &'a Known,
     networks: &'a Networks,
     census: &'a Census,
+    members: &'a [Endpoint],
     endpoint: &'a Endpoint,
     name: &'a Name,
     labels: &'a Labels,
@@ -139,6 +144,13 @@ impl Known {
         }
     }
 
+    /// Returns true if a service lacks a port only because that moves to it, or has moved away.
+    fn stands_by(&self, key: &str) -> bool {
+        self.lost
+            .get(key)
+            .is_some_and(|port| self.by_key[key].stands_by_for(&self.by_key[&self.owners[port]]))
+    }
+
     /// Returns the other service that has a port.
     fn rival(&self, key: &str, port: &Port) -> Option<&ServiceDefinition> {
         let owner = self.owners.get(&host_port(&port.config))?;
@@ -180,6 +192,7 @@ pub(in crate::controller) fn plan(
                     known,
                     networks,
                     census,
+                    members,
                     endpoint,
                     name,
                     labels,
@@ -198,6 +211,9 @@ pub(in crate::controller) fn plan(
     }
     for (key, service) in known.published.iter().map(|key| (key, &known.by_key[key])) {
         let (name, network) = (&service.name, network_name(networks, &service.network));
+        if known.stands_by(key) {
+            continue;
+        }
         if is_deserted(key) {
             plan.report(
                 key,
@@ -260,6 +276,9 @@ impl Asking<'_> {
         {
             self.contend(&key, port, rival, plan);
         }
+        if known.stands_by(&key) {
+            return;
+        }
         let wanted = known.free(&key, &asked);
         let Some(service) = known.by_key.get(&key) else {
             // Rules follow in a step of their own, which can be refused.
@@ -284,13 +303,70 @@ impl Asking<'_> {
         self.follow_scheduler(service, replicas, plan);
     }
 
-    /// Reports a port of another service. If the container has left the network of that one, it takes the port along.
+    /// Takes over the ports of a service with the same name that containers are leaving. Returns false if the two are rivals.
+    ///
+    /// It begins when all containers of the former service are in this one too, so that the ports always lead to some.
+    fn take_over(
+        self,
+        key: &str,
+        port: HostPort,
+        former: &ServiceDefinition,
+        plan: &mut Plan,
+    ) -> bool {
+        let is_namesake = former.options().is_from_labels
+            && former
+                .name
+                .as_str()
+                .eq_ignore_ascii_case(self.name.as_str());
+        let Some(leaving) = self.census.of(former).filter(|_| is_namesake) else {
+            return false;
+        };
+        let is_in_both =
+            |it: &Endpoint| it.network == former.network && it.is_in(&self.endpoint.namespace_id);
+        if self.members.iter().any(is_in_both) {
+            // Its labels follow the ports.
+            return true;
+        }
+        let service = self
+            .known
+            .by_key
+            .get(key)
+            .filter(|it| it.options().is_from_labels);
+        let staying = service
+            .and_then(|it| self.census.of(it))
+            .unwrap_or_default();
+        let stays = |it: &Replica| {
+            staying
+                .iter()
+                .any(|own| (&own.name, own.host) == (&it.name, it.host))
+        };
+        if !leaving.iter().all(stays) {
+            return false;
+        }
+        let heir = service.filter(|it| it.host_ports().contains(&port));
+        let asked = self.labels.all_ports();
+        let is_available = |it: &Port| self.known.rival(key, it).is_none_or(|it| it == former);
+        let (key, step) = match heir {
+            Some(heir) if leaving.iter().any(|it| it.is_ready) => {
+                (former.key(), Step::HandOver(Box::new(heir.clone())))
+            }
+            _ if heir.is_some() || leaving.is_empty() => {
+                (former.key(), Step::SetPorts(Ports::default()))
+            }
+            // Without its record, the other containers would remove the ports again.
+            _ if staying.iter().all(|it| it.labels.all_ports().is_empty()) => return true,
+            _ => {
+                let ports = asked.filter(is_available).unwrap_or_default();
+                (key.to_owned(), Step::Inherit(ports))
+            }
+        };
+        plan.steps.insert(key, step);
+        true
+    }
+
+    /// Reports a port of another service.
     fn contend(self, key: &str, port: HostPort, rival: &ServiceDefinition, plan: &mut Plan) {
-        let is_former = rival.options().is_from_labels
-            && rival.name.as_str().eq_ignore_ascii_case(self.name.as_str());
-        if is_former && self.census.of(rival).is_some_and(<[_]>::is_empty) {
-            plan.steps
-                .insert(rival.key(), Step::SetPorts(Ports::default()));
+        if self.take_over(key, port, rival, plan) {
             return;
         }
         let [network, of] =

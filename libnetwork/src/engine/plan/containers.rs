@@ -52,6 +52,7 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         }
     }
     let mut views = Views::new(facts.snapshot, plan.bound.clone());
+    report_ipv6(facts, claims.values().flatten(), plan);
     let own = facts
         .endpoints
         .iter()
@@ -157,6 +158,29 @@ fn report_way_out(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     plan.report(format!("way-out/{id}"), fault, SHORTLY);
 }
 
+/// Reports a gateway network without IPv6, if running containers need it.
+fn report_ipv6<'a>(facts: Facts<'_>, claims: impl Iterator<Item = &'a Claim<'a>>, plan: &mut Plan) {
+    let has_ipv6 = |it: &Network| it.settings.subnets.iter().any(|it| it.addr().is_ipv6());
+    let Some(gateway) = facts
+        .snapshot
+        .networks
+        .iter()
+        .find(|it| it.is_gateway && !has_ipv6(it))
+    else {
+        return;
+    };
+    let mut used = claims.filter_map(|it| facts.snapshot.network_of(it.attachment));
+    if let Some(network) = used.find(|it| !it.settings.internal && facts.with_ipv6.contains(&it.id))
+    {
+        let cause = codes::gateway_without_ipv6(&network.name, &gateway.name, facts.engine);
+        plan.report(
+            "ipv6".to_owned(),
+            cause.of(Subject::Network(gateway.name.clone())),
+            Duration::ZERO,
+        );
+    }
+}
+
 /// Connects a stopped container to a network that has returned, or starts one that was refused.
 fn plan_stopped(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
     let (id, snapshot) = (&container.id, facts.snapshot);
@@ -223,13 +247,18 @@ impl Claim<'_> {
         let mac = self.attachment.mac.filter(|mac| *mac != endpoint.mac());
         // With the names, so that an alias never leads past the service.
         let member = super::labels::member(facts, self.container, self.attachment);
-        let is_known = has_names && mac.is_none() && member == endpoint.member;
+        let listed = super::listings::ports(facts, endpoint, self.container);
+        let is_known = has_names
+            && mac.is_none()
+            && member == endpoint.member
+            && listed == endpoint.listed_ports;
         if !is_inside || !is_known || endpoint.interface.is_empty() {
             let identity = Identity {
                 names: Some((name, further.into_iter().collect())),
                 namespace: Some(namespace.clone()),
                 member: Some(member),
                 is_serving: None,
+                listed_ports: Some(listed),
                 mac,
             };
             // A container that the snapshot lacks may have got the address.

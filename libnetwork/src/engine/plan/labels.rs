@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use networkdb::NetworkId;
 
-use super::{Action, Facts, Plan, SHORTLY};
+use super::{Action, Facts, LATE, Plan, SHORTLY};
 use crate::definitions::Name;
-use crate::engine::{Attachment, Container};
+use crate::engine::{Attachment, Container, Role, Task};
 use crate::fault::{Subject, codes};
 use crate::services::{LABEL_PREFIX, Labels, Member, Ports, is_for_containers, read_labels};
 
@@ -36,7 +36,8 @@ pub(super) fn member(
     })
 }
 
-/// Makes the services of labels last while a container has them, also a stopped one. Reports labels that are on no container.
+/// Makes the services of labels last while a container has them, also a stopped one, or while swarm has the service. Reports labels
+/// that are on no container.
 pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
     let mut wanted = BTreeSet::new();
     // Swarm keeps the containers of ended tasks, also on a node that it no longer uses.
@@ -46,27 +47,42 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
         .iter()
         .filter(|it| it.is_running || it.task.is_none())
     {
-        let Some((first, labels)) = read(container).0 else {
-            continue;
-        };
         let networks = container
             .attachments
             .iter()
             .filter_map(|it| plan.bound.get(&facts.snapshot.network_of(it)?.id));
-        for network in networks {
-            let names = [&first]
-                .into_iter()
-                .chain(labels.further.iter().map(|(name, _)| name));
-            wanted.extend(names.map(|name| lower_key(network, name)));
-        }
+        wanted.extend(keys(container, networks));
     }
+    let swarm = &facts.snapshot.swarm;
+    for service in &swarm.services {
+        let task = Task {
+            service: service.name.clone(),
+            short_name: None,
+        };
+        let template = Container {
+            labels: service.labels.clone(),
+            task: Some(task),
+            ..Container::default()
+        };
+        wanted.extend(keys(
+            &template,
+            service.networks.iter().filter_map(|it| plan.bound.get(it)),
+        ));
+    }
+    // After a start of the agent, the services of swarm follow its role.
+    let is_unsure =
+        swarm.role == Role::Unknown && facts.definitions.iter().any(|it| it.swarm().is_some());
     for key in wanted.symmetric_difference(facts.held_services) {
         let subject = Subject::Service(key.rsplit('/').next().unwrap_or(key).to_owned());
         plan.add(
             format!("service/{key}"),
             subject,
             Action::HoldService(key.clone(), wanted.contains(key)),
-            Duration::ZERO,
+            if is_unsure && !wanted.contains(key) {
+                LATE
+            } else {
+                Duration::ZERO
+            },
         );
     }
     for (service, label) in &facts.snapshot.swarm.misplaced_labels {
@@ -85,6 +101,24 @@ pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
             );
         }
     }
+}
+
+/// Returns true if the labels of a container put it into a service.
+pub(super) fn has_service(container: &Container) -> bool {
+    read(container).0.is_some()
+}
+
+/// Returns the keys of the services of a container in some networks, in lower case.
+fn keys<'a>(container: &Container, networks: impl Iterator<Item = &'a NetworkId>) -> Vec<String> {
+    let Some((first, labels)) = read(container).0 else {
+        return Vec::new();
+    };
+    let names = [&first]
+        .into_iter()
+        .chain(labels.further.iter().map(|(name, _)| name));
+    networks
+        .flat_map(|network| names.clone().map(|name| lower_key(network, name)))
+        .collect()
 }
 
 /// Returns the key of a service in lower case.

@@ -1,5 +1,6 @@
 //! Decides how [discovery](crate::discovery) lists a container.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{Action, Facts, Plan};
@@ -16,15 +17,13 @@ pub(super) fn plan(
     container: Option<&Container>,
     plan: &mut Plan,
 ) {
-    let network = facts.definitions.find(endpoint.network.as_str());
-    let wanted = match (network.and_then(|it| it.discovery()), container) {
+    let wanted = match (prefixes(facts, endpoint), container) {
         (None, _) => None,
         (Some(_), None) if phase == Phase::Ended => None,
-        (Some(prefixes), Some(container)) if container.namespace.is_some() => {
-            listing(endpoint, container).map(|mut it| {
-                it.labels.retain(|label, _| is_listed(label, &prefixes));
-                it
-            })
+        (Some(prefixes), Some(container))
+            if container.namespace.is_some() && !container.details.is_entering =>
+        {
+            Some(with_sharers(facts, endpoint, container, &prefixes))
         }
         // The snapshot is late, or the engine does not describe the container. It keeps what it has.
         (Some(_), _) => return,
@@ -32,7 +31,7 @@ pub(super) fn plan(
     if facts.listings.get(&endpoint.id) != wanted.is_some().then_some(&wanted) {
         let (subject, action) = (
             Subject::Container(endpoint.name.to_string()),
-            Action::List(endpoint.id.clone(), wanted),
+            Action::List(endpoint.id.clone(), wanted.map(Box::new)),
         );
         plan.add(
             format!("listing/{}", endpoint.id),
@@ -43,15 +42,60 @@ pub(super) fn plan(
     }
 }
 
-/// Describes a container with all labels. One that is being stopped is not listed.
-fn listing(endpoint: &Endpoint, container: &Container) -> Option<Listing> {
-    let health = match container.health {
-        Some(Health::Stopping) => return None,
-        Some(Health::Starting) => Some("starting"),
-        Some(Health::Healthy) => Some("healthy"),
-        Some(Health::Unhealthy | Health::Paused) => Some("unhealthy"),
-        None => None,
-    };
+/// Returns the TCP ports of an endpoint to which the clients of discovery connect.
+pub(super) fn ports(facts: Facts<'_>, endpoint: &Endpoint, container: &Container) -> BTreeSet<u16> {
+    let listing = prefixes(facts, endpoint).map(|it| with_sharers(facts, endpoint, container, &it));
+    listing.map(|it| it.all_ports()).unwrap_or_default()
+}
+
+fn prefixes(facts: Facts<'_>, endpoint: &Endpoint) -> Option<BTreeSet<String>> {
+    facts
+        .definitions
+        .find(endpoint.network.as_str())?
+        .discovery()
+}
+
+/// Describes a container, and the running ones that use its network namespace.
+fn with_sharers(
+    facts: Facts<'_>,
+    endpoint: &Endpoint,
+    owner: &Container,
+    prefixes: &BTreeSet<String>,
+) -> Listing {
+    let all = facts
+        .snapshot
+        .containers
+        .iter()
+        .filter(|it| it.is_running && !it.details.is_entering);
+    let mut rest: Vec<&Container> = all.filter(|it| it.details.shares.is_some()).collect();
+    let (mut found, mut owners) = (listing(endpoint, owner, prefixes), vec![owner]);
+    // A container can share the network of one that shares it itself.
+    while let Some(owner) = owners.pop() {
+        let shares = |it: &mut &Container| {
+            [&owner.id, &owner.name]
+                .map(Some)
+                .contains(&it.details.shares.as_ref())
+        };
+        for sharer in rest.extract_if(.., shares) {
+            let shares = Some(owner.id.clone());
+            found.sharers.push(Listing {
+                shares,
+                ..listing(endpoint, sharer, prefixes)
+            });
+            owners.push(sharer);
+        }
+    }
+    found.sharers.sort_by(|one, other| one.id.cmp(&other.id));
+    found
+}
+
+/// Describes a container. One that is paused or is being stopped is unhealthy, so that a proxy sends it no requests.
+fn listing(endpoint: &Endpoint, container: &Container, prefixes: &BTreeSet<String>) -> Listing {
+    let health = container.health.map(|it| match it {
+        Health::Starting => "starting",
+        Health::Healthy => "healthy",
+        Health::Unhealthy | Health::Paused | Health::Stopping => "unhealthy",
+    });
     let details = &container.details;
     let ports = details.ports.iter().map(|it| {
         if it.contains('/') {
@@ -60,14 +104,22 @@ fn listing(endpoint: &Endpoint, container: &Container) -> Option<Listing> {
             format!("{it}/tcp")
         }
     });
-    Some(Listing {
+    let mut labels = details.labels.clone();
+    labels.retain(|label, _| is_listed(label, prefixes));
+    Listing {
         id: container.id.clone(),
         name: container.name.clone(),
         image: details.image.clone(),
+        image_id: details.image_id.clone(),
         created: details.created.clone(),
+        started: details.started.clone(),
         addresses: endpoint.addresses.clone(),
         ports: ports.collect(),
-        labels: details.labels.clone(),
+        labels,
         health: health.map(str::to_owned),
-    })
+        is_paused: container.health == Some(Health::Paused),
+        is_member: details.shares.is_none() && super::labels::has_service(container),
+        shares: None,
+        sharers: Vec::new(),
+    }
 }

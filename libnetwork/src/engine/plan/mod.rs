@@ -64,6 +64,8 @@ pub(super) struct Facts<'a> {
     pub(super) published: &'a BTreeSet<String>,
     /// The records of discovery that endpoints have. One that must be written again is `None`.
     pub(super) listings: &'a BTreeMap<Key, Option<Listing>>,
+    /// Networks of the engine whose containers should reach the outside over IPv6, by their ids.
+    pub(super) with_ipv6: &'a BTreeSet<String>,
     pub(super) memory: &'a Memory,
 }
 
@@ -183,7 +185,7 @@ pub(super) enum Action {
     /// another network.
     Revisit(Endpoint, Stage),
     /// Write or delete the record by which discovery lists the endpoint with an id.
-    List(Key, Option<Listing>),
+    List(Key, Option<Box<Listing>>),
     /// Remove an endpoint without a container.
     RemoveEndpoint(Endpoint),
     /// Start a container.

@@ -91,6 +91,7 @@ impl Host {
             held_services: &BTreeSet::new(),
             published: &BTreeSet::new(),
             listings: &BTreeMap::new(),
+            with_ipv6: &BTreeSet::new(),
             memory: &self.memory,
         })
     }

@@ -14,8 +14,8 @@ use bollard::errors::Error;
 use bollard::models::ServiceSpec;
 use bollard::models::{LocalNodeState, Node, NodeState};
 use libnetwork::NetworkDefinition;
-use libnetwork::engine::{EngineError, Role, Swarm, SwarmChange};
-use libnetwork::services::is_for_containers;
+use libnetwork::engine::{EngineError, Role, Swarm, SwarmChange, SwarmService};
+use libnetwork::services::{is_for_containers, is_own_label};
 use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -87,17 +87,19 @@ impl Follower {
                 true => this.read_role().await,
                 false => Ok((Role::Unknown, Vec::new())),
             };
-            let labels = match role {
-                Ok((Role::Manager, _)) => this.read_misplaced_labels().await,
+            let specs = match role {
+                Ok((Role::Manager, _)) => this.api.list_services(None).await,
                 Ok(_) | Err(_) => Ok(Vec::new()),
             };
-            let role = role.and_then(|role| labels.map(|labels| (role, labels)));
+            let role = role.and_then(|role| specs.map(|specs| (role, specs)));
             this.update(|known| match plugin.and(role) {
-                Ok(found) => {
-                    (
-                        ((known.role, known.without_plugin), known.misplaced_labels),
-                        known.error,
-                    ) = (found, None)
+                Ok((role, all)) => {
+                    ((known.role, known.without_plugin), known.error) = (role, None);
+                    let specs = all.iter().filter_map(|it| it.spec.as_ref());
+                    known.misplaced_labels = specs.clone().filter_map(misplaced_label).collect();
+                    known.services = specs.filter_map(service).collect();
+                    known.misplaced_labels.sort();
+                    known.services.sort();
                 }
                 Err(error) => known.error = Some(failure(error).to_string()),
             });
@@ -129,27 +131,6 @@ impl Follower {
         Ok((Role::Manager, lacking))
     }
 
-    /// Returns the services with a label that their containers would need, as `deploy.labels` of a stack file leaves it.
-    async fn read_misplaced_labels(&self) -> Result<Vec<(String, String)>, Error> {
-        let misplaced = |spec: ServiceSpec| {
-            let inner = spec
-                .task_template
-                .and_then(|it| it.container_spec?.labels)
-                .unwrap_or_default();
-            let outer = spec.labels?.into_keys();
-            Some((
-                spec.name?,
-                outer
-                    .filter(|it| is_for_containers(it) && !inner.contains_key(it))
-                    .min()?,
-            ))
-        };
-        let services = self.api.list_services(None).await?.into_iter();
-        let mut found: Vec<_> = services.filter_map(|it| misplaced(it.spec?)).collect();
-        found.sort();
-        Ok(found)
-    }
-
     fn update(&self, change: impl FnOnce(&mut Swarm)) {
         let mut known = self.known.lock();
         let before = known.clone();
@@ -158,6 +139,30 @@ impl Follower {
             self.changed.notify_one();
         }
     }
+}
+
+/// Describes a service.
+fn service(spec: &ServiceSpec) -> Option<SwarmService> {
+    let (mut service, task) = (SwarmService::default(), spec.task_template.as_ref()?);
+    service.name = spec.name.clone()?;
+    let labels = task.container_spec.as_ref()?.labels.iter().flatten();
+    service.labels = labels
+        .filter(|(key, _)| is_own_label(key))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
+    let networks = task.networks.iter().chain(&spec.networks).flatten();
+    service.networks = networks.filter_map(|it| it.target.clone()).collect();
+    Some(service)
+}
+
+/// Returns the name of a service and a label of it that its containers would need, as `deploy.labels` of a stack file leaves it.
+fn misplaced_label(spec: &ServiceSpec) -> Option<(String, String)> {
+    let inner = service(spec).unwrap_or_default().labels;
+    let outer = spec.labels.as_ref()?.keys();
+    let label = outer
+        .filter(|it| is_for_containers(it) && !inner.contains_key(*it))
+        .min()?;
+    Some((spec.name.clone()?, label.clone()))
 }
 
 /// Returns the name and the role of a node that runs and has not reported the plugin.

@@ -1,3 +1,4 @@
+use networkdb::internal::NodeTag;
 use overlay_sync::record::{PortConfig, Protocol};
 use serde_json::json;
 
@@ -48,6 +49,7 @@ fn planned(
 fn census(records: Option<&[&str]>) -> Census {
     let replica = |(last, text): (u8, &&str)| Replica {
         name: format!("c{last}"),
+        host: NodeTag(1),
         address: [10, 0, 0, last].into(),
         is_visible: true,
         is_ready: true,
@@ -184,4 +186,47 @@ fn ports_do_not_change_back_and_forth() {
         Some(&["80:1,90:1", "81:1,90:1"]),
     );
     assert_eq!(step, None, "another container has got all its free ports");
+}
+
+#[test]
+fn ports_move_while_the_containers_of_the_former_network_still_serve() {
+    let mut former = service("web", "80:8", true);
+    former.network = NetworkId::new("zzz").unwrap();
+    let planned = |successor: &ServiceDefinition, host: u64, is_ready: bool| {
+        let mut census = census(Some(&["80:8", ""]));
+        let mut old = census.replicas[&successor.network]["app/web"][1].clone();
+        (old.host, old.is_ready) = (NodeTag(host), is_ready);
+        census
+            .replicas
+            .insert(former.network.clone(), [(former.key(), vec![old])].into());
+        let known = Known::new(vec![former.clone(), successor.clone()]);
+        assert_eq!(known.owners[&(Protocol::Tcp, 80)], former.key());
+        let mut plan = plan(&known, &Networks::default(), &[member("80:8")], &census);
+        (
+            plan.steps.pop_first(),
+            plan.faults.values().any(|it| it.1.is_zero()),
+        )
+    };
+    let step = |key: &str, step| (Some((key.to_owned(), step)), false);
+    let (without, with) = (
+        service("web", "", true),
+        service("web", "80:8", true).with_handover(crate::services::Handover::Incoming),
+    );
+    assert_eq!(
+        planned(&without, 1, true),
+        step("app/web", Step::Inherit("80:8".parse().unwrap()))
+    );
+    assert_eq!(
+        planned(&with, 1, true),
+        step("zzz/web", Step::HandOver(Box::new(with.clone())))
+    );
+    assert_eq!(
+        planned(&with, 1, false),
+        step("zzz/web", Step::SetPorts(Ports::default()))
+    );
+    assert_eq!(
+        planned(&without, 2, true),
+        (None, true),
+        "another application with these names"
+    );
 }

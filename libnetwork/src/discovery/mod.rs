@@ -2,8 +2,14 @@
 //!
 //! Labels can hold secrets, and every account of a host can read the tables, also on a host of an earlier release. So a record is
 //! encrypted with a key that follows from the gossip key. Its writer replaces it after a rotation.
+//!
+//! A reader makes its list from the records without I/O: `routes` finds what a proxy would merge, and `verdict` what does not answer.
+
+mod routes;
+mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use aes_gcm_siv::aead::{Aead as _, Payload};
 use aes_gcm_siv::{Aes256GcmSiv, KeyInit as _, Nonce};
@@ -12,6 +18,8 @@ use networkdb::internal::NetworkDb;
 use networkdb::{GossipKey, Key, NetworkId, Raw, Table, TableName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+
+pub(crate) use self::verdict::{Closed, Found, Member, list};
 
 /// Table of a network. Its keys are the ids of endpoints.
 #[doc(hidden)]
@@ -44,10 +52,55 @@ pub struct Listing {
     pub labels: BTreeMap<String, String>,
     /// `starting`, `healthy` or `unhealthy`; `None` without a check.
     pub health: Option<String>,
+    /// Id of its image. The records of release 0.1.3 end before it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub image_id: String,
+    /// Time of its last start, as RFC 3339 has it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub started: String,
+    /// Its processes are frozen.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
+    /// Its labels put it into a service.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_member: bool,
+    /// Id of the container whose network namespace it uses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shares: Option<String>,
+    /// The containers that use its network namespace. A list has them as entries of their own.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sharers: Vec<Self>,
+}
+
+impl Listing {
+    /// Returns the address at which it is checked.
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        self.addresses.first().map(IpNet::addr)
+    }
+
+    /// Returns the TCP ports to which a proxy connects, those of its sharers included.
+    pub(crate) fn all_ports(&self) -> BTreeSet<u16> {
+        [self]
+            .into_iter()
+            .chain(&self.sharers)
+            .flat_map(routes::ports)
+            .collect()
+    }
+
+    /// Returns true if its own host checks it. Release 0.1.3 does not.
+    pub(crate) fn is_checked(&self) -> bool {
+        !self.started.is_empty()
+    }
+}
+
+/// Returns what stands for the key of a service in the troubles of listed containers.
+pub(crate) fn trouble_key(network: &NetworkId) -> String {
+    format!("{network}/")
 }
 
 /// Returns true if a label may leave its host.
-pub(crate) fn is_listed(label: &str, prefixes: &BTreeSet<String>) -> bool {
+#[must_use]
+pub fn is_listed(label: &str, prefixes: &BTreeSet<String>) -> bool {
     // Traefik reads the names of labels regardless of case.
     let has = |prefix: &String| {
         label

@@ -1,0 +1,105 @@
+//! Writes the records of [discovery](crate::discovery), and reads those of all hosts.
+
+mod reader;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use networkdb::{BoxError, Key, NetworkId};
+
+use self::reader::Reader;
+use super::{Controller, DetachError, Endpoint};
+use crate::cluster::Definitions;
+use crate::discovery::{Ciphers, Listing, table};
+use crate::tables::delete;
+
+/// Stays in a network for the clients that list its containers.
+const HOLDER: &str = "discovery";
+
+impl Controller {
+    /// Returns the records that some endpoints have. One that must be written again is `None`.
+    pub(crate) fn own_listings<'a>(
+        &self,
+        endpoints: impl Iterator<Item = &'a Endpoint>,
+    ) -> BTreeMap<Key, Option<Listing>> {
+        let (db, mut ciphers) = (&self.0.db, None);
+        let found = endpoints.filter_map(|endpoint| {
+            let entry = table(db, &endpoint.network)
+                .get(endpoint.id.as_str())
+                .ok()??;
+            let opened = ciphers
+                .get_or_insert_with(|| Ciphers::of(db))
+                .open(&entry.key, &entry.value);
+            Some((
+                entry.key,
+                opened
+                    .filter(|(_, is_current)| *is_current)
+                    .map(|(it, _)| it),
+            ))
+        });
+        found.collect()
+    }
+
+    /// Writes or deletes the record of an endpoint, unless that was removed.
+    pub(crate) async fn set_listing(
+        &self,
+        id: &Key,
+        listing: Option<&Listing>,
+    ) -> Result<(), BoxError> {
+        let Some((endpoint, _lock)) = self.0.lock_current(id).await else {
+            return Ok(());
+        };
+        let records = table(&self.0.db, &endpoint.network);
+        match listing {
+            Some(listing) => drop(
+                records
+                    .put(id.as_str(), &Ciphers::of(&self.0.db).seal(id, listing))
+                    .await?,
+            ),
+            None => delete(&records, id.as_str()).await?,
+        }
+        Ok(())
+    }
+
+    /// Reports the containers of a network with the verdicts of this host, as soon as they are known and after each change. This host
+    /// stays in the network until [`Controller::release_listings`].
+    #[doc(hidden)]
+    pub async fn follow_listings(
+        &self,
+        network: &NetworkId,
+        definitions: &Definitions,
+        report: impl Fn(Vec<Listing>),
+    ) -> Result<Infallible, BoxError> {
+        self.hold(HOLDER, network).await?;
+        Reader::open(self, definitions, network)
+            .await?
+            .run(report)
+            .await
+    }
+
+    /// Forgets the last lists of the networks, except of some.
+    #[doc(hidden)]
+    pub async fn forget_listings(&self, is_kept: impl Fn(&str) -> bool) -> Result<(), BoxError> {
+        let last = reader::last_lists(self);
+        let keys: Vec<Key> = last.iter().map(|it| it.key).collect();
+        for key in keys
+            .iter()
+            .filter(|it| !is_kept(it.as_str().split('/').next().unwrap_or_default()))
+        {
+            delete(&last, key.as_str()).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets this host leave the networks that it is in only for their lists, except some.
+    #[doc(hidden)]
+    pub async fn release_listings(
+        &self,
+        is_kept: impl Fn(&NetworkId) -> bool,
+    ) -> Result<(), DetachError> {
+        for network in self.held(HOLDER).iter().filter(|it| !is_kept(it)) {
+            self.unhold(HOLDER, network).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,353 @@
+//! Gathers what the list of a network depends on: the records, the map of the hosts, and the checks of the containers.
+//!
+//! Records are not stored, and a host without an agent does not send its own again. So the reader stores its last list. After a
+//! restart, a container of that list stays while it answers, until its own host has the word again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::future::pending;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::iter;
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::Lookup;
+use networkdb::{BoxError, Key, Mirror, NetworkId, NodeId, Raw, Table, TableName};
+use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
+use tokio::time::sleep;
+
+use crate::cluster::Definitions;
+use crate::controller::services::{PARALLEL, observe_listed};
+use crate::controller::{Controller, EndpointRecords};
+use crate::discovery::{self, Ciphers, Closed, Found, Listing, Member, table};
+use crate::drivers::Driver;
+use crate::membership::{HostEntry, HostMap};
+use crate::tables::delete;
+
+/// Pause between two looks whether the first list is complete.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Time after its start in which an agent finds the hosts that run, and reads its engines.
+const START_TIME: Duration = Duration::from_secs(4);
+
+/// Number of pauses for which the first list waits for a readable record, or for the means to check a container.
+const PAUSES_MAX: usize = 60;
+
+/// Pause between two checks of the containers that their own hosts do not check.
+const CHECK_PAUSE: Duration = Duration::from_secs(1);
+
+/// The ports to check at each address, and the results. An address that this host cannot check has none.
+type Unattended = BTreeMap<IpAddr, BTreeSet<u16>>;
+type Checked = BTreeMap<IpAddr, Closed>;
+
+/// Follows the list of one network.
+pub(super) struct Reader<'a> {
+    controller: &'a Controller,
+    definitions: &'a Definitions,
+    network: &'a NetworkId,
+    driver: Arc<dyn Driver>,
+    records: Mirror<Vec<u8>>,
+    names: Mirror<EndpointRecord>,
+    /// The last list, by the ids of the endpoints.
+    known: BTreeMap<Key, Known>,
+    /// A visible record has a key that this host lacks, as during a rotation.
+    has_unreadable: bool,
+    checked: Checked,
+}
+
+struct Known {
+    listing: Listing,
+    /// The record as it is stored.
+    sealed: Vec<u8>,
+    source: Source,
+    /// This reader has not seen its record.
+    is_inherited: bool,
+}
+
+/// The evidence that a container runs.
+#[derive(Clone, Debug, Eq, PartialEq)]
+enum Source {
+    /// Its record, which a host has written.
+    Record(NodeId),
+    /// The record of its address. Its host has not read its engine yet.
+    Address(NodeId),
+    /// Only its answers.
+    Answers,
+}
+
+/// Returns the table with the last lists. Its keys are `NETWORK/ENDPOINT`.
+pub(super) fn last_lists(controller: &Controller) -> Table<Raw> {
+    controller.table("last-lists").unsynced()
+}
+
+impl<'a> Reader<'a> {
+    /// Waits until the hosts that can add to the list have done so.
+    pub(super) async fn open(
+        controller: &'a Controller,
+        definitions: &'a Definitions,
+        network: &'a NetworkId,
+    ) -> Result<Self, BoxError> {
+        let (db, driver) = (controller.node(), controller.0.driver_of(network).await?);
+        loop {
+            let has_started = db.status().await?.uptime >= START_TIME;
+            let is_alone = db.peers(network).iter().all(|it| it.id == *db.id());
+            let has_others = match driver.unrecorded(network).await {
+                Some(missing) => missing.is_empty() || has_started,
+                None => is_alone && (has_started || !definitions.has_absent_hosts()),
+            };
+            let is_missing = |it: &crate::controller::Endpoint| {
+                it.network == *network
+                    && it.engine().is_some()
+                    && matches!(
+                        lookup(db, network, discovery::TABLE, &it.id),
+                        Lookup::Absent
+                    )
+            };
+            if has_others && (has_started || !controller.0.endpoints.any(is_missing)) {
+                break;
+            }
+            sleep(PAUSE).await;
+        }
+        let (ciphers, prefix) = (Ciphers::of(db), format!("{network}/"));
+        let known = last_lists(controller).prefix(&prefix).filter_map(|entry| {
+            let key = Key::new(entry.key.as_str().strip_prefix(&prefix)?).ok()?;
+            let (listing, _) = ciphers.open(&key, &entry.value)?;
+            Some((
+                key,
+                Known {
+                    listing,
+                    sealed: entry.value,
+                    source: Source::Answers,
+                    is_inherited: true,
+                },
+            ))
+        });
+        let names = db.typed_table::<EndpointRecords>(network, &table_name(ENDPOINT_TABLE));
+        Ok(Self {
+            known: known.collect(),
+            records: table(db, network).mirror("").await?,
+            names: names.mirror("").await?,
+            has_unreadable: false,
+            checked: Checked::new(),
+            controller,
+            definitions,
+            network,
+            driver,
+        })
+    }
+
+    /// Reports the list, now and after each change.
+    pub(super) async fn run(
+        mut self,
+        report: impl Fn(Vec<Listing>),
+    ) -> Result<Infallible, BoxError> {
+        let (definitions, network) = (self.definitions, self.network);
+        let (mut hosts, mut observed) = (
+            definitions.membership.watch(),
+            definitions.observed.subscribe(),
+        );
+        let (mut troubles, mut keys) = (
+            definitions.trouble_table().mirror("").await?,
+            self.controller.node().keyring(),
+        );
+        for _ in 0..PAUSES_MAX {
+            self.update().await?;
+            let mut unattended = self.unattended(&definitions.membership.map());
+            unattended.retain(|ip, _| !self.checked.contains_key(ip));
+            self.checked
+                .extend(self.check(unattended, Duration::ZERO).await);
+            let is_unchecked =
+                |it: &Known| it.source == Source::Answers && self.result(it).is_none();
+            if !self.has_unreadable && !self.known.values().any(is_unchecked) {
+                break;
+            }
+            sleep(PAUSE).await;
+        }
+        let mut checking = None;
+        loop {
+            self.update().await?;
+            let map = definitions.membership.map();
+            let unattended = self.unattended(&map);
+            self.checked.retain(|ip, _| unattended.contains_key(ip));
+            report(self.list(&map));
+            if checking.is_none() && !unattended.is_empty() {
+                checking = Some(self.check(unattended, CHECK_PAUSE));
+            }
+            let checked = async {
+                match &mut checking {
+                    Some(checking) => checking.await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                checked = checked => (self.checked, checking) = (checked, None),
+                changed = self.records.changed() => changed?,
+                changed = self.names.changed() => changed?,
+                changed = troubles.changed() => changed?,
+                Ok(()) = observed.changed() => {}
+                Ok(()) = keys.changed() => {}
+                () = hosts.changed_in(|it| Some((it.is_up(), it.broken_tunnels.contains(network)))) => {}
+            }
+        }
+    }
+
+    /// Brings the last list in line with the records, and stores it.
+    async fn update(&mut self) -> Result<(), BoxError> {
+        let (db, network, records) = (self.controller.node(), self.network, self.records.current());
+        let (ciphers, stored) = (Ciphers::of(db), last_lists(self.controller));
+        self.has_unreadable = false;
+        for (key, entry) in records.iter() {
+            let source = Source::Record(entry.owner.clone());
+            let is_new = self
+                .known
+                .get(key)
+                .is_none_or(|it| it.sealed != entry.value);
+            if is_new && let Some((listing, _)) = ciphers.open(key, &entry.value) {
+                // A full disk is a finding of its own, and must not take the list away.
+                drop(stored.put(&format!("{network}/{key}"), &entry.value).await);
+                self.known.insert(
+                    key.clone(),
+                    Known {
+                        listing,
+                        sealed: entry.value.clone(),
+                        source,
+                        is_inherited: false,
+                    },
+                );
+            } else if let Some(known) = self.known.get_mut(key) {
+                (known.source, known.is_inherited) = (source, false);
+            } else {
+                self.has_unreadable = true;
+            }
+        }
+        let missing: Vec<Key> = self
+            .known
+            .keys()
+            .filter(|it| !records.contains_key(*it))
+            .cloned()
+            .collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let unrecorded = self.driver.unrecorded(network).await;
+        for key in missing {
+            match self.evidence(&key, unrecorded.as_ref()) {
+                Some(source) => drop(self.known.entry(key).and_modify(|it| it.source = source)),
+                None => {
+                    self.known.remove(&key);
+                    // The next start finds the same.
+                    drop(delete(&stored, &format!("{network}/{key}")).await);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns why a container without a visible record may still run. `unrecorded` is as [`Driver::unrecorded`] has it.
+    fn evidence(&self, key: &Key, unrecorded: Option<&BTreeSet<IpAddr>>) -> Option<Source> {
+        let (known, db) = (&self.known[key], self.controller.node());
+        let ip = known.listing.address()?;
+        match [discovery::TABLE, PEER_TABLE].map(|it| lookup(db, self.network, it, key)) {
+            [Lookup::Deleted, _] | [_, Lookup::Deleted] => None,
+            // The host of a hidden record has failed, unless this one has not probed it since its own start.
+            [Lookup::Hidden, _] | [_, Lookup::Hidden] if !known.is_inherited => None,
+            [_, Lookup::Visible { version, .. }] => Some(Source::Address(version.owner)),
+            _ => {
+                let is_taken = self.names.current().iter().any(|(of, it)| {
+                    it.value.endpoint_ip == ip && !of.as_str().starts_with(key.as_str())
+                });
+                (!is_taken && unrecorded.is_none_or(|it| it.contains(&ip)))
+                    .then_some(Source::Answers)
+            }
+        }
+    }
+
+    /// Returns the containers that their own hosts do not check.
+    fn unattended(&self, map: &HostMap) -> Unattended {
+        let is_attended = |it: &&Known| match &it.source {
+            Source::Record(host) => {
+                map.is_up(host) && (it.listing.is_checked() || it.listing.all_ports().is_empty())
+            }
+            Source::Address(_) | Source::Answers => false,
+        };
+        let others = self.known.values().filter(|it| !is_attended(it));
+        others
+            .filter_map(|it| Some((it.listing.address()?, it.listing.all_ports())))
+            .collect()
+    }
+
+    /// Checks some containers after a pause.
+    fn check(
+        &self,
+        containers: Unattended,
+        pause: Duration,
+    ) -> Pin<Box<dyn Future<Output = Checked> + Send + 'a>> {
+        let (driver, network) = (Arc::clone(&self.driver), self.network);
+        Box::pin(async move {
+            sleep(pause).await;
+            let addresses: Vec<IpAddr> = containers.keys().copied().collect();
+            let checks: Vec<_> = containers
+                .into_iter()
+                .map(|(ip, ports)| observe_listed((&*driver, network), ip, ports))
+                .collect();
+            let results: Vec<_> = iter(checks).buffered(PARALLEL).collect().await;
+            addresses
+                .into_iter()
+                .zip(results)
+                .filter_map(|(ip, it)| Some((ip, it?)))
+                .collect()
+        })
+    }
+
+    fn result(&self, known: &Known) -> Option<&Closed> {
+        self.checked.get(&known.listing.address()?)
+    }
+
+    fn list(&self, map: &HostMap) -> Vec<Listing> {
+        let is_cut_off = |host: &NodeId| {
+            map.get(host)
+                .is_some_and(|it: &HostEntry| it.broken_tunnels.contains(self.network))
+        };
+        let found = self.known.values().filter_map(|known| {
+            let closed = match (&known.source, self.result(known)) {
+                (Source::Answers, Some(Closed::All)) => return None,
+                (Source::Record(host) | Source::Address(host), _) if is_cut_off(host) => {
+                    Closed::All
+                }
+                (_, result) => result.cloned().unwrap_or_default(),
+            };
+            let mut listing = known.listing.clone();
+            // The record of its service is missing too, and the balancer keeps what it had.
+            listing.is_member &= known.source != Source::Answers;
+            Some(Found { listing, closed })
+        });
+        let names = self.names.current();
+        let members = names
+            .values()
+            .filter(|it| !it.value.service_id.is_empty())
+            .map(|it| Member {
+                service: it.value.service_id.clone(),
+                address: it.value.endpoint_ip,
+                is_ready: !it.value.is_service_disabled,
+                is_cut_off: is_cut_off(&it.owner),
+            });
+        discovery::list(
+            self.network,
+            found.collect(),
+            &members.collect::<Vec<_>>(),
+            &self.definitions.troubles(),
+        )
+    }
+}
+
+fn table_name(name: &str) -> TableName {
+    TableName::new(name).expect("a short name")
+}
+
+fn lookup(db: &NetworkDb, network: &NetworkId, table: &str, key: &Key) -> Lookup {
+    db.lookup(network, &table_name(table), key)
+}

@@ -1,0 +1,274 @@
+//! Reads the labels of containers as Traefik does: which ports it uses, and which containers it merges into one service.
+//!
+//! Unless labels define a service, Traefik names one after the container, or after its service in Compose. Such names are unique
+//! only on one host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Listing, NAMING};
+
+const PROTOCOLS: [&str; 3] = ["http", "tcp", "udp"];
+
+/// A label of a router or of a service, such as `traefik.http.routers.NAME.rule`.
+#[derive(Clone, Copy, Debug)]
+struct Setting<'a> {
+    label: &'a str,
+    name: &'a str,
+    option: &'a str,
+    value: &'a str,
+}
+
+/// Returns the labels of the `routers` or the `services` of a protocol. Only their names depend on case.
+fn settings<'a>(
+    container: &'a Listing,
+    protocol: &'a str,
+    kind: &'a str,
+) -> impl Iterator<Item = Setting<'a>> {
+    container.labels.iter().filter_map(move |(label, value)| {
+        let mut parts = label.splitn(5, '.');
+        let is_wanted = ["traefik", protocol, kind].iter().all(|wanted| {
+            parts
+                .next()
+                .is_some_and(|it| it.eq_ignore_ascii_case(wanted))
+        });
+        let (name, option) = (parts.next()?, parts.next().unwrap_or_default());
+        is_wanted.then_some(Setting {
+            label,
+            name,
+            option,
+            value,
+        })
+    })
+}
+
+/// Returns the name of the service that Traefik makes for a container whose labels define none.
+fn default_name(container: &Listing) -> String {
+    let [project, service, _] = NAMING.map(|it| container.labels.get(it));
+    let name = service.zip(project).map_or_else(
+        || container.name.clone(),
+        |(service, project)| format!("{service}-{project}"),
+    );
+    let words = name
+        .split(|it: char| !it.is_alphanumeric())
+        .filter(|it| !it.is_empty());
+    words.collect::<Vec<_>>().join("-")
+}
+
+/// Returns the exposed ports of a protocol, or of all.
+fn exposed<'a>(
+    container: &'a Listing,
+    protocol: Option<&'a str>,
+) -> impl Iterator<Item = u16> + 'a {
+    container.ports.iter().filter_map(move |it| {
+        let (number, own) = it.split_once('/')?;
+        number
+            .parse()
+            .ok()
+            .filter(|_| protocol.is_none_or(|it| it == own))
+    })
+}
+
+/// Returns the TCP ports to which a proxy connects. Traefik takes those of its labels, or else the lowest one.
+pub(super) fn ports(container: &Listing) -> BTreeSet<u16> {
+    let services = ["http", "tcp"]
+        .into_iter()
+        .flat_map(|it| settings(container, it, "services"));
+    let named = services.filter(|it| it.option.eq_ignore_ascii_case("loadbalancer.server.port"));
+    let named: BTreeSet<u16> = named
+        .filter_map(|it| it.value.trim().parse().ok())
+        .collect();
+    let is_routed = container
+        .labels
+        .keys()
+        .any(|it| it.to_ascii_lowercase().starts_with("traefik."));
+    match (named.is_empty(), is_routed) {
+        (false, _) => named,
+        (true, true) => exposed(container, Some("tcp")).min().into_iter().collect(),
+        (true, false) => exposed(container, Some("tcp")).collect(),
+    }
+}
+
+/// Returns the groups of replicas that a container is in.
+pub(super) fn groups(container: &Listing) -> BTreeSet<String> {
+    let defined = PROTOCOLS.into_iter().flat_map(|protocol| {
+        settings(container, protocol, "services").map(move |it| format!("{protocol}/{}", it.name))
+    });
+    let defined: BTreeSet<String> = defined.collect();
+    match container.labels.get(NAMING[2]) {
+        _ if !defined.is_empty() => defined,
+        Some(service) => [format!("swarm/{service}")].into(),
+        None => [format!("http/{}", default_name(container))].into(),
+    }
+}
+
+/// Returns the routers of a container that lead to its default service; `None` if it is not in that.
+fn default_routers(container: &Listing, protocol: &str) -> Option<BTreeSet<String>> {
+    let is_off = |(label, value): (&String, &String)| {
+        label.eq_ignore_ascii_case("traefik.enable")
+            && ["false", "f", "0"]
+                .iter()
+                .any(|it| value.eq_ignore_ascii_case(it))
+    };
+    if container.labels.iter().any(is_off)
+        || settings(container, protocol, "services").next().is_some()
+    {
+        return None;
+    }
+    let name = default_name(container);
+    let leads_elsewhere = |it: &Setting<'_>| {
+        it.option.eq_ignore_ascii_case("service")
+            && it.value.strip_suffix("@docker").unwrap_or(it.value) != name
+    };
+    let all = || settings(container, protocol, "routers");
+    let others: BTreeSet<&str> = all().filter(leads_elsewhere).map(|it| it.name).collect();
+    let own = all().filter(|it| !others.contains(it.name));
+    // Without routers, it gets a default one for HTTP.
+    (protocol == "http" || all().next().is_some())
+        .then(|| own.map(|it| it.name.to_owned()).collect())
+}
+
+/// Gives each router a service of its own, if containers with different routers would share the default one. The requests of a router
+/// then reach exactly the containers that have it.
+pub(super) fn keep_apart(containers: &mut [Listing]) {
+    for protocol in PROTOCOLS {
+        let mut namesakes = BTreeMap::<String, Vec<_>>::new();
+        for container in containers.iter_mut() {
+            if let Some(routers) = default_routers(container, protocol) {
+                namesakes
+                    .entry(default_name(container))
+                    .or_default()
+                    .push((routers, container));
+            }
+        }
+        namesakes.retain(|_, all| all.iter().any(|(routers, _)| *routers != all[0].0));
+        for (name, all) in namesakes {
+            for (routers, container) in all {
+                for router in routers {
+                    add_service(container, protocol, &router, &format!("{name}-{router}"));
+                }
+            }
+        }
+    }
+}
+
+/// Defines a service at the lowest port of a container, and lets a router lead there.
+fn add_service(container: &mut Listing, protocol: &str, router: &str, service: &str) {
+    let Some(port) = exposed(container, None).min() else {
+        // Traefik gives it no requests.
+        return;
+    };
+    let given = settings(container, protocol, "routers")
+        .find(|it| it.name == router && it.option.eq_ignore_ascii_case("service"));
+    let label = given.map_or_else(
+        || format!("traefik.{protocol}.routers.{router}.service"),
+        |it| it.label.to_owned(),
+    );
+    let of_port = format!("traefik.{protocol}.services.{service}.loadbalancer.server.port");
+    container
+        .labels
+        .extend([(label, service.to_owned()), (of_port, port.to_string())]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn container(name: &str, labels: &str) -> Listing {
+        let labels = labels
+            .split_whitespace()
+            .filter_map(|it| it.split_once('='));
+        let labels = labels.map(|(label, value)| {
+            (
+                label
+                    .replace('@', "traefik.http.")
+                    .replace('%', "com.docker.compose."),
+                value.to_owned(),
+            )
+        });
+        Listing {
+            name: name.to_owned(),
+            labels: labels.collect(),
+            ports: ["80/tcp", "443/tcp", "9000/udp"].map(String::from).into(),
+            ..Listing::default()
+        }
+    }
+
+    #[test]
+    fn requests_of_a_router_reach_only_the_containers_that_have_it() {
+        let (blog, shop, compose) = (
+            "@routers.blog.rule=b",
+            "@routers.shop.rule=s",
+            "%project=p %service=s",
+        );
+        for (first, second, expected) in [
+            (("web", blog), ("web", shop), ["web-blog", "web-shop"]),
+            (("web", blog), ("web", blog), ["web", "web"]),
+            (("web", blog), ("db", shop), ["web", "db"]),
+            (
+                ("a_b", blog),
+                ("a.b", "Traefik.HTTP.Routers.Shop.rule=s"),
+                ["a-b-blog", "a-b-Shop"],
+            ),
+            (
+                ("one", &format!("{compose} {blog}")),
+                ("two", &format!("{compose} {shop}")),
+                ["s-p-blog", "s-p-shop"],
+            ),
+            (
+                ("web", blog),
+                ("web", &format!("{blog} {shop}")),
+                ["web-blog", "web-blog web-shop"],
+            ),
+            (("web", blog), ("web", ""), ["web-blog", "web"]),
+            (
+                ("web", blog),
+                ("web", "traefik.enable=false"),
+                ["web", "web"],
+            ),
+            (
+                ("web", blog),
+                ("web", &format!("{shop} @services.own.x=1")),
+                ["web", "own"],
+            ),
+            (
+                ("web", blog),
+                ("web", &format!("{blog} @routers.api.service=api@internal")),
+                ["web", "web"],
+            ),
+            (
+                ("web", blog),
+                ("web", "@routers.shop.Service=web@docker"),
+                ["web-blog", "web-shop"],
+            ),
+        ] {
+            let mut all = [first, second].map(|(name, labels)| container(name, labels));
+            keep_apart(&mut all);
+            let found = all
+                .each_ref()
+                .map(|it| Vec::from_iter(groups(it)).join(" ").replace("http/", ""));
+            assert_eq!(found, expected, "{all:?}");
+            let mut targets = all
+                .iter()
+                .flat_map(|it| settings(it, "http", "routers").map(move |router| (it, router)));
+            assert!(targets.all(
+                |(it, router)| !router.option.eq_ignore_ascii_case("service")
+                    || router.value == "api@internal"
+                    || groups(it).contains(&format!("http/{}", router.value))
+            ));
+        }
+    }
+
+    #[test]
+    fn checked_ports_are_those_of_the_proxy() {
+        for (labels, expected) in [
+            ("", &[80, 443][..]),
+            ("traefik.enable=true", &[80]),
+            ("@services.a.LoadBalancer.server.port=8000", &[8000]),
+        ] {
+            assert!(
+                ports(&container("web", labels)).iter().eq(expected),
+                "{labels}"
+            );
+        }
+    }
+}
