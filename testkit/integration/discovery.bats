@@ -45,7 +45,7 @@ lists() {
 @test "every host lists the containers of all, with the chosen labels only" {
     at 1 networkdb network create app
     launch 1 web --label prometheus.scrape=true
-    for host in 1 2 3; do at $host test ! -e /run/networkdb/discovery; done
+    for host in 1 2 3; do at $host test -d /run/networkdb/discovery -a ! -e /run/networkdb/discovery/app; done
     at 2 networkdb network update app --discovery
     launch 2 web --label prometheus.scrape=true --label traefik.users=hash --label my.password=word --env SECRET=environment
     launch 2 sick --health-cmd 'exit 1' --health-interval 100ms
@@ -66,14 +66,20 @@ lists() {
     prints_no password sh -c "grep -o 'v:\`[^\`]*' $BATS_TEST_TMPDIR/table | cut -c 4- | base64 -d | strings"
     [ "$(at 3 curl -s -o /dev/null -w '%{http_code}' --unix-socket $SOCKET "http://docker/_ping?$(printf '%020000d' 0)")" = 431 ]
 
-    at 2 docker kill --signal TERM sick
+    fails_with 'is withheld' at 3 docker -H unix://$SOCKET ps --filter label=traefik.users
+    fails_with 'has the events only since' at 3 docker -H unix://$SOCKET events --since 1h --until 0s
+
+    launch 2 ending
+    eventually lists 1 'ending web web' --filter health=none
+    at 2 docker kill --signal TERM ending
+    eventually lists 1 'ending sick' --filter health=unhealthy
+    at 2 docker rm -f sick ending
     eventually lists 1 'web web'
-    at 2 docker rm -f sick
 }
 
 @test "neither a restart of an agent nor a rotation takes a container away" {
     at 1 docker -H unix://$SOCKET events --format '{{.Action}}' >"$BATS_TEST_TMPDIR/events" 2>&1 3>&- &
-    eventually grep start "$BATS_TEST_TMPDIR/events"
+    eventually at 1 sh -c "docker rename web other; sleep 0.2; docker rename other web; grep rename $BATS_TEST_TMPDIR/events"
     at 2 networkdb down
     # It is declared down in this time.
     sleep 6
@@ -82,7 +88,7 @@ lists() {
     at 3 networkdb key rotate
     lists 3 'web web'
     lists 1 'web web'
-    prints_no die cat "$BATS_TEST_TMPDIR/events"
+    prints_no . sed /rename/d "$BATS_TEST_TMPDIR/events"
     at 1 networkdb down
     at 1 networkdb up 3>&-
     lists 1 'web web'

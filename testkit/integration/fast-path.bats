@@ -32,3 +32,10 @@ load fast
     diff <(printf '%s\n' watching sound "${doubtful[@]}" | sort) <(sort -u "$SEEN")
     [ "$(fast_packets 1)" = "$before" ]
 }
+
+@test "two connections from one port reach the same container, directly and through its VIP" {
+    start --fast-path
+    server 2 app both 10.50.0.22 --service web
+    eventually gets "both 10.50.0.11 $VIP" "$VIP"
+    [ "$(inside client python3 "$FAST" reuse 10.50.0.22 "$VIP" | grep -c '^both ')" = 2 ]
+}

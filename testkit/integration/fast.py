@@ -45,6 +45,17 @@ def ask(count, address):
     print(*sorted(found), sep="\n")
 
 
+def reuse(*addresses):
+    """Connects to some addresses from one port, and prints the greetings."""
+    clients = [socket.socket() for _ in addresses]
+    for client, address in zip(clients, addresses):
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        client.bind(("", 7001))
+        client.settimeout(10)
+        client.connect((address, PORT))
+        print(client.recv(100).decode().strip())
+
+
 def talk(address):
     """Exchanges random data on one connection. Prints a line like `ask` for each round, and the error that ends it."""
     client, greeting = connect(address)

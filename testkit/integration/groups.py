@@ -21,10 +21,12 @@ def answer(name):
         server.sendto(name.encode(), server.recvfrom(100)[1])
 
 
-def ask(address):
+def ask(address, source=None):
     """Prints the names of those that answer within a second. One that answers twice is printed twice."""
     client = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM)
     client.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+    if source:
+        client.bind((source, 0))
     client.sendto(b"who", (address, PORT))
     names, end = [], time.monotonic() + 1
     while (left := end - time.monotonic()) > 0:

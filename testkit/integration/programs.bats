@@ -4,6 +4,7 @@ load helpers
 load profiles
 load engine
 load field
+load remedies
 
 PYTHON=(-v /usr:/usr:ro -v /lib:/lib:ro -v /lib64:/lib64:ro -v "$BATS_TEST_DIRNAME/groups.py:/groups.py:ro" box /usr/bin/python3 /groups.py)
 
@@ -61,6 +62,53 @@ lookup() {
     at 1 docker network connect bridge box-b
     eventually prints_no 224.0.0.0 at 1 docker exec box-b busybox ip route
     eventually at 1 networkdb status --all
+}
+
+@test "a program that joins its group on the interface to the outside is a finding" {
+    at 1 networkdb network update app --multicast
+    at 1 docker run -d --name box-a --network app "${PYTHON[@]}" answer a
+    at 1 docker run -d --name stray --network app "${PYTHON[@]}" answer near
+    gateway=$(at 1 docker exec stray busybox ip route get 192.0.2.1 | sed -n 's/.* src \([0-9.]*\).*/\1/p')
+    at 1 docker exec -d stray /usr/bin/python3 -c "import socket, time
+it = socket.socket(type=socket.SOCK_DGRAM)
+it.setsockopt(0, socket.IP_ADD_MEMBERSHIP, socket.inet_aton('228.8.8.8') + socket.inet_aton('$gateway'))
+time.sleep(1000)"
+    patiently reports 'container stray has joined the group 228.8.8.8 only on its interface to the outside' at 1
+    prints_no box-a at 1 sh -c 'networkdb status; true'
+    at 1 docker rm -f stray
+    eventually at 1 networkdb status
+}
+
+@test "an exposed host gets the answers to its search, and checks its connections" {
+    at 1 networkdb network update app --multicast
+    for place in 1:a 2:c; do
+        at "${place%:*}" docker run -d --name "box-${place#*:}" --network app "${PYTHON[@]}" answer "${place#*:}"
+    done
+    at 2 docker run -d --name web1 --network app --label networkdb.service=web box httpd -f
+    fails_with 'networkdb expose' at 1 networkdb check host1 web:80
+    own=$(at 1 networkdb expose app -o json | grep -o '10\.50\.0\.[0-9]*/' | tr -d /)
+    for address in 239.1.2.3 10.50.0.255; do
+        eventually gives 'a c' at 1 python3 "$BATS_TEST_DIRNAME/groups.py" ask $address "$own"
+    done
+    for target in web:80 web1.app.internal:80 box-a:5000/udp; do
+        eventually at 2 networkdb check host1 $target
+    done
+    fails_with 'does not listen on 81/tcp' at 1 networkdb check host1 web1:81
+    fails_with 'accepts no connections' at 1 networkdb check web1 "$own:22"
+    at 1 networkdb unexpose app
+    at 2 docker rm -f web1
+    eventually prints_no '^web' at 1 networkdb service ls
+}
+
+@test "containers of Docker reach the outside over IPv6 if their host does" {
+    at 2 docker run -d --name early --network app box sleep 1000
+    on_switch 'sysctl -qw net.ipv6.conf.all.forwarding=1'
+    in_network 2 'ip -6 route add default via fd77::1'
+    eventually at 2 sh -c 'networkdb status | grep "docker_gwbridge has only IPv4"'
+    at 2 sh -c 'docker rm -f early; docker network rm docker_gwbridge'
+    eventually at 2 docker run --rm --network app box ping -c 1 -W 3 "$OUTSIDE_V6"
+    at 2 docker run --rm --network app box ping -c 1 -W 3 "$OUTSIDE"
+    prints_no 'only IPv4' at 2 networkdb status
 }
 
 @test "the programs of a host reach an exposed network, and nobody else does" {

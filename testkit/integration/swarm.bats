@@ -98,6 +98,34 @@ start_client() {
     no_request_failed
 }
 
+@test "a service keeps its name and its VIP without tasks" {
+    vip=$(at 3 networkdb service ls | grep '^web ' | grep -o '10\.60\.0\.[0-9]*')
+    service scale web=0
+    service create --name brief --network app --stop-signal KILL box sleep 10000
+    eventually at 3 sh -c 'networkdb service ls | grep ^brief'
+    service rm brief
+    # The same time has passed for `web`.
+    eventually prints_no '^brief' at 3 networkdb service ls
+    finds "$vip" web 3 client3
+    service scale web=2
+    eventually only_tasks_are_left 2
+}
+
+@test "a rolling update that takes away the network with the port loses no request" {
+    at 1 networkdb network create --swarm back
+    service create --name api --network app --network back --replicas 3 --update-monitor 1s --stop-grace-period 5s \
+        --container-label networkdb.publish=8081:80 box sh -c "$SERVER"
+    eventually at 3 sh -c 'networkdb service ls | grep "^api .* app .* 3/3 .*8081"'
+    for address in 10.77.0.2 10.77.0.3 10.77.0.4; do eventually on_switch "curl -sf -m 2 $address:8081"; done
+    start_load 8081 10.77.0.2 10.77.0.3 10.77.0.4
+    service update --network-rm app api
+    eventually at 3 sh -c 'networkdb service ls | grep "^api .* back .* 3/3 .*8081"'
+    no_request_failed
+    service rm api
+    at_last at 1 networkdb network rm back
+    eventually at 1 networkdb status --all
+}
+
 @test "a stack has its short names and aliases, and an unhealthy task gets no request" {
     cat >"$BATS_TEST_TMPDIR/stack.yaml" <<'END'
 version: "3.8"

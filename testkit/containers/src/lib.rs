@@ -36,7 +36,7 @@ use tokio::runtime::Builder;
 use self::swarm::Swarm;
 use self::world::World;
 
-pub use self::engines::run_engines;
+pub use self::engines::{run_engines, run_programs};
 pub use self::swarm::Fault;
 pub use self::world::Failure;
 pub use self::years::{run_autoscaling, run_years};

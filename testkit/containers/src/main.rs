@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
 use simulate::seeds::{Seeds, run_and_print};
-use simulate_containers::{Failure, Fault, run, run_engines, run_years};
+use simulate_containers::{Failure, Fault, run, run_engines, run_programs, run_years};
 
 /// Simulates hosts with networks, services and containers, and checks that no definition is lost, no address is given out
 /// twice, and the containers of an engine work.
@@ -34,6 +34,8 @@ enum Part {
     Cluster,
     /// The reconciler with engines in memory.
     Engines,
+    /// Discovery, exposed networks and multicast, with stopped agents, dead hosts and partitions. It runs only with `--only`.
+    Programs,
     /// Hosts that come and go for weeks, with their keys. It runs only with `--only`.
     Years,
 }
@@ -45,12 +47,15 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
     let parts = Part::value_variants().iter();
     let parts = parts.filter(|part| {
         args.only
-            .map_or(**part != Part::Years, |only| only == **part)
+            .map_or(matches!(part, Part::Cluster | Part::Engines), |only| {
+                only == **part
+            })
     });
     let summaries = parts.map(|part| match part {
         Part::Cluster => run(seed, args.steps, &allowed, &[]),
         Part::Years => run_years(seed, args.steps, args.twins),
         Part::Engines => run_engines(seed, args.steps),
+        Part::Programs => run_programs(seed, args.steps),
     });
     let done = catch_unwind(AssertUnwindSafe(|| {
         summaries.collect::<Result<Vec<_>, _>>()

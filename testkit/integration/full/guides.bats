@@ -94,7 +94,8 @@ queries() {
 }
 
 @test "Traefik routes to the replicas of three hosts, and a replacement loses no request" {
-    in_system 1 networkdb network rm app
+    in_system 1 networkdb network create app
+    in_system 1 sh -c "$(sed -n 's/^host1\$ sudo //p' "$GUIDES/traefik.md")"
     for host in 1 2 3; do
         copy_files in_system $host /root/shop "$GUIDES"/traefik/*
         python_image in_system $host | in_system $host "$( ((host > 2)) && echo podman || echo docker)" import --change 'ENV PATH=/usr/bin' - python:3-alpine
@@ -103,7 +104,6 @@ queries() {
     database='initdb -A trust -D /dev/shm/db && echo host all all all trust >>/dev/shm/db/pg_hba.conf && exec postgres -D /dev/shm/db -h 0.0.0.0 -k /dev/shm'
     files_of in_system 2 /bin/sh /usr/lib/postgresql /usr/share/postgresql /usr/share/zoneinfo/UTC | in_system 2 docker import --change 'USER postgres' \
         --change 'ENV PATH=/usr/lib/postgresql/17/bin' --change 'EXPOSE 5432' --change "CMD [\"/bin/sh\", \"-c\", \"$database\"]" - postgres:17
-    eventually lacks_network app in_system 1
     in_system 1 "${SHOP[@]}" up -d proxy web
     eventually in_system 2 docker network inspect app
     in_system 2 "${SHOP[@]}" up -d db web
@@ -144,8 +144,10 @@ queries() {
 
 @test "an ordinary user reaches the database by name, while the agent is down and after a reboot" {
     in_system 1 test ! -e /run/networkdb-resolved.sock
+    in_system 1 sh -c 'echo DNSOverTLS=yes >>/etc/systemd/resolved.conf; systemctl restart systemd-resolved'
     in_system 1 networkdb expose app | grep 'find containers and services as NAME.app.internal'
     queries 1
+    in_system 1 networkdb check host1 db.app.internal:5432
     in_system 1 systemctl stop networkdb
     in_system 1 systemctl restart systemd-resolved
     eventually queries 1

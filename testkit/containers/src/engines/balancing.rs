@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use libnetwork::engine::Container;
 use libnetwork::{NetworkDefinition, ServiceDefinition};
-use networkdb::{NetworkId, Raw, Table, TableName};
+use networkdb::{NetworkId, NodeId, Raw, Table, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord};
 use overlay_sync::service::Frontend;
 use overlay_sync::service::table::{ServiceClaim, Services};
@@ -153,7 +153,7 @@ fn check_targets(
     unknown: &BTreeSet<IpAddr>,
 ) -> Result<(), String> {
     let (agent, key) = (&run.driver.agent, service.key());
-    let balanced = balanced(run, network)?;
+    let balanced = balanced(run, network, BTreeSet::new())?;
     let is_own = |frontend: &Frontend| match frontend {
         Frontend::Address(vip) => service.vip == Some(*vip),
         Frontend::Published(it) => {
@@ -178,9 +178,10 @@ fn check_targets(
 }
 
 /// Returns the containers that get the new connections of each frontend, as the data path of a host would decide.
-fn balanced(
+pub(super) fn balanced(
     run: &Run,
     network: &NetworkDefinition,
+    unreachable: BTreeSet<NodeId>,
 ) -> Result<BTreeMap<Frontend, BTreeSet<IpAddr>>, String> {
     let (agent, now, id): (_, _, NetworkId) = (&run.driver.agent, now().into_std(), network.id());
     let config = network.config().map_err(|error| error.to_string())?;
@@ -197,6 +198,7 @@ fn balanced(
         };
         services.set(entry.key, claim, now);
     }
+    services.set_unreachable(unreachable, now);
     let sources = services.needed_sources().into_iter();
     services.set_sources(sources.map(|it| (it, it.network())).collect(), now);
     let frontends = services

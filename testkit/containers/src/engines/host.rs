@@ -13,6 +13,7 @@ use tokio::task::AbortHandle;
 
 use super::engine::MemoryEngine;
 use super::kernel::Overlay;
+use super::wire::Port;
 use crate::agent::Agent;
 
 #[derive(Debug)]
@@ -50,8 +51,20 @@ pub(super) enum State {
 
 impl Host {
     pub(super) async fn start(cluster: &Cluster, name: String) -> Self {
+        Self::start_at(cluster, name, None).await
+    }
+
+    /// Starts a host whose kernel may reach those of others.
+    pub(super) async fn start_at(cluster: &Cluster, name: String, port: Option<Port>) -> Self {
         let db = cluster.start(&name).await;
         let (engine, empty) = (MemoryEngine::default(), cluster.disk(&name));
+        if let Some(port) = port {
+            port.0.lock().hosts.push((
+                db.clone().into_node().id().clone(),
+                Arc::downgrade(&engine.kernel),
+            ));
+            engine.kernel.port.get_or_init(|| port);
+        }
         Self {
             run: Some(Run::start(db, &engine, MTUS[0]).await),
             plugged: Vec::new(),
@@ -130,8 +143,14 @@ impl Run {
         let (running, engine) = (reconciler.clone(), engine.clone());
         let (following, definitions) = (controller.clone(), agent.definitions.clone());
         definitions.simulate_mtu(mtu);
+        let agent = agent.clone();
         let task = tokio::spawn(async move {
-            tokio::join!(biased; running.run(), engine.pass_releases(), following.follow_cluster(&definitions, true));
+            let probes = async {
+                if let Some(port) = engine.kernel.port.get() {
+                    port.probe(&agent).await;
+                }
+            };
+            tokio::join!(biased; running.run(), engine.pass_releases(), following.follow_cluster(&definitions, true), probes);
         });
         Self {
             task: task.abort_handle(),

@@ -4,13 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
-use libnetwork::controller::{AttachError, DetachError, Endpoint, Inside, Namespaces};
-use libnetwork::drivers::{Driver, Gateway, Network, RefusedPorts, port_name, publish_names};
+use libnetwork::controller::{AttachError, DetachError, Endpoint, Inside, Namespaces, Sender};
+use libnetwork::discovery;
+use libnetwork::drivers::{
+    Driver, Gateway, Knock, Network, RefusedPorts, port_name, publish_names,
+};
 use networkdb::{BoxError, Key, NetworkId, Raw, Table, TableName, WriteError};
 use overlay_sync::Mac;
 use overlay_sync::kernel::container::Namespace;
@@ -21,6 +24,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Notify;
 
+use super::wire::Port;
 use crate::agent::Agent;
 
 /// Namespace of the host.
@@ -44,6 +48,10 @@ pub(super) struct Kernel {
     /// The MTUs of the interfaces to the outside that were changed, by namespace.
     outside: Mutex<BTreeMap<PathBuf, u32>>,
     pub(super) changed: Notify,
+    /// The network that gets the multicast of each namespace.
+    pub(super) multicast: Mutex<BTreeMap<PathBuf, NetworkId>>,
+    /// The connection to the other kernels, if the simulation has one.
+    pub(super) port: OnceLock<Port>,
 }
 
 /// An interface in a network.
@@ -52,7 +60,7 @@ pub(super) struct Link {
     pub(super) network: NetworkId,
     pub(super) mac: Mac,
     pub(super) namespace: PathBuf,
-    address: IpNet,
+    pub(super) address: IpNet,
     pub(super) mtu: u32,
     /// Replies to the clients of published ports leave through it.
     pub(super) has_reply_route: bool,
@@ -199,6 +207,15 @@ impl Namespaces for Overlay {
     async fn enter(&self, path: &Path) -> Result<Box<dyn Inside>, AttachError> {
         self.open(path)?;
         Ok(Box::new(Entered(Arc::clone(&self.kernel), path.to_owned())))
+    }
+
+    async fn route_multicast(&self, sender: &Sender) -> Result<bool, AttachError> {
+        self.check_running()?;
+        let Endpoint {
+            namespace, network, ..
+        } = sender.endpoint.clone();
+        self.kernel.multicast.lock().insert(namespace, network);
+        Ok(true)
     }
 
     async fn change_outside_mtu(
@@ -355,7 +372,7 @@ impl Driver for Overlay {
     }
 
     async fn disconnect(&self, network: &NetworkId, endpoint: &Key) -> Result<(), DetachError> {
-        for table in [NAMES, ENDPOINT_TABLE, PEER_TABLE] {
+        for table in [discovery::TABLE, NAMES, ENDPOINT_TABLE, PEER_TABLE] {
             match self.table(network, table).delete(endpoint.as_str()).await {
                 Ok(_) | Err(WriteError::Missing { .. } | WriteError::NotAttached { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -384,6 +401,26 @@ impl Driver for Overlay {
             link.mtu = mtu;
         }
         Ok(true)
+    }
+
+    async fn unrecorded(&self, network: &NetworkId) -> Option<BTreeSet<IpAddr>> {
+        match self.kernel.port.get() {
+            Some(port) => port.unrecorded(&self.agent, network).await,
+            None => Some(BTreeSet::new()),
+        }
+    }
+
+    async fn inner_gateway(
+        &self,
+        network: &NetworkId,
+    ) -> Result<Option<(PathBuf, IpAddr)>, AttachError> {
+        let definition = self.agent.definitions.network(network.as_str()).await?;
+        let gateway = definition.subnets.addresses(1).next();
+        Ok(gateway.map(|it| (network.as_str().into(), it.addr())))
+    }
+
+    async fn knock(&self, network: &NetworkId, to: SocketAddr) -> Option<Knock> {
+        Some(self.kernel.port.get()?.knock(network, to).await)
     }
 
     async fn changed(&self) -> bool {

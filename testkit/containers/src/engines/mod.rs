@@ -9,8 +9,10 @@ mod check;
 mod engine;
 mod host;
 mod kernel;
+mod programs;
 #[cfg(test)]
 mod tests;
+mod wire;
 
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use self::engine::{MemoryEngine, REFUSED_NAME};
 use self::host::{Host, State};
+pub use self::programs::run_programs;
 use crate::Failure;
 
 /// Operations between two checks.

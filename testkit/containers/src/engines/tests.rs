@@ -119,3 +119,10 @@ async fn container_that_started_during_a_crash_keeps_its_address() {
     sleep(SETTLED).await;
     assert_eq!(check::check(&[host], false), Ok([1, 0]));
 }
+
+#[test]
+fn lists_follow_the_balancer_in_the_first_seeds() {
+    for seed in 1..=2 {
+        assert_eq!(run_programs(seed, 20).err().map(|it| it.why), None);
+    }
+}
