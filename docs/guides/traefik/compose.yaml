@@ -13,12 +13,14 @@ services:
     ports: ["80:80"]
     # Mount the directory, because a restart of the agent replaces the socket.
     volumes: ["/run/networkdb/discovery/app:/discovery:ro"]
+    # SELinux would keep the container from the socket.
+    security_opt: ["label=disable"]
 
   web:
     image: python:3-alpine
     restart: always
     command: [python3, /app.py]
-    volumes: ["./app.py:/app.py:ro"]
+    volumes: ["./app.py:/app.py:ro,z"]
     expose: ["8000"]
     labels:
       traefik.enable: "true"
@@ -37,6 +39,4 @@ volumes:
 networks:
   default:
     name: app
-    driver: networkdb
-    driver_opts: {discovery: "true"}
-    ipam: {driver: networkdb}
+    external: true
