@@ -114,6 +114,9 @@ def compare_filters(rng, view, engines, wanted):
         assert ours == theirs, f"limit: {ours}, but Docker has {theirs}"
     image = view.client.containers.get(some["Id"]).image
     assert (image.id, image.tags) == (some["Image"], ["box:latest"]), image.attrs
+    for spelling in ("box:latest", "docker.io/library/box"):
+        url = f"{view.client.api.base_url}/images/{spelling.replace(':', '%3A')}/json"
+        assert view.client.api.get(url).json()["Id"] == image.id, spelling
 
 
 def compare_events(view, engines, step, before, after):

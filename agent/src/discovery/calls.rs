@@ -123,7 +123,8 @@ impl Api {
             it.strip_prefix('v')
                 .is_some_and(|it| it.starts_with(|it: char| it.is_ascii_digit()))
         };
-        let mut path: Vec<&str> = uri.path().split('/').filter(|it| !it.is_empty()).collect();
+        let decoded = percent_encoding::percent_decode_str(uri.path()).decode_utf8_lossy();
+        let mut path: Vec<&str> = decoded.split('/').filter(|it| !it.is_empty()).collect();
         if path.first().is_some_and(is_version) {
             path.remove(0);
         }

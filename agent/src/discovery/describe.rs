@@ -138,8 +138,12 @@ pub(super) fn image<'a>(id: &str, containers: impl Iterator<Item = &'a Listing>)
     json!({"Id": id, "RepoTags": tags})
 }
 
-/// Returns the name of an image with its tag.
+/// Returns the name of an image with its tag, and without the default registry.
 pub(super) fn tagged(image: &str) -> String {
+    let image = ["docker.io/library/", "docker.io/"]
+        .iter()
+        .find_map(|it| image.strip_prefix(it))
+        .unwrap_or(image);
     let has_tag = image.rsplit('/').next().is_some_and(|it| it.contains(':'));
     format!("{image}{}", if has_tag { "" } else { ":latest" })
 }

@@ -175,7 +175,12 @@ fn objection(name: &str, values: &[String]) -> Option<String> {
     let only = |known: &[&str]| {
         values
             .iter()
-            .all(|it| known.contains(&it.split(':').next().unwrap_or(it)))
+            .map(|it| {
+                it.split_once(':')
+                    .filter(|_| name == "event")
+                    .map_or(it.as_str(), |it| it.0)
+            })
+            .all(|it| known.contains(&it))
     };
     let reason = match name {
         _ if values.is_empty() => return None,
@@ -270,6 +275,7 @@ mod tests {
                 Filters::OF_LIST,
                 "running or paused",
             ),
+            (json!({"health": ["none:x"]}), Filters::OF_LIST, "expected"),
             (json!({"name": ["("]}), Filters::OF_LIST, "name"),
             (
                 json!({"event": ["start", "stop"]}),

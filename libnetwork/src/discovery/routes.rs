@@ -114,37 +114,82 @@ fn default_routers(container: &Listing, protocol: &str) -> Option<BTreeSet<Strin
     {
         return None;
     }
+    // Without routers, it gets a default one for HTTP.
+    (protocol == "http" || settings(container, protocol, "routers").next().is_some())
+        .then(|| routers_to(container, protocol, &default_name(container)))
+}
+
+/// Returns the routers of a container whose labels define a service with its default name.
+fn defining_routers(container: &Listing, protocol: &str) -> Option<BTreeSet<String>> {
     let name = default_name(container);
+    settings(container, protocol, "services")
+        .any(|it| it.name == name)
+        .then(|| routers_to(container, protocol, &name))
+}
+
+/// Returns the routers of a container that name no other service.
+fn routers_to(container: &Listing, protocol: &str, service: &str) -> BTreeSet<String> {
     let leads_elsewhere = |it: &Setting<'_>| {
         it.option.eq_ignore_ascii_case("service")
-            && it.value.strip_suffix("@docker").unwrap_or(it.value) != name
+            && it.value.strip_suffix("@docker").unwrap_or(it.value) != service
     };
     let all = || settings(container, protocol, "routers");
     let others: BTreeSet<&str> = all().filter(leads_elsewhere).map(|it| it.name).collect();
-    let own = all().filter(|it| !others.contains(it.name));
-    // Without routers, it gets a default one for HTTP.
-    (protocol == "http" || all().next().is_some())
-        .then(|| own.map(|it| it.name.to_owned()).collect())
+    all()
+        .filter(|it| !others.contains(it.name))
+        .map(|it| it.name.to_owned())
+        .collect()
 }
 
 /// Gives each router a service of its own, if containers with different routers would share the default one. The requests of a router
 /// then reach exactly the containers that have it.
 pub(super) fn keep_apart(containers: &mut [Listing]) {
     for protocol in PROTOCOLS {
-        let mut namesakes = BTreeMap::<String, Vec<_>>::new();
+        let (mut namesakes, mut defining, mut taken) = (
+            BTreeMap::<String, Vec<_>>::new(),
+            BTreeMap::<String, Vec<_>>::new(),
+            BTreeSet::new(),
+        );
         for container in containers.iter_mut() {
-            if let Some(routers) = default_routers(container, protocol) {
+            let name = default_name(container);
+            taken.extend(
+                settings(container, protocol, "services")
+                    .map(|it| it.name.to_owned())
+                    .chain([name.clone()]),
+            );
+            if let Some(routers) = defining_routers(container, protocol) {
+                defining.entry(name).or_default().push(routers);
+            } else if let Some(routers) = default_routers(container, protocol) {
                 namesakes
-                    .entry(default_name(container))
+                    .entry(name)
                     .or_default()
                     .push((routers, container));
             }
         }
-        namesakes.retain(|_, all| all.iter().any(|(routers, _)| *routers != all[0].0));
         for (name, all) in namesakes {
+            let defining = defining.remove(&name).unwrap_or_default();
+            if all
+                .iter()
+                .map(|it| &it.0)
+                .chain(&defining)
+                .all(|it| *it == all[0].0)
+            {
+                continue;
+            }
+            let mut services = BTreeMap::new();
             for (routers, container) in all {
-                for router in routers {
-                    add_service(container, protocol, &router, &format!("{name}-{router}"));
+                // Traefik gives a container without routers a default one, which leads to its only service.
+                let default = (routers.is_empty() && !defining.is_empty()).then_some(None);
+                for router in routers.into_iter().map(Some).chain(default) {
+                    let service = services.entry(router.clone()).or_insert_with(|| {
+                        let mut service =
+                            format!("{name}-{}", router.as_deref().unwrap_or("default"));
+                        while !taken.insert(service.clone()) {
+                            service.push_str("-own");
+                        }
+                        service
+                    });
+                    add_service(container, protocol, router.as_deref(), service);
                 }
             }
         }
@@ -152,21 +197,26 @@ pub(super) fn keep_apart(containers: &mut [Listing]) {
 }
 
 /// Defines a service at the lowest port of a container, and lets a router lead there.
-fn add_service(container: &mut Listing, protocol: &str, router: &str, service: &str) {
+fn add_service(container: &mut Listing, protocol: &str, router: Option<&str>, service: &str) {
     let Some(port) = exposed(container, None).min() else {
         // Traefik gives it no requests.
         return;
     };
-    let given = settings(container, protocol, "routers")
-        .find(|it| it.name == router && it.option.eq_ignore_ascii_case("service"));
-    let label = given.map_or_else(
-        || format!("traefik.{protocol}.routers.{router}.service"),
-        |it| it.label.to_owned(),
-    );
+    let of_router = router.map(|router| {
+        let given = settings(container, protocol, "routers")
+            .find(|it| it.name == router && it.option.eq_ignore_ascii_case("service"));
+        (
+            given.map_or_else(
+                || format!("traefik.{protocol}.routers.{router}.service"),
+                |it| it.label.to_owned(),
+            ),
+            service.to_owned(),
+        )
+    });
     let of_port = format!("traefik.{protocol}.services.{service}.loadbalancer.server.port");
     container
         .labels
-        .extend([(label, service.to_owned()), (of_port, port.to_string())]);
+        .extend(of_router.into_iter().chain([(of_port, port.to_string())]));
 }
 
 #[cfg(test)]
@@ -255,6 +305,37 @@ mod tests {
                     || router.value == "api@internal"
                     || groups(it).contains(&format!("http/{}", router.value))
             ));
+        }
+    }
+
+    #[test]
+    fn services_of_labels_and_other_names_do_not_mix_with_the_default_ones() {
+        let (one, two, own) = (
+            "@routers.one.rule=1",
+            "@routers.two.rule=2",
+            "@routers.one.rule=1 @services.web.x=1",
+        );
+        for (containers, expected) in [
+            (&[("web", own), ("web", two)][..], "web web-two"),
+            (&[("web", own), ("web", one)], "web web"),
+            (&[("web", own), ("web", "")], "web web-default"),
+            (
+                &[("web", one), ("web", two), ("web", two), ("web-two", "")],
+                "web-one web-two-own web-two-own web-two",
+            ),
+        ] {
+            let mut all = Vec::from_iter(
+                containers
+                    .iter()
+                    .map(|(name, labels)| container(name, labels)),
+            );
+            keep_apart(&mut all);
+            assert_eq!(
+                Vec::from_iter(all.iter().flat_map(groups))
+                    .join(" ")
+                    .replace("http/", ""),
+                expected
+            );
         }
     }
 
