@@ -114,7 +114,8 @@ def compare_filters(rng, view, engines, wanted):
         assert ours == theirs, f"limit: {ours}, but Docker has {theirs}"
     image = view.client.containers.get(some["Id"]).image
     assert (image.id, image.tags) == (some["Image"], ["box:latest"]), image.attrs
-    for spelling in ("box:latest", "docker.io/library/box"):
+    # Each engine has imported an image of its own with this name.
+    for spelling in ("box:latest", "docker.io/library/box") if len(engines) == 1 else ():
         url = f"{view.client.api.base_url}/images/{spelling.replace(':', '%3A')}/json"
         assert view.client.api.get(url).json()["Id"] == image.id, spelling
 

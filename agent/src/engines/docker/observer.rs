@@ -98,8 +98,8 @@ struct State {
     networks_listed: u64,
     removed: VecDeque<(String, Remover)>,
     containers: BTreeMap<String, Known>,
-    /// The signals that containers have got since they started.
-    signals: BTreeMap<String, BTreeSet<u32>>,
+    /// The signals that containers have got since they started, each with its last Unix time in nanoseconds.
+    signals: BTreeMap<String, BTreeMap<u32, i64>>,
 }
 
 #[derive(Debug, Default)]
@@ -202,7 +202,10 @@ impl Observer {
             .and_then(|it| it.get("signal")?.parse::<u32>().ok());
         let signals = &mut self.state.lock().signals;
         match (event.action.as_deref(), signal) {
-            (Some("kill"), Some(signal)) => signals.entry(id.clone()).or_default().extend([signal]),
+            (Some("kill"), Some(signal)) => signals
+                .entry(id.clone())
+                .or_default()
+                .extend([(signal, event.time_nano.unwrap_or(i64::MAX))]),
             (Some("start" | "destroy"), _) if signals.remove(id).is_some() => {}
             _ => return,
         }
@@ -394,7 +397,10 @@ impl Observer {
         let containers = state.containers.iter().filter_map(|(id, known)| {
             let mut container = known.container.clone()?;
             let mut got = state.signals.get(id).into_iter().flatten();
-            if got.any(|it| signals::stops(*it, known.stop_signal.as_deref())) {
+            let (own, started) = (known.stop_signal.as_deref(), &container.details.started);
+            if got.any(|(signal, time)| {
+                signals::stops(*signal, own) && !signals::is_before(*time, started)
+            }) {
                 (container.is_ready, container.health) = (false, Some(Health::Stopping));
             }
             Some(container)

@@ -1,5 +1,7 @@
 //! Distinguishes a signal that stops a container from one that only notifies it.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 /// Names of the signals from 1 on, as in signal(7).
 const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU \
     URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
@@ -14,6 +16,12 @@ const RTMAX: u32 = 64;
 /// Returns true if a signal ends a container. `own` is the stop signal of its configuration.
 pub(super) fn stops(signal: u32, own: Option<&str>) -> bool {
     [KILL, TERM].contains(&signal) || own.and_then(number) == Some(signal)
+}
+
+/// Returns true if a signal was for an earlier run. The description of a new run can arrive before its event `start`.
+pub(super) fn is_before(unix_nanos: i64, started: &str) -> bool {
+    let sent = UNIX_EPOCH + Duration::from_nanos(unix_nanos.unsigned_abs());
+    humantime::parse_rfc3339(started).is_ok_and(|it| sent < it)
 }
 
 fn number(text: &str) -> Option<u32> {
@@ -37,6 +45,16 @@ fn number(text: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn signal_of_an_earlier_run_stops_nothing() {
+        let started = "1970-01-01T00:00:02.5Z";
+        assert!(
+            is_before(2_400_000_000, started)
+                && !is_before(2_600_000_000, started)
+                && !is_before(0, "")
+        );
+    }
 
     #[test]
     fn stop_signal_of_the_image_counts() {
