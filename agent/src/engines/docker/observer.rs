@@ -100,6 +100,8 @@ struct State {
     containers: BTreeMap<String, Known>,
     /// The signals that containers have got since they started, each with its last Unix time in nanoseconds.
     signals: BTreeMap<String, BTreeMap<u32, i64>>,
+    /// The containers that were paused at a signal. Docker lets them run so that they can end, and may report no `unpause`.
+    signalled_in_pause: BTreeSet<String>,
 }
 
 #[derive(Debug, Default)]
@@ -200,8 +202,18 @@ impl Observer {
             .attributes
             .as_ref()
             .and_then(|it| it.get("signal")?.parse::<u32>().ok());
-        let signals = &mut self.state.lock().signals;
-        match (event.action.as_deref(), signal) {
+        let (mut state, action) = (self.state.lock(), event.action.as_deref());
+        let known = state
+            .containers
+            .get(id)
+            .and_then(|it| it.container.as_ref());
+        if action == Some("kill") && known.is_some_and(|it| it.health == Some(Health::Paused)) {
+            state.signalled_in_pause.insert(id.clone());
+        } else if matches!(action, Some("unpause" | "start" | "destroy")) {
+            state.signalled_in_pause.remove(id);
+        }
+        let signals = &mut state.signals;
+        match (action, signal) {
             (Some("kill"), Some(signal)) => signals
                 .entry(id.clone())
                 .or_default()
@@ -401,7 +413,12 @@ impl Observer {
             if got.any(|(signal, time)| {
                 signals::stops(*signal, own) && !signals::is_before(*time, started)
             }) {
-                (container.is_ready, container.health) = (false, Some(Health::Stopping));
+                let health = if state.signalled_in_pause.contains(id) {
+                    Health::Paused
+                } else {
+                    Health::Stopping
+                };
+                (container.is_ready, container.health) = (false, Some(health));
             }
             Some(container)
         });
