@@ -79,6 +79,12 @@ impl Engine {
         self.cluster.summarize_members(summary)
     }
 
+    /// Returns true if a change of this node is not on its disk.
+    #[cfg(feature = "node")]
+    pub(crate) fn has_own_unsaved(&self) -> bool {
+        self.tables.has_own_unsaved()
+    }
+
     /// Returns the address at which another node has last seen this one.
     #[must_use]
     pub fn seen_at(&self) -> Option<IpAddr> {

@@ -7,7 +7,8 @@
 //! A key belongs to one name. If `node.json` is lost, the database provides the name. If it cannot, the key is dropped. If only the
 //! key is lost, the new one inherits the stored tables that the cluster owns, because this copy can be the only one.
 //!
-//! Changes are collected for about 100 ms and written together. A write to a stored table does not wait for that: its caller
+//! Changes are collected for about 100 ms and written together, and those of other nodes for up to 2 s in a large cluster.
+//! A write to a stored table does not wait for that: its caller
 //! wakes the thread up, and returns when everything up to the write is on disk. Callers that arrive during a transaction
 //! share the next one. After an error all waiting callers get it, and the thread tries again every second.
 
@@ -36,6 +37,9 @@ use crate::tasks::run_thread;
 
 /// Time for which changes are collected. A crash of the machine loses the writes of this time if no other node has them.
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
+/// Time for which the changes of other nodes are collected, for each member, and its limit. A larger cluster has more changes, and more copies.
+const MEMBER_PERIOD: Duration = Duration::from_millis(10);
+const RECEIVED_PERIOD_MAX: Duration = Duration::from_secs(2);
 /// Interval between attempts to write after an error.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// Interval at which the running time is stored if nothing else changes.
@@ -46,10 +50,12 @@ type Stored = Result<(), String>;
 
 /// Nothing has changed.
 const UNCHANGED: u8 = 0;
-/// Something has changed that can wait for other changes.
-const CHANGED: u8 = 1;
+/// Only other nodes have made changes.
+const RECEIVED: u8 = 1;
+/// This node has made a change that can wait for other changes.
+const CHANGED: u8 = 2;
 /// The identity of the node, its clocks or its attachments have changed.
-const URGENT: u8 = 2;
+const URGENT: u8 = 3;
 
 /// Request to the thread that writes to disk.
 #[derive(Debug)]
@@ -216,7 +222,7 @@ fn bequest(file: &StateFile, saved: &Persistent) -> Result<Persistent, StateDirE
 pub(crate) struct Disk {
     /// The thread ends when this is dropped.
     requests: Option<Arc<Sender<Request>>>,
-    /// [`UNCHANGED`], [`CHANGED`] or [`URGENT`].
+    /// [`UNCHANGED`], [`RECEIVED`], [`CHANGED`] or [`URGENT`].
     urgency: Arc<AtomicU8>,
     writer: Option<JoinHandle<StateDir>>,
     /// Why the last write failed.
@@ -274,9 +280,9 @@ impl Disk {
         self.announce(URGENT);
     }
 
-    /// Has other changes saved soon.
-    pub(crate) fn save_records(&self) {
-        self.announce(CHANGED);
+    /// Has other changes saved soon. `has_own` is true if this node has made one.
+    pub(crate) fn save_records(&self, has_own: bool) {
+        self.announce(if has_own { CHANGED } else { RECEIVED });
     }
 
     fn announce(&self, urgency: u8) {
@@ -333,6 +339,11 @@ impl DiskSync {
         let stored = answer.await.map_err(|_| WriteError::Closed)?;
         stored.map_err(|reason| WriteError::NotStored { reason })
     }
+}
+
+/// Returns the time for which the changes of other nodes are collected among so many members.
+fn received_period(members: usize) -> Duration {
+    RECEIVED_PERIOD_MAX.min(MEMBER_PERIOD * u32::try_from(members).unwrap_or(u32::MAX))
 }
 
 /// State of the thread that writes to disk.
@@ -396,6 +407,9 @@ impl Writer {
                 }
                 Ok(Request::Changed) if has_failed => {}
                 Ok(Request::Changed) if self.urgency.load(Ordering::Acquire) == URGENT => break,
+                Ok(Request::Changed) if self.urgency.load(Ordering::Acquire) == RECEIVED => {
+                    time = pause.max(received_period(self.engine.lock().roster().count_members()));
+                }
                 Ok(Request::Changed) => time = pause,
                 Err(RecvTimeoutError::Timeout) => break,
                 Err(RecvTimeoutError::Disconnected) => return true,

@@ -537,7 +537,7 @@ impl Driver {
                     self.socket.seal().renew(boot);
                 }
                 Output::Persist => self.disk.store_state(),
-                Output::SaveRecords => self.disk.save_records(),
+                Output::SaveRecords => self.disk.save_records(self.engine.lock().has_own_unsaved()),
             }
         }
     }

@@ -447,6 +447,12 @@ impl NetworkDb {
         members.map(|(id, addr)| Peer { id, addr }).collect()
     }
 
+    /// Returns the number of live members, this node included.
+    #[must_use]
+    pub fn member_count(&self) -> usize {
+        self.roster.count_members()
+    }
+
     /// Lists the live nodes attached to a network, sorted by id. Empty if the network is unknown.
     #[must_use]
     pub fn peers(&self, network: &NetworkId) -> Vec<Peer> {

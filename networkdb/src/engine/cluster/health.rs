@@ -69,7 +69,9 @@ impl ClusterState {
 
     /// Schedules the next input of a node that has nothing else to do.
     pub(crate) fn schedule_heartbeat(&self, io: &mut Io) {
-        io.set_timer(self.config.probe_period, TimerKind::Heartbeat);
+        // Among many members, the probes are inputs already.
+        let periods = if io.roster.is_large() { 8 } else { 1 };
+        io.set_timer(self.config.probe_period * periods, TimerKind::Heartbeat);
     }
 
     /// Returns the time after which a member that has failed is normally declared down.
@@ -136,7 +138,10 @@ impl ClusterState {
 
     fn begin_probe(&mut self, now: Instant, io: &mut Io) {
         let is_recent = |at| now.saturating_duration_since(at) < BOOT_ID_PERIOD;
-        let is_due = !self.health.renewed.is_some_and(is_recent);
+        // Each member would have to challenge the new id, which an outage or an overload must not cause.
+        let is_explained =
+            self.doubts_own_link(now, io) || self.health.score > 0 && io.roster.is_large();
+        let is_due = !self.health.renewed.is_some_and(is_recent) && !is_explained;
         if self.round_trips.begin() >= UNANSWERED_MAX && is_due {
             self.health.renewed = Some(now);
             io.push(Output::RenewBootId);
@@ -160,6 +165,9 @@ impl ClusterState {
     ) {
         let late = now.saturating_duration_since(due);
         if late <= LATE || !self.config.is_enabled(Rule::LateTimers) {
+            if timer.suspect().is_some() && self.doubts_own_link(now, io) {
+                return;
+            }
             if timer.slot() == Some(SwimSlot::IndirectProbe) {
                 self.repeat_ping(now, io);
             }

@@ -181,6 +181,7 @@ impl ClusterState {
                     (bootstrap.backoff * 2).min(BACKOFF_MAX)
                 }
             }
+            None if io.roster.is_large() => BACKOFF_MAX / 2,
             None => 1,
         };
         bootstrap.is_timer_set = !bootstrap.addrs.is_empty() || !bootstrap.remembered.is_empty();

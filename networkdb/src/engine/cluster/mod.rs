@@ -42,6 +42,7 @@ mod checks;
 mod exchange;
 mod expiry;
 mod health;
+mod isolation;
 mod join;
 mod members;
 mod nodes;
@@ -108,6 +109,7 @@ pub(crate) struct ClusterState {
     round_trips: RoundTrips,
     clock_differences: members::ClockDifferences,
     health: health::Health,
+    isolation: isolation::Isolation,
     suspicions: suspicion::Suspicions,
     /// Members that have said that this node is down, and were asked again.
     down_notices: BTreeSet<NodeTag>,
@@ -165,6 +167,7 @@ impl ClusterState {
             detector_inputs: 0,
             clock_differences: members::ClockDifferences::default(),
             health: health::Health::default(),
+            isolation: isolation::Isolation::default(),
             suspicions: suspicion::Suspicions::default(),
             down_notices: BTreeSet::new(),
             probes: silent::HostProbes::default(),
@@ -224,6 +227,7 @@ impl ClusterState {
             return;
         }
         self.calls.heard(sender.tag, now);
+        self.note_contact(now);
         self.stopped.remove(&sender.tag);
         if !self.believes(sender, turn, io) {
             return;
@@ -298,7 +302,7 @@ impl ClusterState {
 
     /// Handles the next output of the failure detector. Returns false if there is none.
     pub(crate) fn handle_next_output(&mut self, now: Instant, io: &mut Io) -> bool {
-        let Some(output) = self.membership.poll_output() else {
+        let Some(output) = self.membership.poll_output(now) else {
             let epoch = self.membership.me().epoch;
             if epoch != self.own.epoch {
                 // Another node declared this one down, and it has come back under a higher epoch.
@@ -506,7 +510,13 @@ impl ClusterState {
         let id = node.signed.node.clone();
         let is_failed = |node: &Node| node.status == Status::Failed;
         let before = self.nodes.get(&id);
-        if before.is_some_and(is_failed) != is_failed(&node) {
+        // The stored state says whether any node has failed.
+        let is_only = || {
+            self.nodes
+                .with(&[Status::Failed])
+                .all(|it| it.signed.node == id)
+        };
+        if before.is_some_and(is_failed) != is_failed(&node) && is_only() {
             io.emit(Event::Output(Output::Persist));
         } else if before.and_then(Node::last_addr) != node.last_addr() {
             io.emit(Event::Output(Output::SaveRecords));

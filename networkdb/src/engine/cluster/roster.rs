@@ -80,6 +80,16 @@ impl Roster {
         }
     }
 
+    /// Returns the number of members that are up, this node included.
+    pub(crate) fn count_members(&self) -> usize {
+        self.count(&Scope::Cluster)
+    }
+
+    /// Returns true among so many members that an idle node saves its least useful timers.
+    pub(crate) fn is_large(&self) -> bool {
+        self.count_members() > 10
+    }
+
     /// Returns the number of nodes attached to a network that are up.
     pub(crate) fn count_attached(&self, network: &NetworkId) -> usize {
         let inner = self.inner.read();

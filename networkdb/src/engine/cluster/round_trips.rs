@@ -180,10 +180,12 @@ impl RoundTrips {
     /// Returns the nodes that have a [smoothed](Self::smoothed) round trip.
     #[cfg(feature = "node")]
     pub(super) fn measured(&self) -> impl Iterator<Item = NodeTag> {
+        let is_measured =
+            |way: &&Way| !way.is_cut && (way.smoothed.is_some() || way.has_answered_repeat);
         self.ways
-            .keys()
-            .copied()
-            .filter(|it| self.smoothed(*it).is_some())
+            .iter()
+            .filter(move |(_, way)| is_measured(way))
+            .map(|(tag, _)| *tag)
     }
 
     /// Returns the round trip that is expected of a node.

@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::{NonZeroU8, NonZeroUsize};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use foca::{Foca, Identity, NoCustomBroadcast, Notification, PeriodicParams, State};
@@ -159,6 +159,8 @@ pub(crate) struct Membership {
     runtime: Runtime,
     config: CheckedConfig,
     sized_for: usize,
+    /// The timer of the next round of gossip while there is nothing to send, and the time of the last round.
+    parked: Option<(SwimTimer, Instant)>,
 }
 
 impl std::fmt::Debug for Membership {
@@ -178,6 +180,7 @@ impl Membership {
             runtime: Runtime::default(),
             config,
             sized_for: 1,
+            parked: None,
         }
     }
 
@@ -326,8 +329,30 @@ impl Membership {
     }
 
     /// Returns the next output, oldest first.
-    pub(crate) fn poll_output(&mut self) -> Option<SwimOutput> {
-        self.runtime.0.pop_front()
+    pub(crate) fn poll_output(&mut self, now: Instant) -> Option<SwimOutput> {
+        let has_news = self.foca.updates_backlog() > 0;
+        while let Some(output) = self.runtime.0.pop_front() {
+            match output {
+                SwimOutput::Timer(_, timer)
+                    if timer.slot() == Some(SwimSlot::Gossip) && !has_news =>
+                {
+                    self.parked = Some((timer, now))
+                }
+                SwimOutput::Timer(_, ref timer) if timer.slot() == Some(SwimSlot::Gossip) => {
+                    self.parked = None;
+                    return Some(output);
+                }
+                SwimOutput::Send(..) | SwimOutput::Timer(..) | SwimOutput::Down(_) => {
+                    return Some(output);
+                }
+            }
+        }
+        // It fires when it would have if it had kept running.
+        let (timer, last) = self.parked.take_if(|_| has_news)?;
+        let period = self.config.member_gossip_period;
+        let passed = now.saturating_duration_since(last).as_nanos() % period.as_nanos();
+        let passed = Duration::from_nanos(u64::try_from(passed).unwrap_or_default());
+        Some(SwimOutput::Timer(period - passed, timer))
     }
 
     /// Updates the settings that depend on the size of the cluster, when that has changed by an eighth.
@@ -408,8 +433,13 @@ mod tests {
         (a, b)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "any time will do")]
+    fn poll(membership: &mut Membership) -> Option<SwimOutput> {
+        membership.poll_output(Instant::now())
+    }
+
     fn sent(membership: &mut Membership) -> Vec<Bytes> {
-        let outputs = std::iter::from_fn(|| membership.poll_output());
+        let outputs = std::iter::from_fn(|| poll(membership));
         let packets = outputs.filter_map(|output| match output {
             SwimOutput::Send(_, packet) => Some(packet),
             SwimOutput::Timer(..) | SwimOutput::Down(_) => None,
@@ -422,7 +452,7 @@ mod tests {
         membership: &mut Membership,
         fires: impl Fn(&SwimTimer) -> bool,
     ) -> Vec<Bytes> {
-        let outputs: Vec<SwimOutput> = std::iter::from_fn(|| membership.poll_output()).collect();
+        let outputs: Vec<SwimOutput> = std::iter::from_fn(|| poll(membership)).collect();
         for output in outputs {
             if let SwimOutput::Timer(_, timer) = output
                 && fires(&timer)

@@ -34,6 +34,8 @@ pub struct Unsaved {
     pub taken: u64,
     /// The driver knows that the list is not empty.
     is_announced: bool,
+    /// It has a record that only this node may have.
+    has_own: bool,
 }
 
 impl Unsaved {
@@ -84,6 +86,12 @@ impl Tables {
         self.announce_unsaved(io);
     }
 
+    /// Returns true if the list has a change that this node has made.
+    #[cfg(feature = "node")]
+    pub(crate) fn has_own_unsaved(&self) -> bool {
+        self.unsaved.as_ref().is_some_and(|it| it.has_own)
+    }
+
     /// Takes the list of changes.
     pub(crate) fn take_unsaved(&mut self, now: u64) -> Unsaved {
         let unsaved = self.unsaved.as_mut().map(std::mem::take);
@@ -111,6 +119,9 @@ impl Tables {
                 record.table.clone(),
                 record.key.clone(),
             ));
+            let is_own = record.version.owner.tag() == me || before == Some(me);
+            unsaved.is_announced &= unsaved.has_own || !is_own;
+            unsaved.has_own |= is_own;
             self.announce_unsaved(io);
         }
     }
@@ -139,7 +150,8 @@ impl Tables {
     /// Lists all records, because this node has left a network.
     pub(super) fn note_all_unsaved(&mut self, io: &mut Io) {
         if let Some(unsaved) = &mut self.unsaved {
-            unsaved.is_all = true;
+            unsaved.is_announced &= unsaved.has_own;
+            (unsaved.is_all, unsaved.has_own) = (true, true);
             unsaved.limit();
             self.announce_unsaved(io);
         }

@@ -1,0 +1,54 @@
+//! Isolation: a node of a large cluster that hears no member suspects its own link first.
+//!
+//! When a switch fails, every node would declare some others down, and so all of them would have to return under a new epoch. That
+//! costs each node work for each other one. Instead, the end of a suspicion is ignored during the first [`PATIENCE`] of a silence, and
+//! shortly after one. The suspicion stays, and is renewed until the suspect refutes it. The next probe finds a member that has failed.
+//!
+//! In a small cluster a single failure can cause the silence, so the rule does not apply.
+//!
+//! Implements `docs/internals/protocol.md`, section "Local health".
+
+use std::time::{Duration, Instant};
+
+use super::ClusterState;
+use crate::engine::context::Io;
+
+/// Probe periods without a packet of a member from which a node is isolated. It gets two in each.
+const SILENT_PERIODS: u32 = 3;
+
+/// Time for which an isolated node declares no member down.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The last contact with the members.
+#[derive(Debug, Default)]
+pub(super) struct Isolation {
+    heard: Option<Instant>,
+    /// End of the last silence.
+    ended: Option<Instant>,
+}
+
+impl ClusterState {
+    /// Records a packet of a member.
+    pub(super) fn note_contact(&mut self, now: Instant) {
+        if self.silence(now).is_some() {
+            self.isolation.ended = Some(now);
+        }
+        self.isolation.heard = Some(now);
+    }
+
+    /// Returns true if missing answers are probably the fault of this node's link.
+    pub(super) fn doubts_own_link(&self, now: Instant, io: &Io) -> bool {
+        // The suspicions from the end of the silence have reached no member.
+        let grace = self.membership.suspicion() * (self.health_score() + 2);
+        let is_recent = |end| now.saturating_duration_since(end) < grace;
+        io.roster.is_large()
+            && (self.silence(now).is_some_and(|it| it < PATIENCE)
+                || self.isolation.ended.is_some_and(is_recent))
+    }
+
+    /// Returns the time since the last contact, if this node is isolated.
+    fn silence(&self, now: Instant) -> Option<Duration> {
+        let silence = now.saturating_duration_since(self.isolation.heard?);
+        (silence >= self.config.probe_period * SILENT_PERIODS).then_some(silence)
+    }
+}
