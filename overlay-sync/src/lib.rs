@@ -26,6 +26,8 @@ pub mod relay;
 pub mod service;
 pub mod shim;
 pub mod vni;
+#[doc(hidden)]
+pub mod work;
 
 pub use driver::DataPath;
 pub use mac::Mac;

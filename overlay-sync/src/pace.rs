@@ -1,11 +1,15 @@
 //! Keeps the cost of periodic checks from growing with the number of networks or hosts.
 //!
-//! These checks find only what the kernel does not report. Changes that it reports are repaired at once in any number of
+//! These checks find only what the kernel and the database do not report. Reported changes are repaired at once in any number of
 //! networks.
 
 use std::time::Duration;
 
+use networkdb::internal::NetworkDb;
 use rustix::time::{ClockId, clock_gettime};
+
+/// Number of hosts up to which all checks run at the full rate.
+const FEW_HOSTS: usize = 10;
 
 /// Number of networks that are checked at the full rate.
 pub(crate) const NETWORKS_PER_PERIOD: usize = 8;
@@ -23,6 +27,30 @@ pub fn calm_factor(count: usize) -> u32 {
     u32::try_from(count.div_ceil(16).clamp(1, 5)).unwrap_or(1)
 }
 
+/// Returns the factor by which the pause between two checks grows among so many hosts, while all is well.
+#[doc(hidden)]
+#[must_use]
+pub fn host_factor(hosts: usize) -> u32 {
+    if hosts > FEW_HOSTS { 5 } else { 1 }
+}
+
+/// Returns the time until the next check of a host that is well. It has the `period` among few hosts. All such checks share a wake-up.
+#[doc(hidden)]
+#[must_use]
+pub fn until_calm_beat(db: &NetworkDb, period: Duration) -> Duration {
+    until_beat(db.unix_time(), period * host_factor(db.member_count()))
+}
+
+/// Returns the pause after a pass over all hosts, or over all their records, that a change has caused. The changes during it share
+/// the next pass. It grows like the cost of a pass, so the work for each second does not. Ten hosts have none.
+#[doc(hidden)]
+#[must_use]
+pub fn merge_time(hosts: usize) -> Duration {
+    const EACH: Duration = Duration::from_millis(10);
+    const LONGEST: Duration = Duration::from_secs(2);
+    LONGEST.min(EACH * u32::try_from(hosts.saturating_sub(FEW_HOSTS)).unwrap_or(u32::MAX))
+}
+
 /// Returns the time until the wall clock, which shows `unix`, reaches a multiple of `period` that is not very near.
 ///
 /// Waking costs an idle process more than its checks do. Tasks that wait for this time wake together.
@@ -30,6 +58,13 @@ pub fn calm_factor(count: usize) -> u32 {
 pub fn until_beat(unix: Duration, period: Duration) -> Duration {
     let passed = (unix + period / 4).as_nanos() % period.as_nanos().max(1);
     period + period / 4 - Duration::from_nanos(u64::try_from(passed).unwrap_or_default())
+}
+
+/// Returns the CPU time of the calling thread. Unlike the clock, it does not show that the machine is busy.
+#[doc(hidden)]
+#[must_use]
+pub fn thread_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 /// Returns the CPU time of this process, which includes the threads that enter namespaces.

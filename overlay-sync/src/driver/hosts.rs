@@ -22,7 +22,7 @@ use super::{BrokenTunnels, Request};
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
 use crate::mac::Mac;
-use crate::pace::until_beat;
+use crate::pace::until_calm_beat;
 use crate::probe::packet::{PAYLOAD_MIN, PacketKind, subject};
 use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
 use crate::vni::Vni;
@@ -30,8 +30,8 @@ use crate::vni::Vni;
 /// Interval between requests for the hosts to probe.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// The same while no host is probed. The probes of a suspect still end before its suspicion does.
-const CALM_PERIOD: Duration = Duration::from_millis(500);
+/// The same while no host is probed. A change of the members or of the targets ends the wait.
+const CALM_PERIOD: Duration = Duration::from_secs(1);
 
 /// Time without a probe after which no host is probed.
 const CALM_TIME: Duration = Duration::from_secs(3);
@@ -226,7 +226,7 @@ impl Prober {
         if !due.is_empty() || self.tunnels.values().any(|it| it.has_earlier_rows) {
             self.calm_from = now + CALM_TIME;
         } else if now >= self.calm_from {
-            return Ok(now + until_beat(self.db.unix_time(), CALM_PERIOD));
+            return Ok(now + until_calm_beat(&self.db, CALM_PERIOD));
         }
         let (members, earlier_run) = (self.db.cluster_peers(), earlier_run());
         let mut by_network = self.sendable(due, now);

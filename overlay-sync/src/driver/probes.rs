@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use networkdb::internal::NetworkDb;
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::buffer::spare_capacity;
-use rustix::event::{Timespec, epoll};
+use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
 use rustix::io::Errno;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{broadcast, mpsc};
@@ -32,7 +32,7 @@ use crate::desired::earlier_run;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::kernel::traffic::TrafficReader;
 use crate::mac::Mac;
-use crate::pace::until_beat;
+use crate::pace::{until_beat, until_calm_beat};
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{Coverage, TunnelReport, TunnelState};
 use crate::probe::table::DueProbe;
@@ -40,7 +40,7 @@ use crate::probe::turns::Probes;
 use crate::reconcile::Clock;
 use crate::vni::Vni;
 
-/// Interval at which the targets are read.
+/// Interval at which the sockets and the MTUs of the paths are checked.
 const TARGETS_PERIOD: Duration = Duration::from_secs(1);
 
 /// Pause after a burst, so that probes to many hosts are sent in bursts.
@@ -52,6 +52,9 @@ const BURST: usize = 32;
 
 /// Packets that are received on a socket in one burst.
 const ANSWERS_MAX: usize = 256;
+
+/// The number that stands for the bell in events. No VNI is that large.
+const BELL: u64 = u64::MAX;
 
 /// Hosts to probe in a network.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -66,8 +69,32 @@ pub(crate) struct ProbeTargets {
     pub with_backends: BTreeSet<NodeId>,
 }
 
-/// The targets of all networks, if they have changed since the thread took them.
-pub(crate) type SharedTargets = Arc<Mutex<Option<BTreeMap<NetworkId, ProbeTargets>>>>;
+/// The way from the data path to the thread. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedTargets(Arc<Mailbox>);
+
+#[derive(Debug, Default)]
+struct Mailbox {
+    /// The targets of all networks, if they have changed since the thread took them.
+    targets: Mutex<Option<BTreeMap<NetworkId, ProbeTargets>>>,
+    /// An `eventfd` that ends the wait of the thread, if that runs.
+    bell: OnceLock<OwnedFd>,
+}
+
+impl SharedTargets {
+    pub(super) fn set(&self, targets: BTreeMap<NetworkId, ProbeTargets>) {
+        *self.0.targets.lock() = Some(targets);
+        self.wake();
+    }
+
+    /// Has the thread request the hosts to probe.
+    pub(super) fn wake(&self) {
+        if let Some(bell) = self.0.bell.get() {
+            // It fails only if the counter is at its limit, which wakes the thread too.
+            rustix::io::write(bell, &1_u64.to_ne_bytes()).ok();
+        }
+    }
+}
 
 /// Results of the probes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -184,6 +211,11 @@ pub(super) fn start(
         rng,
         has_warned: false,
     };
+    let bell = eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?;
+    let bell = prober.targets.0.bell.get_or_init(|| bell);
+    // Each write is a new edge, so the counter is never read.
+    let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
+    epoll::add(&prober.epoll, bell, epoll::EventData::new_u64(BELL), flags)?;
     spawn_thread("probes", move || match prober.run() {
         Ok(()) => {}
         Err(Closed) => debug!("node stopped, probes ended"),
@@ -198,13 +230,13 @@ impl Prober {
         let (mut hosts_at, mut send_at) = (targets_at, targets_at);
         while !self.requests.is_closed() {
             let now = self.clock.now();
-            if now >= targets_at || self.targets.lock().is_some() {
+            if now >= targets_at || self.targets.0.targets.lock().is_some() {
                 self.take_targets(now);
                 for (network, hosts) in self.update_tunnels(now) {
                     self.publish_reports(network, &hosts, now);
                 }
                 self.report_unreachable();
-                targets_at = now + until_beat(self.db.unix_time(), TARGETS_PERIOD);
+                targets_at = now + self.until_next_check(now);
             }
             if now >= hosts_at {
                 hosts_at = self.probe_hosts(now)?;
@@ -213,13 +245,20 @@ impl Prober {
                 send_at = now + SLEEP_MIN;
             }
             for (network, hosts) in self.probes.take_changed() {
-                self.publish_reports(network, &hosts, now);
+                if self.publish_reports(network, &hosts, now) {
+                    targets_at =
+                        targets_at.min(now + until_beat(self.db.unix_time(), TARGETS_PERIOD));
+                }
             }
             let probe_at = self.probes.deadline().map(|at| at.max(send_at));
             let next = probe_at
                 .into_iter()
                 .fold(targets_at.min(hosts_at), Instant::min);
-            for network in self.wait(next.saturating_duration_since(self.clock.now())) {
+            let (networks, has_rung) = self.wait(next.saturating_duration_since(self.clock.now()));
+            if has_rung {
+                hosts_at = now;
+            }
+            for network in networks {
                 for (packet, from) in self.receive(&network) {
                     self.receive_hearsay(&network, packet, from, self.clock.now())?;
                 }
@@ -229,9 +268,17 @@ impl Prober {
         Ok(())
     }
 
+    fn until_next_check(&self, now: Instant) -> Duration {
+        let lacks_socket = self.tunnels.values().any(|it| it.packets.is_none());
+        match lacks_socket || now < self.calm_from {
+            true => until_beat(self.db.unix_time(), TARGETS_PERIOD),
+            false => until_calm_beat(&self.db, TARGETS_PERIOD),
+        }
+    }
+
     /// Applies the targets of the data path if they have changed.
     fn take_targets(&mut self, now: Instant) {
-        let Some(targets) = self.targets.lock().take() else {
+        let Some(targets) = self.targets.0.targets.lock().take() else {
             return;
         };
         let (mut before, mut probed) = (std::mem::take(&mut self.tunnels), Vec::new());
@@ -347,8 +394,8 @@ impl Prober {
         !due.is_empty()
     }
 
-    /// Waits until packets arrive or `time` has passed. Returns the networks of the packets.
-    fn wait(&self, time: Duration) -> BTreeSet<NetworkId> {
+    /// Waits until packets arrive or `time` has passed. Returns the networks of the packets, and true if the bell has rung.
+    fn wait(&self, time: Duration) -> (BTreeSet<NetworkId>, bool) {
         let (mut events, time) = (Vec::with_capacity(BURST), Timespec::try_from(time).ok());
         if let Err(error) = epoll::wait(&self.epoll, spare_capacity(&mut events), time.as_ref()) {
             debug!(%error, "could not wait for probes");
@@ -357,7 +404,11 @@ impl Prober {
             let (vni, tunnels) = (event.data.u64(), self.tunnels.iter());
             tunnels.filter(move |(_, tunnel)| u64::from(tunnel.vni.number()) == vni)
         });
-        networks.map(|(network, _)| network.clone()).collect()
+        let has_rung = events.iter().any(|it| it.data.u64() == BELL);
+        (
+            networks.map(|(network, _)| network.clone()).collect(),
+            has_rung,
+        )
     }
 
     /// Handles the answers that a network has received, and answers the probes of other hosts. Returns the packets about third
@@ -410,12 +461,13 @@ impl Prober {
         hearsay
     }
 
-    /// Publishes the results of some tunnels of a network, and its limit for TCP.
-    fn publish_reports(&self, network: NetworkId, hosts: &BTreeSet<IpAddr>, now: Instant) {
+    /// Publishes the results of some tunnels of a network, and its limit for TCP. Returns true if one has a fault or a loss, or had a fault.
+    fn publish_reports(&self, network: NetworkId, hosts: &BTreeSet<IpAddr>, now: Instant) -> bool {
         let found = self.tunnels.get(&network).zip(self.probes.table(&network));
         let Some((tunnel, table)) = found else {
-            return;
+            return false;
         };
+        let mut has_trouble = false;
         let mut results = self.reports.0.lock();
         let (reports, limit) = results.networks.entry(network).or_default();
         *limit = tunnel.tcp_limit.get();
@@ -426,12 +478,18 @@ impl Prober {
             if report.state == TunnelState::Unreachable && tunnel.hosts.is_answering(host, now) {
                 report.state = TunnelState::Silent;
             }
-            let lost = report.lost;
-            if lost > reports.insert(host, report).map_or(0, |it| it.lost) {
+            let (lost, state) = (report.lost, report.state);
+            let before = reports.insert(host, report);
+            let is_faulty = |it| ![TunnelState::Passing, TunnelState::Unknown].contains(&it);
+            has_trouble |= lost > before.as_ref().map_or(0, |it| it.lost)
+                || is_faulty(state)
+                || before.as_ref().is_some_and(|it| is_faulty(it.state));
+            if lost > before.map_or(0, |it| it.lost) {
                 // An error means that no part listens.
                 drop(self.losses.send(host));
             }
         }
+        has_trouble
     }
 }
 

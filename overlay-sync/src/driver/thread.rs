@@ -37,12 +37,22 @@ impl<K: Kernel> Driver<K> {
     /// Handles events and requests until the data path or the node stops.
     pub(super) async fn run(
         mut self,
+        requests: mpsc::Receiver<Request>,
+        notices: mpsc::Receiver<Notification>,
+    ) {
+        self.serve(requests, notices).await;
+        // The probes end with the requests.
+        self.targets.wake();
+    }
+
+    async fn serve(
+        &mut self,
         mut requests: mpsc::Receiver<Request>,
         mut notices: mpsc::Receiver<Notification>,
     ) {
-        if self.watcher.open().await.is_err() {
+        let Ok(mut members) = self.watcher.open().await else {
             return;
-        }
+        };
         loop {
             let next = self.reconciler.poll();
             self.publish_pending().await;
@@ -50,38 +60,39 @@ impl<K: Kernel> Driver<K> {
                 self.pass_targets();
             }
             tokio::select! {
-                event = self.watcher.next(next) => match event {
-                    Ok(event) => {
-                        self.watcher.handle_event(event, &mut self.reconciler).await;
-                    }
-                    Err(error) => {
-                        warn!(%error, "node stopped, kernel state left as it is");
-                        return;
-                    }
-                },
-                notice = notices.recv() => match notice {
-                    Some(notice) => {
-                        if matches!(notice, Notification::Interfaces(_) | Notification::Network(_)) {
-                            self.changed.send_modify(|count| *count += 1);
+                            event = self.watcher.next(next) => match event {
+                                Ok(event) => {
+                                    self.watcher.handle_event(event, &mut self.reconciler).await;
+                                }
+                                Err(error) => {
+                                    warn!(%error, "node stopped, kernel state left as it is");
+                                    return;
+                                }
+                            },
+                            Ok(()) = members.changed() => self.targets.wake(),
+            notice = notices.recv() => match notice {
+                                Some(notice) => {
+                                    if matches!(notice, Notification::Interfaces(_) | Notification::Network(_)) {
+                                        self.changed.send_modify(|count| *count += 1);
+                                    }
+                                    self.reconciler.handle_notification(&notice);
+                                    self.watcher.load_started(&mut self.reconciler);
+                                }
+                                None => {
+                                    error!("kernel notifications ended, data path stopped; kernel state left as it is");
+                                    return;
+                                }
+                            },
+                            request = requests.recv() => match request {
+                                Some(Request::Stop) | None => return,
+                                Some(request) => {
+                                    if self.catch_up().await.is_err() {
+                                        return;
+                                    }
+                                    self.handle_request(request).await;
+                                }
+                            },
                         }
-                        self.reconciler.handle_notification(&notice);
-                        self.watcher.load_started(&mut self.reconciler);
-                    }
-                    None => {
-                        error!("kernel notifications ended, data path stopped; kernel state left as it is");
-                        return;
-                    }
-                },
-                request = requests.recv() => match request {
-                    Some(Request::Stop) | None => return,
-                    Some(request) => {
-                        if self.catch_up().await.is_err() {
-                            return;
-                        }
-                        self.handle_request(request).await;
-                    }
-                },
-            }
         }
     }
 
@@ -89,7 +100,7 @@ impl<K: Kernel> Driver<K> {
     fn pass_targets(&mut self) {
         let targets = self.reconciler.probe_targets();
         if targets != self.passed_targets {
-            *self.targets.lock() = Some(targets.clone());
+            self.targets.set(targets.clone());
             self.passed_targets = targets;
         }
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use rustix::time::{ClockId, clock_gettime};
 use tracing::{debug, warn};
 
 use super::probes::Prober;
 use crate::kernel::traffic::TrafficReader;
+use crate::pace::thread_time;
 
 /// Time after a packet in which its tunnel carries traffic.
 const TRAFFIC_TIME: Duration = Duration::from_secs(10);
@@ -19,13 +19,13 @@ impl Prober {
     /// Reads what the next turns depend on.
     pub(super) fn prepare_turns(&mut self, now: Instant) {
         // This host is one of them.
-        let members = self.db.cluster_peers().len().saturating_sub(1);
+        let members = self.db.member_count().saturating_sub(1);
         self.probes.set_members(members);
         let (last, pause) = self.traffic_read;
         if !self.probes.is_short() || now < last + pause {
             return;
         }
-        let (start, within) = (cpu_time(), TRAFFIC_TIME + pause);
+        let (start, within) = (thread_time(), TRAFFIC_TIME + pause);
         let mut hosts = BTreeSet::new();
         for (network, tunnel) in &mut self.tunnels {
             let reader = match tunnel.traffic.take() {
@@ -49,11 +49,6 @@ impl Prober {
             }
         }
         self.probes.set_traffic(hosts);
-        self.traffic_read = (now, cpu_time().saturating_sub(start) * PAUSE_FACTOR);
+        self.traffic_read = (now, thread_time().saturating_sub(start) * PAUSE_FACTOR);
     }
-}
-
-/// Returns the CPU time of this thread. Unlike the clock, it does not grow because the machine is busy.
-fn cpu_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

@@ -10,6 +10,7 @@ use networkdb::internal::Version;
 use networkdb::internal::engine::Lookup;
 use networkdb::internal::node::{Closed, NetworkDb, Watch, WatchEvent, WatchFilter};
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
+use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep_until};
 use tracing::{debug, info, warn};
 
@@ -17,7 +18,7 @@ use super::{CONFIG_TABLE, clock, is_internal, peer_table};
 use crate::desired::{Claim, Origin};
 use crate::kernel::Kernel;
 use crate::network::NetworkConfig;
-use crate::pace::{calm_factor, until_beat};
+use crate::pace::{calm_factor, host_factor, until_beat};
 use crate::reconcile::{Clock, Reconciler, Record, RecordKey};
 use crate::record::{ENDPOINT_TABLE, EndpointRecord, PeerRecord};
 use crate::service::table::ServiceClaim;
@@ -25,7 +26,7 @@ use crate::service::table::ServiceClaim;
 /// Interval between checks for attached networks.
 const TICK_PERIOD: Duration = Duration::from_millis(250);
 
-/// The same while no record changes and no network is starting. It grows with the number of networks.
+/// The same while no record changes and no network is starting. It grows with the number of networks and of hosts.
 const CALM_PERIOD: Duration = Duration::from_secs(1);
 
 /// Interval at which hidden records are read.
@@ -96,8 +97,8 @@ impl TableWatcher {
         }
     }
 
-    /// Opens the watches.
-    pub(super) async fn open(&mut self) -> Result<(), Closed> {
+    /// Opens the watches. Returns the signal for changes of the members.
+    pub(super) async fn open(&mut self) -> Result<watch::Receiver<()>, Closed> {
         let filter = |table: TableName| WatchFilter {
             network: None,
             table: Some(table),
@@ -111,7 +112,7 @@ impl TableWatcher {
             configs: self.db.watch(filter(config_table())).await?,
             tick,
         });
-        Ok(())
+        self.db.member_changes().await
     }
 
     /// Waits for the next event, or until `due`. Safe to cancel.
@@ -176,9 +177,9 @@ impl TableWatcher {
         if let Some(watches) = &mut self.watches
             && std::mem::replace(&mut self.is_calm, is_calm) != is_calm
         {
-            let calm = CALM_PERIOD * calm_factor(self.attached.len());
+            let factor = calm_factor(self.attached.len()).max(host_factor(self.db.member_count()));
             watches.tick.reset_after(match is_calm {
-                true => until_beat(self.db.unix_time(), calm),
+                true => until_beat(self.db.unix_time(), CALM_PERIOD * factor),
                 false => TICK_PERIOD,
             });
         }

@@ -4,6 +4,8 @@
 //! Message types and attributes are those of linux/netfilter/nfnetlink_conntrack.h. Same as `conntrack -L` and
 //! `conntrack -D`.
 
+mod selection;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -13,6 +15,7 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMS
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 
+pub(super) use self::selection::Selection;
 use super::host::uplink::UplinkNumber;
 use super::sys::links::parse_ip;
 use super::sys::netns;
@@ -53,9 +56,6 @@ const SEEN_REPLY: u8 = 2;
 
 /// Flag of an attribute that contains attributes (`NLA_F_NESTED` in linux/netlink.h).
 const NESTED: u16 = 0x8000;
-
-/// Address families of the entries (`AF_INET`, `AF_INET6`).
-const FAMILIES: [u8; 2] = [2, 10];
 
 /// Number of connections that are deleted at a time. The errors of all fit into the buffer of the socket.
 const BATCH: usize = 64;
@@ -118,23 +118,22 @@ pub(super) fn delete_udp(
 ) -> Result<(), RequestError> {
     const UDP: u8 = 17;
     inside(namespace, move |connections| {
-        let mut stale = connections.list()?;
-        stale.retain(|it| {
+        let stale = connections.list(&Selection::of_protocol(UDP, None), |it| {
             let flow = it.flow().filter(|it| it.protocol == UDP);
             flow.is_some_and(|it| is_stale(it.source, it.destination, it.answered_by.port()))
-        });
+        })?;
         connections.remove(&stale)
     })
 }
 
-/// Deletes the flows of the calling thread's namespace that `is_stale` selects.
-pub(super) fn delete_on_host(is_stale: impl Fn(&Flow) -> bool) -> Result<(), RequestError> {
-    let mut connections = Connections::open()?;
-    let mut stale = Vec::new();
-    // One dump has all families. Each one walks the table of all namespaces.
-    connections.send(GET, NLM_F_DUMP, 0, &[])?;
-    let listed = connections.receive(|kind, payload| {
-        let found = Connection::parse(payload).filter(|_| kind == NEW);
+/// Deletes the flows of the calling thread's namespace that `is_stale` selects. Each of them must be in one of the `selections`.
+pub(super) fn delete_on_host(
+    selections: &[Selection],
+    is_stale: impl Fn(&Flow) -> bool,
+) -> Result<(), RequestError> {
+    let (mut connections, mut stale) = (Connections::open()?, Vec::new());
+    let listed = connections.dump(selections, |payload| {
+        let found = Connection::parse(payload);
         stale.extend(found.filter(|it| it.flow().is_some_and(|flow| is_stale(&flow))));
     });
     match listed {
@@ -159,14 +158,12 @@ impl Connections {
     /// Counts open connections by frontend and target.
     pub(super) fn count(&mut self) -> Result<BTreeMap<(Frontend, Target), u64>, RequestError> {
         let mut counts = BTreeMap::new();
-        for connection in self.list()? {
-            if !connection.is_open {
-                continue;
-            }
-            for path in connection.paths() {
+        self.dump(&[Selection::All], |payload| {
+            let open = Connection::parse(payload).filter(|it| it.is_open);
+            for path in open.iter().flat_map(Connection::paths) {
                 *counts.entry(path).or_default() += 1;
             }
-        }
+        })?;
         Ok(counts)
     }
 
@@ -177,13 +174,10 @@ impl Connections {
         is_wanted: impl Fn(&[(Frontend, Target)]) -> bool,
     ) -> Result<Vec<Flow>, RequestError> {
         let mut flows = Vec::new();
-        self.send(GET, NLM_F_DUMP, 0, &[])?;
-        self.receive(|kind, payload| {
+        self.dump(&[Selection::All], |payload| {
             let mut attributes = Attributes(payload.get(4..).unwrap_or_default());
             // UDP has no state, and most entries.
-            if kind == NEW
-                && (protocol != Some(Protocol::Tcp) || attributes.any(|it| it.0 == CTA_PROTOINFO))
-            {
+            if protocol != Some(Protocol::Tcp) || attributes.any(|it| it.0 == CTA_PROTOINFO) {
                 let found =
                     Connection::parse(payload).filter(|it| it.is_open && is_wanted(&it.paths()));
                 flows.extend(
@@ -204,28 +198,44 @@ impl Connections {
         opened: &BTreeSet<Frontend>,
     ) -> Result<(), RequestError> {
         let paths: BTreeSet<&(Frontend, Target)> = paths.iter().collect();
-        let mut stale = self.list()?;
-        stale.retain(|connection| {
+        let stale = self.list(&[Selection::All], |connection| {
             let is_refused = connection.original.destination == connection.reply.source;
             let is_stale = |path: &(Frontend, Target)| {
                 paths.contains(path) || is_refused && opened.contains(&path.0)
             };
             connection.paths().iter().any(is_stale)
-        });
+        })?;
         self.remove(&stale)
     }
 
-    fn list(&mut self) -> Result<Vec<Connection>, RequestError> {
+    fn list(
+        &mut self,
+        selections: &[Selection],
+        is_wanted: impl Fn(&Connection) -> bool,
+    ) -> Result<Vec<Connection>, RequestError> {
         let mut all = Vec::new();
-        for family in FAMILIES {
-            self.send(GET, NLM_F_DUMP, family, &[])?;
+        self.dump(selections, |payload| {
+            all.extend(Connection::parse(payload).filter(&is_wanted));
+        })?;
+        Ok(all)
+    }
+
+    /// Passes at least the connections of the `selections` to `each`. One that is in several can come several times.
+    fn dump(
+        &mut self,
+        selections: &[Selection],
+        mut each: impl FnMut(&[u8]),
+    ) -> Result<(), RequestError> {
+        for selection in selection::cheapest(selections, selection::count()) {
+            let (family, filter) = selection.encode();
+            self.send(GET, NLM_F_DUMP, family, &filter)?;
             self.receive(|kind, payload| {
                 if kind == NEW {
-                    all.extend(Connection::parse(payload));
+                    each(payload);
                 }
             })?;
         }
-        Ok(all)
+        Ok(())
     }
 
     /// Deletes connections. A busy name server has hundreds of thousands, so only the last request of each batch has an answer.

@@ -2,12 +2,12 @@
 //!
 //! Rules translate only the first packet of a flow. A client that keeps sending keeps its entry, and so its old destination.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::kernel::conntrack::{self, Flow};
+use crate::kernel::conntrack::{self, Flow, Selection};
 use crate::kernel::host::ports::ForwardedPort;
 use crate::kernel::sys::addresses;
 use crate::kernel::sys::socket::{RequestError, Socket};
@@ -20,14 +20,22 @@ type Ports<'a> = BTreeMap<(u8, u16), Vec<&'a ForwardedPort>>;
 pub(super) fn follow(ports: &[ForwardedPort], subnets: &[IpNet]) -> Result<(), RequestError> {
     let local = addresses::list(&mut Socket::open()?, None)?;
     let local: Vec<IpAddr> = local.iter().map(|(_, net)| net.addr()).collect();
-    let ports = by_number(ports);
-    conntrack::delete_on_host(|flow| is_stale(flow, &ports, subnets, &local))
+    let to_ports = ports.iter().map(|it| Selection::To {
+        is_v6: it.to.is_ipv6(),
+        protocol: it.protocol.number(),
+        port: Some(it.host_port),
+    });
+    let selections: BTreeSet<Selection> = to_ports.chain([Selection::Translated]).collect();
+    let (selections, ports) = (Vec::from_iter(selections), by_number(ports));
+    conntrack::delete_on_host(&selections, |flow| is_stale(flow, &ports, subnets, &local))
 }
 
 /// Deletes the flows that an earlier container with these addresses has opened. Their replies would reach the new one.
+/// Those to its published ports have ended with the ports.
 pub(in crate::kernel) fn forget(addresses: &[IpNet]) -> Result<(), RequestError> {
     let has = |ip| addresses.iter().any(|net| net.addr() == ip);
-    conntrack::delete_on_host(|flow| has(flow.source) || has(flow.answered_by.ip()))
+    let selections = addresses.iter().map(|net| Selection::From(net.addr()));
+    conntrack::delete_on_host(&Vec::from_iter(selections), |flow| has(flow.source))
 }
 
 fn by_number(ports: &[ForwardedPort]) -> Ports<'_> {

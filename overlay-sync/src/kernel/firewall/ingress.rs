@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
 
 pub(in crate::kernel) use self::elements::{Forward, Ports};
-use super::paths::Paths;
+use super::paths::HostPaths;
 use super::{LARGEST_HOP_LIMIT, flows, forwarding, host};
 use crate::kernel::KernelError;
 use crate::kernel::host::ports::ForwardedPort;
@@ -257,7 +257,9 @@ fn rightful_arrivals() -> Result<[String; 5], RequestError> {
     Ok([
         "fib daddr . iif type local".to_owned(),
         format!("iifname \"{UPLINK_PREFIX}*\""),
-        Paths::read(&BTreeSet::new(), &[], None)?.containers_at("iif"),
+        HostPaths::default()
+            .paths(&BTreeSet::new(), &[], None)?
+            .containers_at("iif"),
         format!("ip daddr @{VIRTUAL}4"),
         format!("ip6 daddr @{VIRTUAL}6"),
     ])

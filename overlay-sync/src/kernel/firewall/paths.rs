@@ -2,13 +2,14 @@
 //!
 //! The name of a bridge says nothing about that: `br-lan` leads outside, and `cni0` to containers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
 use super::host::{OUTSIDE, is_own_bridge};
 use crate::kernel::nft::table::set_of;
+use crate::kernel::sys::links::Link;
 use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::kernel::sys::{addresses, links};
 
@@ -28,18 +29,35 @@ pub(super) struct Paths {
     pub(super) misrouted: BTreeSet<IpAddr>,
 }
 
-impl Paths {
-    /// Reads the paths to `members`, and the bridges in `subnets`. `tunnel` is the address from which WireGuard must send.
-    pub(super) fn read(
+/// Addresses, each with the index of its link.
+type Addresses = Vec<(u32, IpNet)>;
+
+/// The links, addresses and routes of this host that were read. It is valid until one of them changes.
+#[derive(Debug, Default)]
+pub(super) struct HostPaths {
+    links: Option<(Vec<Link>, Addresses)>,
+    /// The link and the source address for each destination; `None` without a route.
+    routes: BTreeMap<IpAddr, Option<(u32, Option<IpAddr>)>>,
+}
+
+impl HostPaths {
+    /// Returns the paths to `members`, and the bridges in `subnets`. `tunnel` is the address from which WireGuard must send.
+    pub(super) fn paths(
+        &mut self,
         members: &BTreeSet<IpAddr>,
         subnets: &[IpNet],
         tunnel: Option<IpAddr>,
-    ) -> Result<Self, RequestError> {
-        let (mut socket, mut paths) = (Socket::open()?, Self::default());
-        let (all, own) = (
-            links::list_all(&mut socket)?,
-            addresses::list(&mut socket, None)?,
-        );
+    ) -> Result<Paths, RequestError> {
+        let (mut socket, mut paths) = (Socket::open()?, Paths::default());
+        let (all, own) = match &mut self.links {
+            Some(known) => known,
+            none => none.insert((
+                links::list_all(&mut socket)?,
+                addresses::list(&mut socket, None)?,
+            )),
+        };
+        self.routes
+            .retain(|ip, _| members.contains(ip) || OUTSIDE.contains(ip));
         let is_own = |ip: &IpAddr| own.iter().any(|(_, net)| net.addr() == *ip);
         // Behind a NAT, the router sets the source.
         let tunnel = tunnel.filter(is_own);
@@ -58,7 +76,8 @@ impl Paths {
         outside.extend(with_address.map(|(link, _)| *link));
         for ip in members.iter().chain(&OUTSIDE).filter(|ip| !is_own(ip)) {
             // The kernel returns an error if there is no route.
-            let Ok(Some((link, source))) = addresses::route_to(&mut socket, *ip) else {
+            let read = || addresses::route_to(&mut socket, *ip).ok().flatten();
+            let Some((link, source)) = *self.routes.entry(*ip).or_insert_with(read) else {
                 continue;
             };
             outside.insert(link);
@@ -84,6 +103,15 @@ impl Paths {
                 .extend(held.filter(|(_, net)| overlaps(net)));
         }
         Ok(paths)
+    }
+}
+
+impl Paths {
+    /// Returns true if both differ at most in the misrouted members.
+    pub(super) fn has_links_of(&self, other: &Self) -> bool {
+        self.outside_bridges == other.outside_bridges
+            && self.machine_bridges == other.machine_bridges
+            && self.local_subnets == other.local_subnets
     }
 
     /// Returns the match for packets from containers (`iif`) or to them (`oif`). It includes a bridge from the moment that it exists.

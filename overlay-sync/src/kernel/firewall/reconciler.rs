@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::iptables::Iptables;
+use super::paths::HostPaths;
 use super::tunnels::{self, Filter, Refused, Tunnels};
 use super::{docker, host, ingress, source};
 use crate::kernel::KernelError;
@@ -49,8 +50,11 @@ struct State {
     /// Last errors of the filter, of the source of WireGuard, of the rest, and of Docker's gateway.
     errors: Mutex<[Option<KernelError>; 4]>,
     docker: Mutex<docker::Guard>,
+    paths: Mutex<HostPaths>,
     /// Another program may have changed the filter.
     is_doubtful: Notify,
+    /// Links, routes or rules have changed.
+    has_changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -153,19 +157,28 @@ impl Firewall {
     }
 
     async fn reconcile_filter(&self) {
-        let mut written = None;
+        // The second is true if Docker's gateway has its guard, and `None` if that is not known.
+        let (mut written, mut is_guarded) = (None, None);
         loop {
             let mut is_right = true;
             if let Some(filter) = self.filter() {
                 let has_networks = !filter.local.is_empty();
                 written = self.write_filter(filter, written).await;
-                is_right = self.guard_docker(has_networks).await && written.is_some();
+                if is_guarded != Some(has_networks) {
+                    is_guarded = self
+                        .guard_docker(has_networks)
+                        .await
+                        .then_some(has_networks);
+                }
+                is_right = is_guarded.is_some() && written.is_some();
             }
             tokio::select! {
-                () = self.tunnels.changed.notified() => {}
+                () = self.tunnels.changed.notified() => continue,
+                () = self.state.has_changed.notified() => {}
                 () = self.state.is_doubtful.notified() => written = None,
                 () = sleep(RETRY_PERIOD), if !is_right => {}
             }
+            (*self.state.paths.lock(), is_guarded) = Default::default();
         }
     }
 
@@ -173,13 +186,18 @@ impl Firewall {
     async fn write_filter(&self, filter: Filter, written: Option<Filter>) -> Option<Filter> {
         let state = Arc::clone(&self.state);
         let write = move || {
-            let filter = filter.with_paths()?;
+            let filter = filter.with_paths(&mut state.paths.lock())?;
             let is_removed = state.is_removed.lock();
             let is_due = !*is_removed && written.as_ref() != Some(&filter);
-            is_due.then(|| filter.write()).transpose()?;
-            Ok(filter)
+            is_due.then(|| filter.write(written.as_ref())).transpose()?;
+            let source = |it: &Filter| (it.wireguard, it.paths.misrouted.clone());
+            let has_source = written.is_some_and(|it| source(&it) == source(&filter));
+            Ok((filter, has_source))
         };
-        let filter = self.attempt(0, "restrict VXLAN to members", write).await?;
+        let (filter, has_source) = self.attempt(0, "restrict VXLAN to members", write).await?;
+        if has_source {
+            return Some(filter);
+        }
         let state = Arc::clone(&self.state);
         let write = move || {
             let is_removed = state.is_removed.lock();
@@ -189,6 +207,14 @@ impl Firewall {
         };
         let operation = "make WireGuard send from its tunnel address, instead of the source address of the route";
         self.attempt(1, operation, write).await
+    }
+
+    /// Returns true if a route to a subnet can be the one to a member or to the outside.
+    fn uses_route(&self, subnet: IpNet) -> bool {
+        let cluster = self.state.cluster.lock();
+        let members = cluster.members.iter().flat_map(|it| &it.addresses);
+        let mut all = members.chain(&cluster.inherited).chain(&host::OUTSIDE);
+        all.any(|ip| subnet.contains(ip)) || self.tunnels.lead_into(subnet)
     }
 
     /// Returns false after an error.
@@ -209,8 +235,7 @@ impl Firewall {
             if change.has_own_rules {
                 self.state.is_doubtful.notify_one();
             }
-            // The filter depends on links and routes.
-            self.tunnels.changed.notify_one();
+            self.state.has_changed.notify_one();
             let reconcile = match change.has_rules {
                 true => host::reconcile,
                 false => host::reconcile_forwarding,
@@ -233,7 +258,7 @@ impl Firewall {
                 }
             };
             change = tokio::select! {
-                change = next_change(&mut watch) => change,
+                change = next_change(&mut watch, |it| self.uses_route(it)) => change,
                 () = due => AnyChange { has_rules: true, has_own_rules: false },
             };
         }
@@ -255,9 +280,12 @@ impl Firewall {
 }
 
 /// Waits for a change, and adds those that follow it. Without a watch, anything may have changed after some time.
-async fn next_change(watch: &mut io::Result<HostWatch>) -> AnyChange {
+async fn next_change(
+    watch: &mut io::Result<HostWatch>,
+    uses_route: impl Fn(IpNet) -> bool,
+) -> AnyChange {
     if let Ok(open) = watch {
-        match open.any_changes(PAUSE).await {
+        match open.any_changes(PAUSE, uses_route).await {
             Ok(change) => return change,
             Err(error) => warn!(%error, "cannot watch the rules of this host"),
         }

@@ -17,10 +17,11 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::exposed::FROM_HOST;
-use super::paths::Paths;
+use super::paths::{HostPaths, Paths};
 use crate::kernel::host::uplink::UPLINK_PREFIX;
 use crate::kernel::nft;
 use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::sets;
 use crate::kernel::nft::table::{self, Table, set_of};
 use crate::kernel::sys::socket::RequestError;
 use crate::kernel::{ActualSegment, Op};
@@ -153,6 +154,13 @@ impl Tunnels {
         self.change(|devices| devices.retain(|network, _| exists(network)));
     }
 
+    /// Returns true if a row leads to a host in a subnet.
+    pub(super) fn lead_into(&self, subnet: IpNet) -> bool {
+        let devices = self.devices.lock();
+        let mut hosts = devices.hosts.range(subnet.network()..=subnet.broadcast());
+        hosts.next().is_some()
+    }
+
     /// Returns the filter that the devices and their rows need.
     pub(super) fn filter(&self) -> Filter {
         let (devices, mut filter) = (self.devices.lock(), Filter::default());
@@ -220,10 +228,22 @@ impl Devices {
 }
 
 impl Filter {
-    /// Writes the table in one transaction. The counter stays if only members have changed.
-    pub(super) fn write(&self) -> Result<(), RequestError> {
+    /// Writes the table in one transaction. If it differs from the `written` one only in members, no program runs.
+    pub(super) fn write(&self, written: Option<&Self>) -> Result<(), RequestError> {
         if self.known.is_empty() {
             return table::remove(INET, TABLE);
+        }
+        if let Some(Self { members, .. }) = written.filter(|it| it.has_rules_of(self)) {
+            let (gone, new) = (
+                members.difference(&self.members),
+                self.members.difference(members),
+            );
+            // After an error, the whole table is written.
+            if *members == self.members
+                || sets::change_addresses((TABLE, "members"), gone, new).is_ok()
+            {
+                return Ok(());
+            }
         }
         let mut script = String::new();
         for (set, is_v6) in [("members4", false), ("members6", true)] {
@@ -239,10 +259,16 @@ impl Filter {
         self.table().update(&script, &script).map(drop)
     }
 
-    /// Reads the links and routes that the rules depend on.
-    pub(super) fn with_paths(mut self) -> Result<Self, RequestError> {
+    fn has_rules_of(&self, other: &Self) -> bool {
+        (&self.local, &self.known, &self.encrypted)
+            == (&other.local, &other.known, &other.encrypted)
+            && self.paths.has_links_of(&other.paths)
+    }
+
+    /// Adds the links and routes that the rules depend on.
+    pub(super) fn with_paths(mut self, host: &mut HostPaths) -> Result<Self, RequestError> {
         let tunnel = self.wireguard.map(|addr| addr.ip());
-        self.paths = Paths::read(&self.members, &self.encrypted, tunnel)?;
+        self.paths = host.paths(&self.members, &self.encrypted, tunnel)?;
         Ok(self)
     }
 

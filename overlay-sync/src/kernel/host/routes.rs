@@ -1,6 +1,6 @@
 //! Reads the routes of this host, and the MTU of the path to an address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -22,6 +22,8 @@ const RTA_METRICS: u16 = 8;
 const RTAX_MTU: u16 = 2;
 const RTN_UNICAST: u8 = 1;
 const RTN_LOCAL: u8 = 2;
+/// Types of notifications (`RTM_NEWROUTE`, `RTM_DELROUTE`).
+const ROUTE_CHANGES: [u16; 2] = [24, 25];
 /// Flag of an exception that the kernel has cached.
 const RTM_F_CLONED: u32 = 0x200;
 
@@ -172,6 +174,28 @@ impl RouteWatch {
         drop(self.0.recv(&mut start).await);
         while self.0.try_recv(&mut start).is_ok() {}
     }
+
+    /// Does the same. Returns false if the changes are only of routes to subnets that do not have one of the `used` addresses.
+    #[doc(hidden)]
+    pub async fn changed_for(&self, used: &BTreeSet<IpAddr>) -> bool {
+        let is_used = |net: IpNet| {
+            used.range(net.network()..=net.broadcast()).next().is_some()
+                || OUTSIDE.iter().any(|it| net.contains(it))
+        };
+        let mut matters = false;
+        let each = |kind, payload: &[u8]| matters |= destination(kind, payload).is_none_or(is_used);
+        // An error means that messages were lost.
+        matters |= !watch::read(&self.0, each).await.unwrap_or_default();
+        let mut start = [0; 16];
+        while matters && self.0.try_recv(&mut start).is_ok() {}
+        matters
+    }
+}
+
+/// Returns the destination if a notification is about a route, and that is neither a default route nor one to this host.
+pub(super) fn destination(kind: u16, payload: &[u8]) -> Option<IpNet> {
+    let route = parse(payload).filter(|it| ROUTE_CHANGES.contains(&kind) && it.kind != RTN_LOCAL);
+    route?.net
 }
 
 /// Parses a route of IPv4 or IPv6 (`struct rtmsg`). A default route has no `net`.

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixDatagram as Datagrams;
 use std::pin::pin;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
@@ -15,6 +16,7 @@ use tokio::time::sleep;
 
 use super::routes;
 use crate::kernel::nft::generation::{self, Message};
+use crate::kernel::nft::sets;
 use crate::kernel::sys::links::{Link, RTM_DELLINK, RTM_NEWLINK};
 use crate::kernel::sys::netns::{self, NamespaceId};
 use crate::kernel::sys::socket::{Frames, enlarge};
@@ -63,6 +65,16 @@ pub(in crate::kernel) struct AnyChange {
     pub(in crate::kernel) has_rules: bool,
     /// Another program has changed ours.
     pub(in crate::kernel) has_own_rules: bool,
+}
+
+/// The messages of one wait.
+#[derive(Debug, Default)]
+struct Seen {
+    change: AnyChange,
+    /// One of them is a change, also if this process has made it.
+    matters: bool,
+    /// The generations that have changed our tables.
+    generations: Vec<u32>,
 }
 
 impl Sockets {
@@ -143,7 +155,7 @@ impl HostWatch {
                             let has_changed = std::mem::take(has_changed_rules);
                             is_changed |= has_changed && !generation::is_own(*namespace, number);
                         }
-                        None => {}
+                        Some(Message::TunnelFilter) | None => {}
                     });
                 if !is_complete.await? || is_changed {
                     return Ok(HostChange::Rules);
@@ -156,54 +168,71 @@ impl HostWatch {
         }
     }
 
-    /// Waits for any change, and adds those of the next `pause`.
+    /// Waits for a change, and adds those of the next `pause`. It ignores the routes that are not used, the elements in the sets of other
+    /// programs, and those that this process changes.
     pub(in crate::kernel) async fn any_changes(
         &mut self,
         pause: Duration,
+        uses_route: impl Fn(IpNet) -> bool,
     ) -> io::Result<AnyChange> {
-        let (mut change, mut generations) = (AnyChange::default(), Vec::new());
-        self.read_any(&mut change, &mut generations).await?;
-        let mut end = pin!(sleep(pause));
         loop {
-            tokio::select! {
-                biased;
-                () = &mut end => break,
-                read = self.read_any(&mut change, &mut generations) => read?,
+            let mut seen = Seen::default();
+            while !seen.matters && seen.generations.is_empty() {
+                self.read_any(&mut seen, &uses_route).await?;
+            }
+            let mut end = pin!(sleep(pause));
+            loop {
+                tokio::select! {
+                    biased;
+                    () = &mut end => break,
+                    read = self.read_any(&mut seen, &uses_route) => read?,
+                }
+            }
+            // By now, this process has noted its own transactions.
+            let is_foreign = |number: &u32| !generation::is_own(self.namespace, *number);
+            seen.change.has_own_rules |= seen.generations.iter().any(is_foreign);
+            if seen.matters || seen.change.has_own_rules {
+                return Ok(seen.change);
             }
         }
-        // By now, this process has noted its own transactions.
-        let is_foreign = |number: &u32| !generation::is_own(self.namespace, *number);
-        change.has_own_rules |= generations.iter().any(is_foreign);
-        Ok(change)
     }
 
-    /// Reads some messages. Collects the generations that have changed our tables.
+    /// Reads some messages.
     async fn read_any(
         &mut self,
-        change: &mut AnyChange,
-        generations: &mut Vec<u32>,
+        seen: &mut Seen,
+        uses_route: impl Fn(IpNet) -> bool,
     ) -> io::Result<()> {
-        let has_changed = &mut self.has_changed_rules;
+        let (has_changed, mut has_links) = (&mut self.has_changed_rules, false);
         let rule = async {
             let Some(rules) = &self.rules else {
                 return std::future::pending().await;
             };
-            let each = |kind, payload: &[u8]| match Message::parse(kind, payload) {
-                Some(Message::OurTable) => *has_changed = true,
-                Some(Message::Generation(number)) if std::mem::take(has_changed) => {
-                    generations.push(number)
+            let each = |kind, payload: &[u8]| {
+                let is_rule = !sets::is_about_elements(kind);
+                match Message::parse(kind, payload) {
+                    Some(Message::OurTable | Message::TunnelFilter) => {
+                        (*has_changed, seen.matters) = (true, seen.matters || is_rule)
+                    }
+                    Some(Message::Generation(number)) if std::mem::take(has_changed) => {
+                        seen.generations.push(number);
+                    }
+                    None if is_rule => (seen.change.has_rules, seen.matters) = (true, true),
+                    Some(Message::Generation(_)) | None => {}
                 }
-                Some(Message::Generation(_)) => {}
-                None => change.has_rules = true,
             };
             read(rules, each).await
         };
+        let link = |kind, payload: &[u8]| {
+            has_links |= routes::destination(kind, payload).is_none_or(&uses_route);
+        };
         let is_complete = tokio::select! {
-            is_complete = read(&self.links, |_, _| ()) => is_complete?,
+            is_complete = read(&self.links, link) => is_complete?,
             is_complete = rule => is_complete?,
         };
+        seen.matters |= has_links || !is_complete;
         if !is_complete {
-            *change = AnyChange::ALL;
+            seen.change = AnyChange::ALL;
         }
         Ok(())
     }
@@ -217,7 +246,10 @@ pub(in crate::kernel) fn asynchronous(socket: &netlink_sys::Socket) -> io::Resul
 }
 
 /// Reads the next messages. Returns false if some were lost.
-async fn read(socket: &UnixDatagram, mut each: impl FnMut(u16, &[u8])) -> io::Result<bool> {
+pub(super) async fn read(
+    socket: &UnixDatagram,
+    mut each: impl FnMut(u16, &[u8]),
+) -> io::Result<bool> {
     let mut buffer = vec![0; RECEIVE_BYTES];
     let received = socket.async_io(Interest::READABLE, || {
         Ok(recv(socket, &mut *buffer, RecvFlags::TRUNC)?)

@@ -10,9 +10,11 @@ use std::io;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 
 use super::netlink::{HEADER, request};
+use super::sets::Set;
 use crate::kernel::sys::netns::{self, NamespaceId};
 use crate::kernel::sys::socket::{Attributes, Frame, Frames, RequestError, Socket, enlarge};
 
@@ -43,6 +45,8 @@ static OWN: Mutex<VecDeque<(NamespaceId, u32)>> = Mutex::new(VecDeque::new());
 pub(in crate::kernel) enum Message {
     /// One of our tables was changed, or something in it.
     OurTable,
+    /// The same for the filter of the tunnels, which changes with each new host.
+    TunnelFilter,
     /// A transaction has ended. The messages about its changes precede this one.
     Generation(u32),
 }
@@ -56,7 +60,10 @@ impl Message {
             let number = value.first_chunk().copied();
             return number.map(|number| Self::Generation(u32::from_be_bytes(number)));
         }
-        value.starts_with(TABLE_PREFIX).then_some(Self::OurTable)
+        match value.strip_prefix(TABLE_PREFIX)? {
+            b"tunnels\0" => Some(Self::TunnelFilter),
+            _ => Some(Self::OurTable),
+        }
     }
 }
 
@@ -82,6 +89,36 @@ impl ReadAt {
             *self = now;
         }
         Ok(is_current)
+    }
+}
+
+/// Receives the changes of all tables in the calling thread's namespace, for a reader that looks now and then.
+#[derive(Debug)]
+pub(in crate::kernel) struct Changes(netlink_sys::Socket);
+
+impl Changes {
+    pub(in crate::kernel) fn open() -> io::Result<Self> {
+        join().map(Self)
+    }
+
+    /// Returns true if `is_harmless` accepts the set of each change since the last call. It is false after a change of anything but
+    /// elements, and after a loss of messages.
+    pub(in crate::kernel) fn only_of_sets(&self, is_harmless: impl Fn(&Set) -> bool) -> bool {
+        let mut buffer = vec![0; RECEIVE_BYTES];
+        let is_harmless = |it: Frame<'_>| {
+            it.kind == NEW_GENERATION
+                || Set::of_change(it.kind, it.payload).is_some_and(|set| is_harmless(&set))
+        };
+        loop {
+            match recv(
+                &self.0,
+                &mut *buffer,
+                RecvFlags::DONTWAIT | RecvFlags::TRUNC,
+            ) {
+                Ok((read, sent)) if read == sent && Frames(&buffer[..read]).all(is_harmless) => {}
+                read => return read == Err(Errno::AGAIN),
+            }
+        }
     }
 }
 
@@ -155,7 +192,7 @@ pub(in crate::kernel) fn generation(socket: &mut Socket) -> Option<u32> {
     match found {
         Ok(Some(Message::Generation(number))) => Some(number),
         // The kernel then reports a change of unknown origin.
-        Ok(Some(Message::OurTable) | None) | Err(_) => None,
+        Ok(Some(Message::OurTable | Message::TunnelFilter) | None) | Err(_) => None,
     }
 }
 
@@ -178,6 +215,7 @@ mod tests {
         let new_rule = 0xa06;
         let of = |table: &[u8]| Message::parse(new_rule, &message(table));
         assert_eq!(of(b"networkdb-services\0"), Some(Message::OurTable));
+        assert_eq!(of(b"networkdb-tunnels\0"), Some(Message::TunnelFilter));
         assert_eq!(of(b"filter\0"), None);
         let ended = Message::parse(NEW_GENERATION, &message(&[0, 0, 1, 2]));
         assert_eq!(ended, Some(Message::Generation(258)));

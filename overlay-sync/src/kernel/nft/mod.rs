@@ -7,11 +7,12 @@
 
 pub(super) mod generation;
 pub(super) mod netlink;
+pub(super) mod sets;
 pub(super) mod table;
 
 use std::fs::File;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::netlink::{BRIDGE, INET};
 use super::sys::netns;
@@ -60,12 +61,25 @@ pub(super) fn list(
     parse_objects(&output).map(Some)
 }
 
-/// Reads all tables of the calling thread's namespace. There are none without the program.
+/// Reads all tables of the calling thread's namespace, without the elements of named sets and maps. There are none without the program.
 pub(super) fn list_all() -> Result<Vec<Value>, RequestError> {
-    match run(None, &["-j", "list", "ruleset"], "") {
+    match run(None, &["-j", "--terse", "list", "ruleset"], "") {
         Err(error) if error.to_string() == MISSING => Ok(Vec::new()),
         output => parse_objects(&output?),
     }
+}
+
+/// Reads the elements of a `set` or a `map` that [`list_all`] has returned. One that was removed has none.
+pub(super) fn list_elements(kind: &str, set: &Value) -> Result<Value, RequestError> {
+    let named = json!({"family": set["family"], "table": set["table"], "name": set["name"]});
+    // Not every name can be written as an argument.
+    let command = json!({"nftables": [{"list": {kind: named}}]}).to_string();
+    let mut objects = match execute(None, &["-j", "-f", "-"], &command, false) {
+        Err(error) if error.to_string().contains("No such file or directory") => Vec::new(),
+        output => parse_objects(&output?)?,
+    };
+    let listed = objects.iter_mut().find_map(|it| it.get_mut(kind));
+    Ok(listed.map(|it| it["elem"].take()).unwrap_or_default())
 }
 
 fn parse_objects(output: &[u8]) -> Result<Vec<Value>, RequestError> {
@@ -146,12 +160,21 @@ fn judge_version(line: &str) -> Option<String> {
 }
 
 fn run(namespace: Option<&File>, args: &[&str], script: &str) -> Result<Vec<u8>, RequestError> {
+    execute(namespace, args, script, !script.is_empty())
+}
+
+fn execute(
+    namespace: Option<&File>,
+    args: &[&str],
+    script: &str,
+    is_change: bool,
+) -> Result<Vec<u8>, RequestError> {
     let path = program::find("nft").ok_or_else(|| RequestError::custom(MISSING))?;
     // A child process runs in the namespace of the thread that starts it.
     let work = || program::output(program::command(&path).args(args), script);
-    let output = inside(namespace, || match script {
-        "" => Ok(work()?),
-        _ => generation::transact(|| Ok(work()?)),
+    let output = inside(namespace, || match is_change {
+        false => Ok(work()?),
+        true => generation::transact(|| Ok(work()?)),
     })?;
     if output.status.success() {
         return Ok(output.stdout);

@@ -23,10 +23,12 @@ const NEW_CHAIN: u16 = 0xa03;
 const GET_CHAIN: u16 = 0xa04;
 const GET_RULE: u16 = 0xa07;
 const GET_SET: u16 = 0xa0a;
-const GET_ELEMENTS: u16 = 0xa0d;
+pub(super) const NEW_ELEMENTS: u16 = 0xa0c;
+pub(super) const GET_ELEMENTS: u16 = 0xa0d;
+pub(super) const DELETE_ELEMENTS: u16 = 0xa0e;
 
 // Attributes: the table of any object, the chain of a rule, the name of a chain, and the name of an expression.
-const TABLE: u16 = 1;
+pub(super) const TABLE: u16 = 1;
 const RULE_CHAIN: u16 = 2;
 const CHAIN_NAME: u16 = 3;
 const EXPRESSION_NAME: u16 = 1;
@@ -39,11 +41,11 @@ const SET_CONTENT: [u16; 2] = [2, 16];
 const EXPRESSIONS: u16 = 4;
 
 // Attributes of a list of elements (`NFTA_SET_ELEM_LIST_*`), of an element (`NFTA_SET_ELEM_*`), and of its data (`NFTA_DATA_*`).
-const MAP: u16 = 2;
-const ELEMENTS: u16 = 3;
-const KEY: u16 = 1;
+pub(super) const MAP: u16 = 2;
+pub(super) const ELEMENTS: u16 = 3;
+pub(super) const KEY: u16 = 1;
 const DATA: u16 = 2;
-const VALUE: u16 = 1;
+pub(super) const VALUE: u16 = 1;
 const VERDICT: u16 = 2;
 const VERDICT_CHAIN: u16 = 2;
 
@@ -114,9 +116,14 @@ pub(super) fn content(table: (u8, &str), ignored: &str) -> Result<Vec<u8>, Reque
 /// Same as `nft add chain FAMILY TABLE CHAIN`.
 pub(super) fn add_chain((family, table): (u8, &str), chain: &str) -> Result<(), RequestError> {
     let request = request(NEW_CHAIN, family, &[(TABLE, table), (CHAIN_NAME, chain)]);
+    transact([(request, NLM_F_CREATE)])
+}
+
+/// Sends requests that succeed or fail together, each with its flags.
+pub(super) fn transact(requests: impl IntoIterator<Item = (Raw, u16)>) -> Result<(), RequestError> {
     let [subsystem, _] = NEW_CHAIN.to_be_bytes();
     let [begin, end] = BATCH.map(|kind| Raw(kind, vec![0, 0, 0, subsystem]));
-    Socket::open_netfilter()?.transact(begin, [(request, NLM_F_CREATE)], end)
+    Socket::open_netfilter()?.transact(begin, requests, end)
 }
 
 /// Reads the elements of a map. `parse` gets the bytes of a key, and those of its value or the chain of its verdict.
@@ -184,10 +191,10 @@ fn dump<T>(
     }
 }
 
-fn part(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+pub(super) fn part(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     Some(Attributes(attributes).find(|(kind, _)| *kind == wanted)?.1)
 }
 
-fn text(attributes: &[u8], wanted: u16) -> Option<String> {
+pub(super) fn text(attributes: &[u8], wanted: u16) -> Option<String> {
     parse_text(part(attributes, wanted)?)
 }

@@ -542,6 +542,7 @@ impl Watch {
                 self.has_changed_rules = true;
                 return None;
             }
+            generation::Message::TunnelFilter => return None,
             generation::Message::Generation(generation) => generation,
         };
         std::mem::take(&mut self.has_changed_rules).then(|| Notification::Rules {

@@ -274,6 +274,27 @@ impl Socket {
         ))
     }
 
+    /// Reads the start of a table, until `is_enough` returns true for the payload of a message. The kernel drops the rest with the socket.
+    pub(crate) fn dump_until(
+        mut self,
+        message: impl NetlinkSerializable,
+        mut is_enough: impl FnMut(&[u8]) -> bool,
+    ) -> Result<(), RequestError> {
+        self.send_buffer.clear();
+        self.push_request(message, NLM_F_DUMP);
+        self.send()?;
+        loop {
+            let received = self.receive()?;
+            for frame in Frames(&self.receive_buffer[..received]) {
+                if [NLMSG_DONE, NLMSG_ERROR].contains(&frame.kind) {
+                    return parse_error(frame.payload).map_or(Ok(()), Err);
+                } else if is_enough(frame.payload) {
+                    return Ok(());
+                }
+            }
+        }
+    }
+
     /// Requests one object and returns the result of `parse`.
     pub(crate) fn get<T>(
         &mut self,

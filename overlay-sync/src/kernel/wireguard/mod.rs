@@ -38,6 +38,7 @@ use self::device::Device;
 use super::KernelError;
 use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, kernel_error};
+use crate::pace::host_factor;
 use crate::relay::Topology;
 use crate::relay::paths::{Path, Paths};
 
@@ -239,7 +240,7 @@ impl WireGuard {
                     changed.await;
                     true
                 }
-                false => timeout(PERIOD, changed).await.is_ok(),
+                false => timeout(self.pause(), changed).await.is_ok(),
             };
             checks = checks.wrapping_add(1);
             let with_peers = is_changed || checks.is_multiple_of(PEER_CHECKS);
@@ -254,6 +255,13 @@ impl WireGuard {
                 }
             }
         }
+    }
+
+    /// Returns the time until the next check.
+    fn pause(&self) -> Duration {
+        let state = self.0.state.lock();
+        let is_well = matches!(state.device, Some(Ok(_))) && state.relay_error.is_none();
+        PERIOD * host_factor(if is_well { state.peers.len() + 1 } else { 0 })
     }
 
     /// Removes the device and its namespace for good.

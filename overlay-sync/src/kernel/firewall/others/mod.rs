@@ -8,18 +8,21 @@ mod ruleset;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
 pub use self::ruleset::Hook;
-use self::ruleset::{Chains, Packet};
+use self::ruleset::{Chains, Packet, Value};
 use super::docker;
 use super::host::{OUTSIDE, OwnLink, own_links};
 use super::iptables::Iptables;
 use crate::kernel::KernelError;
 use crate::kernel::host::uplink::{UPLINK_RANGES, UplinkNumber};
+use crate::kernel::nft::generation::Changes;
+use crate::kernel::nft::sets::Set;
 use crate::kernel::nft::{self, generation};
 use crate::kernel::sys::socket::{RequestError, Socket, kernel_error};
 use crate::kernel::sys::{addresses, links};
@@ -28,6 +31,9 @@ use crate::record::Protocol;
 /// Port of the connections that stand for those of containers.
 const WEB: u16 = 443;
 
+/// A table with its owner, and with true or false if it has only IPv6 or only IPv4.
+type Searched<'a> = (&'a Owner, Option<bool>, Cow<'a, Chains>);
+
 /// The filter rules of the other programs on this host.
 #[derive(Debug, Default)]
 pub struct OtherRules {
@@ -35,6 +41,8 @@ pub struct OtherRules {
     /// Our links that forward packets.
     links: Vec<OwnLink>,
     lacks_docker_nat: bool,
+    /// The changes since the rules were read, if the kernel reports them, and the sets whose elements were read with them.
+    changes: Option<(Changes, BTreeSet<Set>)>,
 }
 
 /// The program that an operator uses to change a table.
@@ -92,11 +100,13 @@ impl OtherRules {
     /// Reads the rules. It runs programs and blocks.
     pub fn read() -> Result<Self, KernelError> {
         let read = || {
+            let changes = Changes::open().ok();
             let mut all = Self {
                 links: own_links(&mut Socket::open()?)?,
                 ..Self::default()
             };
-            let objects = nft::list_all()?;
+            let mut objects = nft::list_all()?;
+            all.changes = changes.zip(Some(nftables::read_sets(&mut objects)?));
             let mut tables = nftables::parse(&objects);
             all.lacks_docker_nat = objects
                 .iter()
@@ -116,6 +126,17 @@ impl OtherRules {
             Ok(all)
         };
         read().map_err(|error| kernel_error("read the rules of the firewall".to_owned(), error))
+    }
+
+    /// Returns true if no rule has changed since the last call or the reading. The addresses in sets may have.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        let changes = self
+            .changes
+            .as_ref()
+            .filter(|_| !Iptables::has_legacy_tables());
+        changes.is_some_and(|(changes, read)| changes.only_of_sets(|it| !read.contains(it)))
     }
 
     /// Returns true if our containers use `docker_gwbridge`, and no other program has a chain that could give them the address of the host.
@@ -162,15 +183,35 @@ impl OtherRules {
             packets
         });
         let packets = packets.map_err(|error| kernel_error("read the routes".to_owned(), error))?;
+        let searched = self.with_addresses(packets.iter().map(|it| &it.1));
         let found = packets.iter();
         Ok(found
-            .flat_map(|(traffic, packet)| self.judge(traffic, packet))
+            .flat_map(|(traffic, packet)| Self::judge(&searched, traffic, packet))
             .collect())
     }
 
-    fn judge(&self, traffic: &Traffic, packet: &Packet) -> Vec<Obstacle> {
-        let mut found = Vec::new();
+    /// Returns the tables. Their sets of addresses have those of the `packets` that the kernel finds there.
+    fn with_addresses<'a>(&self, packets: impl Iterator<Item = &'a Packet>) -> Vec<Searched<'_>> {
+        let addresses = packets.flat_map(|it| [it.source, it.destination]).flatten();
+        let (addresses, mut known) = (
+            BTreeSet::from_iter(addresses.chain(OUTSIDE)),
+            BTreeMap::new(),
+        );
+        let mut search = |set: &Set| {
+            let found = known
+                .entry(set.clone())
+                .or_insert_with(|| search(set, &addresses));
+            found.clone()
+        };
         let tables = self.tables.iter();
+        tables
+            .map(|(owner, is_v6, chains)| (owner, *is_v6, chains.with_elements(&mut search)))
+            .collect()
+    }
+
+    fn judge(tables: &[Searched<'_>], traffic: &Traffic, packet: &Packet) -> Vec<Obstacle> {
+        let mut found = Vec::new();
+        let tables = tables.iter();
         for (owner, _, chains) in tables.filter(|(_, is_v6, _)| *is_v6 != Some(!packet.is_v6)) {
             let is_translated = matches!(traffic, Traffic::Translated(_));
             // A rule that would also drop the packet at another address is the operator's decision about the service.
@@ -194,6 +235,28 @@ impl OtherRules {
         }
         found
     }
+}
+
+/// Returns the values of a set, as far as they concern some addresses.
+fn search(set: &Set, addresses: &BTreeSet<IpAddr>) -> Vec<Value> {
+    let Ok(mut socket) = Socket::open_netfilter() else {
+        return vec![Value::Unknown];
+    };
+    // The kernel refuses the addresses of the other IP version.
+    let answers = addresses
+        .iter()
+        .filter_map(|ip| Some((*ip, set.contains(&mut socket, *ip).ok()?)));
+    let answers: Vec<(IpAddr, bool)> = answers.collect();
+    let rest = if answers.is_empty() {
+        Value::Unknown
+    } else {
+        Value::OtherAddresses
+    };
+    let found = answers.into_iter().filter(|(_, is_element)| *is_element);
+    found
+        .map(|(ip, _)| Value::Addresses(ip, ip))
+        .chain([rest])
+        .collect()
 }
 
 impl Owner {

@@ -1,11 +1,15 @@
-//! Parses the output of `nft -j list ruleset` (libnftables-json(5)).
+//! Parses the output of `nft -j list ruleset` (libnftables-json(5)), and reads the sets that it needs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use super::ruleset::{Chain, Chains, Field, Hook, Match, Rule, Value, Verdict};
 use crate::kernel::firewall::TABLE_PREFIX;
+use crate::kernel::nft;
+use crate::kernel::nft::netlink::{INET, IPV4, IPV6};
+use crate::kernel::nft::sets::Set;
+use crate::kernel::sys::socket::RequestError;
 
 /// Statements that neither select packets nor decide about them.
 const NEUTRAL: [&str; 5] = ["counter", "log", "mangle", "notrack", "flow"];
@@ -15,6 +19,61 @@ pub(super) type TableId = (String, String);
 
 /// Elements of named sets and maps, by table and name.
 type Sets<'a> = BTreeMap<(TableId, &'a str), &'a [Json]>;
+
+/// Limit on the elements of a set or a map that is read. A rule with a larger one is not understood.
+const ELEMENTS_MAX: usize = 2_000;
+
+/// Key under which a set that was not read has its table and name, in place of its elements.
+const UNREAD: &str = "unread";
+
+/// Adds the elements to the sets and maps that rules of other programs use. Returns those that were read.
+pub(super) fn read_sets(objects: &mut [Json]) -> Result<BTreeSet<Set>, RequestError> {
+    let mut used = BTreeSet::new();
+    for rule in objects.iter().filter_map(|it| it.get("rule")) {
+        let mut names = Vec::new();
+        collect_names(&rule["expr"], &mut names);
+        used.extend(names.into_iter().filter_map(|name| set_in(rule, name)));
+    }
+    let mut read = BTreeSet::new();
+    for (kind, object) in objects.iter_mut().filter_map(Json::as_object_mut).flatten() {
+        let set = set_in(object, text(&object["name"])).filter(|it| used.contains(it));
+        let Some(set) = set.filter(|_| ["set", "map"].contains(&kind.as_str())) else {
+            continue;
+        };
+        // The kernel is asked about single addresses.
+        let is_searched =
+            kind == "set" && ["ipv4_addr", "ipv6_addr"].contains(&text(&object["type"]));
+        if is_searched || set.exceeds(ELEMENTS_MAX)? {
+            let named = json!({"family": object["family"], "table": set.table, "name": set.name});
+            object["elem"] = json!([{ UNREAD: named }]);
+        } else {
+            object["elem"] = nft::list_elements(kind, object)?;
+            read.insert(set);
+        }
+    }
+    Ok(read)
+}
+
+/// Collects the names of the sets and maps in the statements of a rule.
+fn collect_names<'a>(value: &'a Json, names: &mut Vec<&'a str>) {
+    names.extend(text(value).strip_prefix('@'));
+    let members = value.as_object().into_iter().flat_map(|it| it.values());
+    for inner in list(value).iter().chain(members) {
+        collect_names(inner, names);
+    }
+}
+
+/// Returns a set in the table of an object, if that belongs to another program and filters IP packets.
+fn set_in(object: &Json, name: &str) -> Option<Set> {
+    let families = [("inet", INET), ("ip", IPV4), ("ip6", IPV6)];
+    let (_, family) = families.into_iter().find(|it| object["family"] == it.0)?;
+    let table = text(&object["table"]);
+    (!table.starts_with(TABLE_PREFIX)).then(|| Set {
+        family,
+        table: table.to_owned(),
+        name: name.to_owned(),
+    })
+}
 
 /// Parses the tables that filter IP packets.
 pub(super) fn parse(objects: &[Json]) -> BTreeMap<TableId, Chains> {
@@ -168,6 +227,8 @@ fn parse_value(value: &Json) -> Value {
             Some(start) => Value::Prefix(start.to_owned()),
             None => Value::parse(word),
         }
+    } else if let Some(set) = value.get(UNREAD) {
+        set_in(set, text(&set["name"])).map_or(Value::Unknown, Value::Unread)
     } else if let Some(net) = value.get("prefix") {
         Value::parse(&format!("{}/{}", text(&net["addr"]), net["len"]))
     } else if let [first, last] = list(&value["range"]) {

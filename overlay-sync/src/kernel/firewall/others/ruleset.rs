@@ -3,10 +3,13 @@
 //! Only common matches are understood, and parts of the packet can be unknown. A rule with such a match may apply or not, so both
 //! paths are followed. A packet is dropped for certain only if no path accepts it.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+
+use crate::kernel::nft::sets::Set;
 
 /// Limit on nested jumps, as in the kernel (`NFT_JUMP_STACK_SIZE`), with room for `goto`.
 const DEPTH_MAX: usize = 32;
@@ -80,6 +83,10 @@ pub(super) enum Value {
     Numbers(u64, u64),
     Word(String),
     Prefix(String),
+    /// The elements of a set that was not read. [`Chains::with_elements`] replaces it.
+    Unread(Set),
+    /// Addresses that no packet of interest has.
+    OtherAddresses,
     Unknown,
 }
 
@@ -176,11 +183,20 @@ impl Packet {
         let is_word = |own: &str| match value {
             Value::Word(word) => Some(word == own),
             Value::Prefix(start) => Some(own.starts_with(start)),
-            Value::Addresses(..) | Value::Numbers(..) | Value::Unknown => None,
+            Value::Addresses(..)
+            | Value::Numbers(..)
+            | Value::Unread(_)
+            | Value::OtherAddresses
+            | Value::Unknown => None,
         };
         let is_number = |own: u64| match value {
             Value::Numbers(first, last) => Some((*first..=*last).contains(&own)),
-            Value::Addresses(..) | Value::Word(_) | Value::Prefix(_) | Value::Unknown => None,
+            Value::Addresses(..)
+            | Value::Word(_)
+            | Value::Prefix(_)
+            | Value::Unread(_)
+            | Value::OtherAddresses
+            | Value::Unknown => None,
         };
         let is_address = |own: Option<IpAddr>| match value {
             Value::Addresses(first, last) => match own {
@@ -190,7 +206,12 @@ impl Packet {
                 None if first.to_canonical() == IpAddr::from([127, 0, 0, 0]) => Some(false),
                 None => None,
             },
-            Value::Numbers(..) | Value::Word(_) | Value::Prefix(_) | Value::Unknown => None,
+            Value::OtherAddresses => own.map(|_| false),
+            Value::Numbers(..)
+            | Value::Word(_)
+            | Value::Prefix(_)
+            | Value::Unread(_)
+            | Value::Unknown => None,
         };
         let is_link = |own: &Option<String>| match own {
             Some(own) => is_word(own),
@@ -235,6 +256,32 @@ impl Rule {
 }
 
 impl Chains {
+    /// Returns these chains with the values that `search` finds in the sets that were not read.
+    pub(super) fn with_elements(
+        &self,
+        mut search: impl FnMut(&Set) -> Vec<Value>,
+    ) -> Cow<'_, Self> {
+        let matches = self
+            .0
+            .values()
+            .flat_map(|it| &it.rules)
+            .flat_map(|it| &it.matches);
+        if !matches
+            .into_iter()
+            .any(|it| matches!(it.values[..], [Value::Unread(_)]))
+        {
+            return Cow::Borrowed(self);
+        }
+        let mut chains = self.clone();
+        let rules = chains.0.values_mut().flat_map(|it| &mut it.rules);
+        for one in rules.flat_map(|it| &mut it.matches) {
+            if let [Value::Unread(set)] = &one.values[..] {
+                one.values = search(set);
+            }
+        }
+        Cow::Owned(chains)
+    }
+
     /// Returns what drops a packet, for each chain of its hook, and true if that is certain.
     pub(super) fn droppers(&self, packet: &Packet) -> Vec<(Dropper, bool)> {
         let mut known = BTreeMap::new();

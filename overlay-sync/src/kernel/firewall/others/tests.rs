@@ -103,7 +103,8 @@ fn rule_against_link_local_addresses_is_an_obstacle_for_services() {
             destination: Some(UplinkNumber::default().inner(false)),
             ..packet(80, None)
         };
-        let found = all.judge(
+        let found = OtherRules::judge(
+            &all.with_addresses([&packet].into_iter()),
             &Traffic::Translated(UPLINK_RANGES[0].parse().unwrap()),
             &packet,
         );

@@ -1,0 +1,142 @@
+//! Lets the kernel select the connections of a dump. It walks its whole table in any case, but passing a connection on takes
+//! some twenty times as long as skipping it.
+//!
+//! Linux ignores the filter of tuples before 5.8, and that of the status before 5.15. So callers check each connection too.
+
+use std::fs;
+use std::net::IpAddr;
+
+use super::{
+    CTA_IP_SRC, CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_STATUS, CTA_TUPLE_IP, CTA_TUPLE_ORIG,
+    CTA_TUPLE_PROTO, NESTED,
+};
+use crate::kernel::sys::socket::push_attribute;
+
+const CTA_FILTER: u16 = 25;
+const CTA_STATUS_MASK: u16 = 26;
+const CTA_FILTER_ORIG_FLAGS: u16 = 1;
+
+// The fields of a tuple that a filter compares (`CTA_FILTER_F_*` in net/netfilter/nf_internals.h).
+const SOURCE: u32 = 1;
+const PROTOCOL: u32 = 1 << 3;
+const DESTINATION_PORT: u32 = 1 << 5;
+
+/// Status of a connection whose destination is translated (`IPS_DST_NAT`).
+const TRANSLATED: u32 = 1 << 5;
+
+// Address families (`AF_UNSPEC`, `AF_INET`, `AF_INET6`).
+const ANY: u8 = 0;
+const IPV4: u8 = 2;
+const IPV6: u8 = 10;
+
+/// A walk of the empty table takes as long as passing on so many connections.
+const CONNECTIONS_PER_WALK: usize = 1_000;
+
+/// More walks take longer than passing on all connections.
+const WALKS_MAX: usize = 16;
+
+/// Connections that the kernel can select.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(in crate::kernel) enum Selection {
+    All,
+    /// An address has opened them.
+    From(IpAddr),
+    /// A rule has changed their destination.
+    Translated,
+    /// They have a protocol, and perhaps a destination port.
+    To {
+        is_v6: bool,
+        protocol: u8,
+        port: Option<u16>,
+    },
+}
+
+impl Selection {
+    /// Returns the selections of both IP versions.
+    pub(super) fn of_protocol(protocol: u8, port: Option<u16>) -> [Self; 2] {
+        [false, true].map(|is_v6| Self::To {
+            is_v6,
+            protocol,
+            port,
+        })
+    }
+
+    /// Returns the address family and the attributes of the request.
+    pub(super) fn encode(self) -> (u8, Vec<u8>) {
+        let mut fields = Vec::new();
+        match self {
+            Self::All => (ANY, fields),
+            Self::Translated => {
+                for kind in [CTA_STATUS, CTA_STATUS_MASK] {
+                    push_attribute(&mut fields, kind, &TRANSLATED.to_be_bytes());
+                }
+                (ANY, fields)
+            }
+            // The kernel's comparison of these addresses is inverted (`ctnetlink_filter_match_tuple`).
+            Self::From(IpAddr::V6(_)) => (IPV6, fields),
+            Self::From(IpAddr::V4(ip)) => {
+                push_attribute(&mut fields, CTA_IP_SRC[0], &ip.octets());
+                (IPV4, tuple_filter(CTA_TUPLE_IP, &fields, SOURCE))
+            }
+            Self::To {
+                is_v6,
+                protocol,
+                port,
+            } => {
+                push_attribute(&mut fields, CTA_PROTO_NUM, &[protocol]);
+                if let Some(port) = port {
+                    push_attribute(&mut fields, CTA_PROTO_DST_PORT, &port.to_be_bytes());
+                }
+                let compared = PROTOCOL | port.map_or(0, |_| DESTINATION_PORT);
+                let family = if is_v6 { IPV6 } else { IPV4 };
+                (family, tuple_filter(CTA_TUPLE_PROTO, &fields, compared))
+            }
+        }
+    }
+}
+
+fn tuple_filter(part: u16, fields: &[u8], compared: u32) -> Vec<u8> {
+    let (mut tuple, mut flags, mut all) = (Vec::new(), Vec::new(), Vec::new());
+    push_attribute(&mut tuple, part | NESTED, fields);
+    push_attribute(&mut flags, CTA_FILTER_ORIG_FLAGS, &compared.to_ne_bytes());
+    push_attribute(&mut all, CTA_TUPLE_ORIG | NESTED, &tuple);
+    push_attribute(&mut all, CTA_FILTER | NESTED, &flags);
+    all
+}
+
+/// Returns the number of connections in the calling thread's namespace, if the kernel shows it.
+pub(super) fn count() -> Option<usize> {
+    let text = fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
+    text.ok()?.trim().parse().ok()
+}
+
+/// Returns the dumps that find the `wanted` connections soonest in a table that has so many.
+pub(super) fn cheapest(wanted: &[Selection], count: Option<usize>) -> &[Selection] {
+    let walks = count.map_or(0, |it| WALKS_MAX.min(it / CONNECTIONS_PER_WALK));
+    match count {
+        Some(0) => &[],
+        Some(_) | None if wanted.len() <= walks.max(1) => wanted,
+        Some(_) | None => &[Selection::All],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_are_used_where_they_save_time() {
+        for (wanted, count, expected) in [
+            (2, Some(0), vec![]),
+            (0, Some(5), vec![]),
+            (1, Some(5), vec![Selection::Translated]),
+            (2, Some(5), vec![Selection::All]),
+            (2, None, vec![Selection::All]),
+            (2, Some(160_000), vec![Selection::Translated; 2]),
+            (10_000, Some(160_000), vec![Selection::All]),
+        ] {
+            let wanted = vec![Selection::Translated; wanted];
+            assert_eq!(cheapest(&wanted, count), expected, "{count:?}");
+        }
+    }
+}
