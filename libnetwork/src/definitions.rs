@@ -157,6 +157,7 @@ pub enum DefinitionError {
 impl NetworkDefinition {
     /// Decodes the record of a network. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
+        overlay_sync::work::count_decoded();
         let definition = Self::from_json(value)?;
         if let Some(options) = definition.unknown.get(OPTIONS) {
             NetworkOptions::deserialize(options)?.check(definition.subnets)?;

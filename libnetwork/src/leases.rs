@@ -49,17 +49,20 @@ impl Lease {
     /// Returns the lease of a record and its network, `None` if the key is invalid or names another host than the writer.
     #[must_use]
     pub fn parse(key: &Key, writer: &NodeId, time: LamportTime) -> Option<(NetworkId, Self)> {
+        overlay_sync::work::count_decoded();
+        let (network, block) = Self::place_in(key)?;
+        let is_own = Self::key(&network, block, writer).as_ref() == Ok(key);
+        let host = writer.clone();
+        is_own.then_some((network, Self { time, host, block }))
+    }
+
+    /// Returns the network and the block in the key of a lease.
+    pub(crate) fn place_in(key: &Key) -> Option<(NetworkId, Block)> {
         let mut parts = key.as_str().rsplitn(4, '/');
         let (_, length) = (parts.next(), parts.next()?);
         let (first, network) = (parts.next()?, parts.next()?);
-        let lease = Self {
-            time,
-            host: writer.clone(),
-            block: Block::new(first.parse().ok()?, length.parse().ok()?)?,
-        };
-        let network = NetworkId::new(network).ok()?;
-        let is_own = Self::key(&network, lease.block, writer).as_ref() == Ok(key);
-        is_own.then_some((network, lease))
+        let block = Block::new(first.parse().ok()?, length.parse().ok()?)?;
+        Some((NetworkId::new(network).ok()?, block))
     }
 
     /// Returns true if the leases of two hosts exclude each other: two blocks with common addresses, or the same single

@@ -12,6 +12,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
 
 use networkdb::internal::engine::{MemberState, MemberStatus};
 use networkdb::internal::{Epoch, LamportTime, NodeTag};
@@ -69,9 +71,9 @@ pub(crate) enum End {
 pub(crate) struct Facts {
     /// `None` if it has failed before this host started, or more than a day ago.
     pub(crate) member: Option<MemberStatus>,
-    pub(crate) record: Option<HostRecord>,
+    pub(crate) record: Option<Arc<HostRecord>>,
     /// With the time of its entry.
-    pub(crate) profile: Option<(Profile, LamportTime)>,
+    pub(crate) profile: Option<(Arc<Profile>, LamportTime)>,
     pub(crate) end: Option<End>,
     /// Its end was deleted, because it has answered some host since.
     pub(crate) is_restored: bool,
@@ -110,7 +112,7 @@ impl Facts {
     }
 
     fn profile(&self) -> Option<&Profile> {
-        self.profile.as_ref().map(|(profile, _)| profile)
+        self.profile.as_ref().map(|(profile, _)| &**profile)
     }
 
     fn address(&self) -> Option<SocketAddr> {
@@ -134,25 +136,35 @@ impl Lives {
         all: BTreeMap<NodeId, Facts>,
         stray_keys: BTreeSet<NodeTag>,
     ) -> Self {
+        let (mut by_name, mut by_address) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+        if all.values().any(|it| !it.is_up()) {
+            by_name.extend(all.iter().filter(|it| it.1.is_up()).map(|it| it.0.name()));
+            for (id, facts) in all.iter().filter(|it| it.1.address().is_some()) {
+                by_address
+                    .entry(facts.address())
+                    .or_default()
+                    .push((id, facts));
+            }
+        }
         let life = |id: &NodeId, facts: &Facts| {
             if *id == me || facts.is_up() && !facts.is_revoked {
                 return Life::Member;
             }
-            let others = || all.iter().filter(|(other, _)| *other != id);
-            let is_there = |it: &Facts| it.address().is_some() && it.address() == facts.address();
-            let replaces = |(other, it): (&NodeId, &Facts)| {
-                let has_its_id = other.name() == id.name() && !facts.is_restored;
-                it.is_up() && (has_its_id || is_there(it) && !it.has_moved())
+            let there = by_address.get(&facts.address()).into_iter().flatten();
+            let there = there.filter(|(other, _)| *other != id).map(|(_, it)| it);
+            let is_replaced = || {
+                by_name.contains(id.name()) && !facts.is_restored
+                    || there.clone().any(|it| it.is_up() && !it.has_moved())
             };
             // The database also gives up a node whose address a member has got, for example from DHCP.
-            let is_displaced = || others().any(|(_, it)| is_there(it) && it.has_moved());
+            let is_displaced = || there.clone().any(|it| it.has_moved());
             // It takes a node back only when that answers. Through a tunnel or a relay it cannot, while the host counts as removed.
             let may_be_member = || is_displaced() || facts.is_restored;
             match facts.end {
                 Some(End::Replaced) => Life::Replaced,
                 Some(End::Removed | End::Expired { .. }) => Life::Removed,
                 None if facts.is_revoked => Life::Removed,
-                None if others().any(replaces) => Life::Replaced,
+                None if is_replaced() => Life::Replaced,
                 None if facts.state() == Some(MemberState::Left) && !may_be_member() => {
                     Life::Removed
                 }
@@ -179,6 +191,23 @@ impl Lives {
 
     pub(crate) fn is_revoked(&self, node: &NodeId) -> bool {
         self.hosts.get(node).is_some_and(|(_, it)| it.is_revoked)
+    }
+
+    /// Returns the hosts that are not up, and have leases.
+    pub(crate) fn with_leases(&self) -> BTreeSet<NodeId> {
+        let found = self.hosts.iter().filter(|(_, it)| it.1.has_leases);
+        found.map(|(id, _)| id.clone()).collect()
+    }
+
+    pub(crate) fn records(&self) -> impl Iterator<Item = (&NodeId, &HostRecord)> {
+        let all = self.hosts.iter();
+        all.filter_map(|(id, (_, facts))| Some((id, facts.record.as_deref()?)))
+    }
+
+    /// Returns the time that this host leaves to the members before it, so that not all write the same.
+    pub(crate) fn turn(&self) -> Duration {
+        let before = self.iter().take_while(|(id, _)| **id != self.me);
+        plan::turn(before.filter(|(_, life)| *life == Life::Member).count())
     }
 
     /// Returns the tunnel address in the record of a host.
@@ -231,7 +260,7 @@ impl Lives {
         let described = hosts.map(|(id, (life, facts))| {
             // A host that is down cannot renew its record.
             let member = facts.member.as_ref().filter(|_| *life == Life::Member);
-            let mut host = Host::new(id.clone(), member, facts.record.clone());
+            let mut host = Host::new(id.clone(), member, facts.record.as_deref().cloned());
             host.address = facts.address().map(|it| it.ip());
             match (life, facts.profile()) {
                 (Life::Down, Some(profile)) => {
@@ -309,7 +338,7 @@ impl Lives {
         let (stored, member) = (facts.profile(), facts.member.as_ref());
         let is_current =
             |it: &&HostRecord| !facts.is_up() || member.is_none_or(|m| !it.is_stale(m));
-        let record = facts.record.as_ref().filter(is_current);
+        let record = facts.record.as_deref().filter(is_current);
         if !facts.is_up() && (stored.is_some() || record.is_none()) {
             return None;
         }
@@ -318,6 +347,15 @@ impl Lives {
         let port = self.hosts.get(&self.me).and_then(|(_, own)| own.address());
         let guessed = tunnel.zip(port).map(|(ip, own)| (ip, own.port()).into());
         let address = facts.address().or(guessed);
+        let is_stored = stored.zip(record).is_some_and(|(it, record)| {
+            (it.name.as_ref(), it.address, it.expires_after)
+                == (Some(&record.name), address, record.expires_after)
+                && (&it.version, &it.capabilities) == (&record.version, &record.capabilities)
+                && it.origin.is_some()
+        });
+        if is_stored {
+            return None;
+        }
         let wanted = Profile {
             node: id.name().clone(),
             name: record.map(|it| it.name.clone()),

@@ -35,10 +35,35 @@ pub(crate) struct Tunnel {
     pub(crate) endpoint: SocketAddr,
 }
 
+/// A valid attestation, compared with the gossip keys of this host.
+#[derive(Clone, Debug)]
+pub(crate) struct Attested {
+    pub(crate) tag: NodeTag,
+    /// `None` if it is invalid, or if no proof fits a key.
+    statement: Option<Statement>,
+    pub(crate) has_primary_key: bool,
+    /// It has the primary key, and more keys than this host.
+    pub(crate) has_more_keys: bool,
+}
+
+impl Attested {
+    pub(crate) fn new(attestation: &Attestation, keyring: &Keyring) -> Self {
+        let has_primary_key = attestation.proves(keyring.primary());
+        let is_member = has_primary_key || keyring.keys().any(|key| attestation.proves(key));
+        let statement = serde_json::from_slice(attestation.statement()).ok();
+        Self {
+            tag: attestation.tag(),
+            statement: statement.filter(|_| is_member),
+            has_primary_key,
+            has_more_keys: has_primary_key && attestation.key_count() > keyring.keys().count(),
+        }
+    }
+}
+
 /// A host that has neither left nor been revoked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Candidate<'a> {
-    pub(crate) attestation: &'a Attestation,
+    pub(crate) attested: &'a Attested,
     pub(crate) is_up: bool,
     /// The address at which it gossips, if that is known.
     pub(crate) address: Option<IpAddr>,
@@ -72,19 +97,18 @@ pub(crate) struct Conflict {
 pub(crate) fn select<'a>(
     candidates: impl Iterator<Item = Candidate<'a>>,
     (me, own): (NodeTag, Tunnel),
-    keyring: &Keyring,
     before: &Selection,
 ) -> Selection {
     let key_holders = before.peers.iter().map(|(tag, it)| (it.key, *tag));
     let key_holders: BTreeMap<PublicKey, NodeTag> = key_holders.collect();
-    let members = candidates.filter(|it| keyring.keys().any(|key| it.attestation.proves(key)));
+
     let mut selection = Selection::default();
-    let statements = members.filter_map(|it| {
-        let statement: Statement = serde_json::from_slice(it.attestation.statement()).ok()?;
-        let (tag, tunnel) = (it.attestation.tag(), statement.wireguard?);
+    let statements = candidates.filter_map(|it| {
+        let statement = it.attested.statement.as_ref()?;
+        let (tag, tunnel) = (it.attested.tag, statement.wireguard?);
         selection
             .sites
-            .extend(statement.site.map(|site| (tag, site)));
+            .extend(statement.site.clone().map(|site| (tag, site)));
         Some((it, tag, tunnel))
     });
     let statements: Vec<_> = statements.collect();
@@ -171,17 +195,18 @@ mod tests {
 
     /// Returns the selection of host 1. The claims are in the order of their records.
     fn selected(own_keys: &str, claims: &[Claim<'_>], before: &Selection) -> Selection {
-        let attestations: Vec<Attestation> = claims.iter().map(attest).collect();
+        let (own, keyring) = (tunnel(1, "192.0.2.1"), Keyring::parse(own_keys).unwrap());
+        let attestations =
+            Vec::from_iter(claims.iter().map(|it| Attested::new(&attest(it), &keyring)));
         let candidates = (0..).zip(claims).zip(&attestations);
-        let candidates = candidates.map(|((time, claim), attestation)| Candidate {
-            attestation,
+        let candidates = candidates.map(|((time, claim), attested)| Candidate {
+            attested,
             is_up: claim.3,
             is_introduced: false,
             address: Some([192, 0, 2, claim.0].into()),
             time: LamportTime(time),
         });
-        let (own, keyring) = (tunnel(1, "192.0.2.1"), Keyring::parse(own_keys).unwrap());
-        select(candidates, (tag(1), own), &keyring, before)
+        select(candidates, (tag(1), own), before)
     }
 
     fn hosts(selection: &Selection) -> Vec<u8> {

@@ -119,6 +119,7 @@ pub enum ServiceConflict {
 impl ServiceDefinition {
     /// Decodes the record of a service. Any host may write anything into the table, so all fields are checked.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, DefinitionError> {
+        overlay_sync::work::count_decoded();
         let service: Self = serde_json::from_slice(value)?;
         match service.key() == key.as_str() {
             true => Ok(service),

@@ -11,6 +11,7 @@ use overlay_sync::driver::{BrokenTunnels, Ended};
 use overlay_sync::kernel::routes::{RouteWatch, Routes};
 use overlay_sync::kernel::{KernelError, wireguard};
 use overlay_sync::network::overlay_mtu;
+use overlay_sync::pace::thread_time;
 use overlay_sync::relay;
 use overlay_sync::{DataPath, NetworkConfig};
 use tokio::sync::watch;
@@ -31,8 +32,11 @@ const BLIND_PERIOD: Duration = Duration::from_secs(10);
 /// Shortest pause after a reading. Changes in the meantime lead to one reading.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The pause is at least this multiple of the time of a reading, because a router can have a million routes.
-const PAUSE_FACTOR: u32 = 20;
+/// The pause between two lists of all routes is at least this multiple of the CPU time of one, because a router can have a million.
+const LIST_FACTOR: u32 = 1_000;
+
+/// Its limit.
+const LIST_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Limit on the members whose routes are looked up.
 const PEERS_MAX: usize = 256;
@@ -49,6 +53,17 @@ pub(crate) struct Local {
     has_ipv6: bool,
 }
 
+/// The results of earlier readings that are still valid.
+#[derive(Clone, Debug, Default)]
+struct Readings {
+    /// The MTU of the route to each other host.
+    mtus: BTreeMap<IpAddr, Option<u32>>,
+    /// The routes of the underlay, and the addresses that it avoids.
+    routes: Option<(Vec<IpNet>, Vec<IpNet>)>,
+    /// The pause after that list.
+    list_pause: Duration,
+}
+
 impl Local {
     /// Reads the kernel. The MTU is that of the routes which the packets for the other hosts take, also at an inner address.
     ///
@@ -58,6 +73,7 @@ impl Local {
         is_inner: bool,
         peers: &BTreeSet<IpAddr>,
         subnets: &[IpNet],
+        known: &mut Readings,
     ) -> Result<Self, KernelError> {
         let (address, mut routes) = (vxlan.ip(), Routes::open()?);
         let (own, outside) = (
@@ -68,7 +84,11 @@ impl Local {
             .iter()
             .filter(|it| !relay::is_inner(**it))
             .take(PEERS_MAX);
-        let to_peers = outer.filter_map(|peer| routes.mtu_to(*peer, Some(address)));
+        known.mtus.retain(|peer, _| peers.contains(peer));
+        let to_peers = outer.filter_map(|peer| {
+            let read = || routes.mtu_to(*peer, Some(address));
+            *known.mtus.entry(*peer).or_insert_with(read)
+        });
         // An address on the loopback device says nothing about the way to future members.
         let first = outside.filter(|_| own.is_none_or(|own| own > u16::MAX.into()));
         let mut smallest = to_peers.min().or(first).into_iter().chain(own).min();
@@ -87,7 +107,15 @@ impl Local {
             mtu: smallest.map(inside),
             ..Underlay::default()
         };
-        underlay.set_routes(&routes.list()?, subnets);
+        match known.routes.clone() {
+            Some(listed) => (underlay.routes, underlay.avoided) = listed,
+            None => {
+                let start = thread_time();
+                underlay.set_routes(&routes.list()?, subnets);
+                known.list_pause = LIST_PAUSE_MAX.min((thread_time() - start) * LIST_FACTOR);
+                known.routes = Some((underlay.routes.clone(), underlay.avoided.clone()));
+            }
+        }
         Ok(Self {
             underlay,
             implied_mtu: own.map(inside),
@@ -154,6 +182,7 @@ impl Definitions {
             warn!(%error, "cannot watch the routes of this host; reading them every 10 s");
         });
         let (mut passed, mut hosts) = (None, self.membership.watch());
+        let (mut known, mut follower) = (Readings::default(), Follower::new(watch.ok()));
         let vxlan = SocketAddr::new(path.local(), port);
         // Gossip addresses stand for unknown tunnel addresses, unless this host has a separate one.
         let is_shared = vxlan.ip() == self.node.advertised_addr().ip();
@@ -163,38 +192,32 @@ impl Definitions {
                 .or(gossip)
                 .filter(|it| !host.has_left() && *it != vxlan.ip())
         };
+        let (mut networks, mut last) = (self.known_networks(), None);
         loop {
-            let (networks, began) = (self.known_networks(), now());
-            let peers = hosts.map().iter().filter_map(tunnel).collect();
-            let read = self.read_local(vxlan, peers, &networks).await;
+            let peers: BTreeSet<IpAddr> = hosts.map().iter().filter_map(tunnel).collect();
+            let lists = known.routes.is_none();
+            let read = self
+                .read_local(vxlan, peers.clone(), &networks, &mut known)
+                .await;
             report(&self.faults, "read its own addresses and routes", &read);
-            let is_read = read.is_ok();
+            follower.has_read(read.is_ok(), lists.then_some(known.list_pause));
             let local = read.unwrap_or_else(|_| self.local.borrow().clone().unwrap_or_default());
-            let earliest = now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
-            let layouts = networks.iter().filter_map(|it| local.layout(it));
-            let layouts: BTreeMap<NetworkId, NetworkConfig> = layouts.collect();
-            if pass_features(path, &networks).await.is_err() {
-                return;
-            }
-            if passed.as_ref() != Some(&layouts) {
-                if path.set_definitions(layouts.clone()).await.is_err() {
+            if last.as_ref() != Some(&local) {
+                if pass_layouts(path, &local, &networks, &mut passed)
+                    .await
+                    .is_err()
+                {
                     return;
                 }
-                passed = Some(layouts);
+                self.set_local(&local);
+                last = Some(local);
             }
-            self.set_local(&local);
-            let kernel = async {
-                sleep_until(earliest).await;
-                match &watch {
-                    Ok(watch) if is_read => watch.changed().await,
-                    Ok(_) | Err(_) => sleep(BLIND_PERIOD).await,
-                }
-            };
             tokio::select! {
-                changed = changes.changed() => if changed.is_err() {
-                    return;
+                changed = changes.changed() => match changed {
+                    Ok(()) => (networks, last, known.routes) = (self.known_networks(), None, None),
+                    Err(_) => return,
                 },
-                () = kernel => {}
+                () = follower.changed(&peers, &mut known) => {}
                 () = hosts.changed_in(tunnel) => {}
             }
         }
@@ -294,15 +317,30 @@ impl Definitions {
         vxlan: SocketAddr,
         peers: BTreeSet<IpAddr>,
         networks: &Networks,
+        known: &mut Readings,
     ) -> Result<Local, KernelError> {
         let subnets: Vec<IpNet> = networks.iter().flat_map(|it| it.subnets.iter()).collect();
         let is_inner = self.membership.is_inner();
-        blocking(move || Local::read(vxlan, is_inner, &peers, &subnets)).await
+        let mut kept = std::mem::take(known);
+        let read = move || {
+            (
+                Local::read(vxlan, is_inner, &peers, &subnets, &mut kept),
+                kept,
+            )
+        };
+        let (local, kept) = blocking(read).await;
+        *known = kept;
+        local
     }
 }
 
-/// Passes the networks with multicast and those with discovery to the data path.
-async fn pass_features(path: &DataPath, networks: &Networks) -> Result<(), Ended> {
+/// Passes the networks with multicast and those with discovery to the data path, and the layouts unless they were `passed`.
+async fn pass_layouts(
+    path: &DataPath,
+    local: &Local,
+    networks: &Networks,
+    passed: &mut Option<BTreeMap<NetworkId, NetworkConfig>>,
+) -> Result<(), Ended> {
     let with = |feature: fn(&NetworkDefinition) -> bool| {
         networks
             .iter()
@@ -315,7 +353,69 @@ async fn pass_features(path: &DataPath, networks: &Networks) -> Result<(), Ended
         with(|it| it.discovery().is_some()),
     );
     path.set_multicast(multicast).await?;
-    path.set_discovery(discovery).await
+    path.set_discovery(discovery).await?;
+    let layouts = networks.iter().filter_map(|it| local.layout(it)).collect();
+    if passed.as_ref() != Some(&layouts) {
+        path.set_definitions(passed.insert(layouts).clone()).await?;
+    }
+    Ok(())
+}
+
+/// Decides when the kernel is read again.
+#[derive(Debug)]
+struct Follower {
+    watch: Option<RouteWatch>,
+    is_read: bool,
+    /// The earliest times for the next reading, and for the next list of all routes.
+    earliest: [Instant; 2],
+    /// The paths to other hosts have changed since they were read, and any route has.
+    is_stale: [bool; 2],
+}
+
+impl Follower {
+    fn new(watch: Option<RouteWatch>) -> Self {
+        Self {
+            watch,
+            is_read: false,
+            earliest: [now(); 2],
+            is_stale: [false; 2],
+        }
+    }
+
+    fn has_read(&mut self, is_read: bool, list_pause: Option<Duration>) {
+        (self.is_read, self.earliest[0]) = (is_read, now() + PAUSE);
+        if let Some(pause) = list_pause {
+            self.earliest[1] = now() + PAUSE.max(pause);
+        }
+    }
+
+    /// Waits until a reading is due, and removes what is no longer `known`. It is safe to cancel.
+    async fn changed(&mut self, peers: &BTreeSet<IpAddr>, known: &mut Readings) {
+        let Some(watch) = self.watch.as_ref().filter(|_| self.is_read) else {
+            sleep(BLIND_PERIOD).await;
+            *known = Readings::default();
+            return;
+        };
+        loop {
+            let stale = self
+                .earliest
+                .into_iter()
+                .zip(self.is_stale)
+                .filter(|it| it.1);
+            let due = stale.map(|it| it.0).min();
+            tokio::select! {
+                biased;
+                () = sleep_until(due.unwrap_or_else(now)), if due.is_some() => break,
+                has_paths = watch.changed_for(peers) => self.is_stale = [self.is_stale[0] || has_paths, true],
+            }
+        }
+        if std::mem::take(&mut self.is_stale[0]) {
+            known.mtus.clear();
+        }
+        if now() >= self.earliest[1] {
+            (known.routes, self.is_stale[1]) = (None, false);
+        }
+    }
 }
 
 #[expect(clippy::disallowed_methods, reason = "measures the time of a reading")]

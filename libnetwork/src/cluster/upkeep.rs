@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use networkdb::internal::engine::{Lookup, Store};
 use networkdb::{Closed, Key, NetworkError, NetworkId, Raw, Table, WriteError};
-use overlay_sync::pace::{calm_factor, until_beat};
+use overlay_sync::pace::{calm_factor, until_beat, until_calm_beat};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 
@@ -22,12 +22,16 @@ use super::{COPY_TABLE, ChangeError, Definitions, table_name};
 use crate::definitions::{NetworkDefinition, Networks};
 use crate::fault::report;
 use crate::services::ServiceDefinition;
+use crate::tables::{NETWORKS, SECURITY, SERVICES};
 
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Number of checks between two searches for copies of definitions that have changed. It grows with the number of networks.
 const COPY_CHECKS: u64 = 10;
+
+/// Number of checks after a change of a definition from which they slow down among many hosts.
+const ALERT_CHECKS: u64 = 15;
 
 /// Time after its start in which a host leaves the networks that only its stored state says it uses.
 const RESUME_TIME: Duration = Duration::from_secs(20);
@@ -48,10 +52,14 @@ impl Definitions {
             BTreeSet::new(),
             <(CheckedChanges, CheckedChanges)>::default(),
         );
+        let (mut defined, mut changed_at) = (None, 0);
         for check in 1_u64.. {
             tokio::select! {
                 biased;
-                _ = tick.tick() => tick.reset_after(until_beat(self.node.unix_time(), PERIOD)),
+                _ = tick.tick() => tick.reset_after(match check > changed_at + ALERT_CHECKS {
+                    true => until_calm_beat(&self.node, PERIOD),
+                    false => until_beat(self.node.unix_time(), PERIOD),
+                }),
                 _ = local.changed() => {}
             }
             let status = match self.node.status().await {
@@ -74,6 +82,12 @@ impl Definitions {
             }
             let encrypted = self.write_setting().await;
             report(&self.faults, "turn encryption on", &encrypted);
+            let digests = [NETWORKS, SERVICES, SECURITY]
+                .map(|it| self.node.table_digest(&self.cluster, &table_name(it)));
+            if defined.replace(digests) != Some(digests) || !plain.is_empty() || !resumed.is_empty()
+            {
+                changed_at = check;
+            }
             let state = (
                 self.node.digest(&self.cluster),
                 self.node.networks(),
@@ -88,16 +102,20 @@ impl Definitions {
                 report(&self.faults, "keep the networks that it uses", &done);
                 kept = done.ok().map(|()| state);
             }
-            let networks = self.merge::<NetworkDefinition>(&mut merged.0).await;
-            let services = self.merge::<ServiceDefinition>(&mut merged.1).await;
-            report(
-                &self.faults,
-                "merge concurrent commands",
-                &services.and(networks),
-            );
+            self.merge_changes(&mut merged).await;
             let moved = self.separate_vips(&mut checked, uptime).await;
             report(&self.faults, "move a service to a VIP of its own", &moved);
         }
+    }
+
+    async fn merge_changes(&self, checked: &mut (CheckedChanges, CheckedChanges)) {
+        let networks = self.merge::<NetworkDefinition>(&mut checked.0).await;
+        let services = self.merge::<ServiceDefinition>(&mut checked.1).await;
+        report(
+            &self.faults,
+            "merge concurrent commands",
+            &services.and(networks),
+        );
     }
 
     /// Attaches this host to a network before it has an endpoint there. From now on the network stays defined, also if another

@@ -20,9 +20,11 @@ const CERTAIN: Duration = Duration::from_secs(10);
 /// Time after which a key without a host is deleted.
 const STRAY: Duration = Duration::from_secs(60);
 
-/// Time for which a host waits for each one before it, and their largest number.
+/// Time for which a host waits for each one before it. Beyond some of them, several hosts share a turn, because the first ones may be
+/// of a release that makes no steps.
 const TURN: Duration = Duration::from_secs(2);
-const TURNS_MAX: u32 = 8;
+const OWN_TURNS: usize = 8;
+const HOSTS_PER_TURN: usize = 4;
 
 /// Longest time that counts between two plans. A host that was paused has seen nothing.
 const GAP_MAX: Duration = Duration::from_secs(2);
@@ -78,9 +80,7 @@ impl Planner {
         uptime: Duration,
     ) -> Vec<Step> {
         let gap = uptime.saturating_sub(self.last).min(GAP_MAX);
-        let before = lives.iter().take_while(|(id, _)| **id != lives.me);
-        let before = before.filter(|(_, life)| *life == Life::Member);
-        let turn = TURN * before.fold(0, |count, _| TURNS_MAX.min(count + 1));
+        let turn = lives.turn();
         let of_hosts = lives.hosts.iter().flat_map(|(id, (life, facts))| {
             steps(lives, (id, *life, facts), forwarding.contains(id), turn)
         });
@@ -98,6 +98,12 @@ impl Planner {
         (self.waited, self.last) = (waited, uptime);
         ready
     }
+}
+
+/// Returns the time for which a host waits that has so many members before it.
+pub(super) fn turn(before: usize) -> Duration {
+    let turns = before.min(OWN_TURNS) + before.saturating_sub(OWN_TURNS) / HOSTS_PER_TURN;
+    TURN * u32::try_from(turns).unwrap_or(u32::MAX)
 }
 
 /// Returns the steps for one host, each with the time for which it must be due.

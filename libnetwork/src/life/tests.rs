@@ -30,8 +30,8 @@ fn facts(number: u8, state: Option<MemberState>, address: u8) -> Facts {
             round_trip: None,
             clock_ahead_ms: None,
         }),
-        record: state.map(|_| record),
-        profile: Some((profile, LamportTime(1))),
+        record: state.map(|_| Arc::new(record)),
+        profile: Some((Arc::new(profile), LamportTime(1))),
         ..Facts::default()
     }
 }
@@ -112,7 +112,7 @@ fn host_that_answers_is_a_member_unless_it_is_revoked() {
 #[test]
 fn ephemeral_host_expires_unless_its_containers_answer() {
     let mut other = facts(2, Some(MemberState::Down), 2);
-    other.profile.as_mut().unwrap().0.expires_after = Some(600);
+    Arc::make_mut(&mut other.profile.as_mut().unwrap().0).expires_after = Some(600);
     let (lives, time) = (lives(1, other), Some(LamportTime(1)));
     let expired = Step::End(host(2), End::Expired { address: at(2) }, time);
     assert_eq!(first_steps(&lives, &[]), Some((600, vec![expired])));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
@@ -10,8 +11,8 @@ use networkdb::{Closed, NodeId};
 use tokio::time::{sleep, timeout};
 
 use super::Membership;
+use super::decoded::DecodedHosts;
 use super::life::PROFILES;
-use super::records::known_records;
 use crate::encryption_default::{Bootstrap, View};
 use crate::hosts::HostRecord;
 use crate::tables::{NETWORKS, SECURITY, cluster, each_record, table_name};
@@ -43,7 +44,7 @@ pub(super) struct Knowledge {
 impl Knowledge {
     /// Continues from the stored record of this host.
     pub(super) fn resume(node: &NetworkDb) -> Self {
-        let own = known_records(node).remove(node.id());
+        let own = DecodedHosts::default().records(node).remove(node.id());
         let has = |table| {
             let mut is_found = false;
             each_record(node.store(), &table_name(table), "", |_, _| is_found = true);
@@ -93,9 +94,7 @@ impl Membership {
     pub fn has_only_new_members(&self) -> bool {
         let is_among_new = self.0.knowledge.lock().is_among_new;
         // Without a gossip key it does not wait for the setting.
-        is_among_new
-            && self.0.node.keyring().borrow().is_some()
-            && !encrypts_new_networks(&self.0.node)
+        is_among_new && self.0.node.keyring().borrow().is_some() && !self.encrypts_new_networks()
     }
 
     /// Returns true if this host is new, and has not found the members that it was given.
@@ -152,7 +151,7 @@ impl Membership {
         let is_up = |addr: &SocketAddr| members.iter().any(|it| it.addr == *addr);
         let has_found_seeds = seeds.iter().all(|addrs| addrs.iter().any(is_up));
         let (hosts, uptime) = (self.hosts().await?, node.status().await?.uptime);
-        let records = known_records(node);
+        let records = self.0.decoded.lock().records(node);
         let sync = node.join_progress(&cluster()).await;
         let differs = node
             .timings()
@@ -224,6 +223,11 @@ impl Membership {
         seeds
     }
 
+    /// Same as [`encrypts_new_networks`], without decoding the records again.
+    pub(crate) fn encrypts_new_networks(&self) -> bool {
+        encrypts(&self.0.node, &mut self.0.decoded.lock())
+    }
+
     /// Stores the operator's choice for new networks. With `false`, this host continues with the tables that it has.
     pub(crate) fn choose_encryption(&self, is_on: bool) {
         let mut known = self.0.knowledge.lock();
@@ -231,6 +235,7 @@ impl Membership {
             known.learn();
         }
         known.wants_encryption = is_on;
+        self.0.wake.notify_one();
     }
 
     /// Returns true if the operator has turned encryption on, and this host can write that into the tables of its cluster.
@@ -242,17 +247,33 @@ impl Membership {
     /// Notes that the tables have the operator's choice.
     pub(crate) fn note_encryption_stored(&self) {
         self.0.knowledge.lock().wants_encryption = false;
+        self.0.wake.notify_one();
     }
 }
 
 /// Returns true if a node knows that every new network of the cluster is encrypted.
 #[must_use]
 pub fn encrypts_new_networks(node: &NetworkDb) -> bool {
+    encrypts(node, &mut DecodedHosts::default())
+}
+
+fn encrypts(node: &NetworkDb, decoded: &mut DecodedHosts) -> bool {
+    encrypts_among(
+        node,
+        decoded.records(node).iter().map(|(id, it)| (id, &**it)),
+    )
+}
+
+/// Does the same with the records of the hosts.
+pub(super) fn encrypts_among<'a>(
+    node: &NetworkDb,
+    mut records: impl Iterator<Item = (&'a NodeId, &'a HostRecord)>,
+) -> bool {
     // A host that has the tables writes the entry itself.
-    let counts = |(host, record): (NodeId, HostRecord)| {
-        record.wants_encryption && (host == *node.id() || record.bootstrap != Some(Bootstrap::Done))
+    let counts = |(host, record): (&NodeId, &HostRecord)| {
+        record.wants_encryption && (host == node.id() || record.bootstrap != Some(Bootstrap::Done))
     };
-    setting(node.store()).is_some() || known_records(node).into_iter().any(counts)
+    setting(node.store()).is_some() || records.any(counts)
 }
 
 /// Returns the value of the entry.

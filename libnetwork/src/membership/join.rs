@@ -179,6 +179,7 @@ impl Membership {
             .filter(|it| !it.is_loopback() && !is_known(it))
         {
             self.0.settings.lock().called_at = Some(*ip);
+            self.0.wake.notify_one();
         }
         let has_version = address.is_ipv4() == request.address.is_ipv4();
         let is_tunnelled = map.site().is_some_and(|it| it.is_inner || site.is_inner);

@@ -16,7 +16,7 @@ use tracing::error;
 use super::Membership;
 use super::map::HostMap;
 use super::plan::KeyState;
-use crate::peers::{Statement, Tunnel};
+use crate::peers::{Attested, Statement, Tunnel};
 use crate::tables::{SECURITY, each_record, table, table_name, tag_in};
 
 /// Table of the attestations, by the tags of their nodes.
@@ -40,12 +40,18 @@ struct Revoked {
 
 /// The verified records of the table, because a signature takes some time.
 #[derive(Debug, Default)]
-pub(super) struct Attestations(BTreeMap<NodeTag, Checked>);
+pub(super) struct Attestations {
+    all: BTreeMap<NodeTag, Checked>,
+    /// The gossip keys that they were compared with.
+    keyring: Option<Keyring>,
+}
 
 #[derive(Debug)]
 struct Checked {
     value: Vec<u8>,
     attestation: Option<Attestation>,
+    /// `None` without an attestation or without gossip keys.
+    attested: Option<Attested>,
     /// Time of its record.
     time: LamportTime,
 }
@@ -68,44 +74,66 @@ pub(super) struct Signed {
 
 impl Attestations {
     /// Reads the records, and the attestations that are `introduced` in their place.
-    pub(super) fn read(&mut self, db: &NetworkDb, introduced: &[(NodeTag, Vec<u8>)]) {
-        let mut values = BTreeMap::<NodeTag, (Vec<u8>, LamportTime)>::new();
-        for entry in table(db, KEYS).iter() {
-            let time = entry.full_version().time;
-            values.extend(tag_in(entry.key.as_str()).map(|tag| (tag, (entry.value, time))));
+    pub(super) fn read(
+        &mut self,
+        db: &NetworkDb,
+        introduced: &[(NodeTag, Vec<u8>)],
+        keyring: Option<&Keyring>,
+    ) {
+        if self.keyring.as_ref() != keyring {
+            self.keyring = keyring.cloned();
+            for it in self.all.values_mut() {
+                it.attested = attested(it.attestation.as_ref(), keyring);
+            }
         }
+        let (mut times, mut changed) = (BTreeMap::new(), BTreeMap::new());
+        let is_known = |tag, value: &[u8]| self.all.get(&tag).is_some_and(|it| it.value == value);
+        each_record(db.store(), &table_name(KEYS), "", |record, value| {
+            if let Some(tag) = record.value().and(tag_in(record.key())) {
+                times.insert(tag, record.version().time);
+                changed.extend((!is_known(tag, value)).then(|| (tag, value.to_vec())));
+            }
+        });
         for (tag, value) in introduced {
-            values.entry(*tag).or_default().0.clone_from(value);
+            times.entry(*tag).or_default();
+            changed.remove(tag);
+            changed.extend((!is_known(*tag, value)).then(|| (*tag, value.clone())));
         }
-        let mut before = std::mem::take(&mut self.0);
-        for (tag, (value, time)) in values {
-            let same = before.remove(&tag).filter(|it| it.value == value);
-            let attestation = same.map_or_else(|| decode(db, tag, &value), |it| it.attestation);
-            self.0.insert(
-                tag,
-                Checked {
-                    value,
-                    attestation,
-                    time,
-                },
-            );
+        for (tag, value) in changed {
+            let attestation = decode(db, tag, &value);
+            let checked = Checked {
+                value,
+                attested: attested(attestation.as_ref(), keyring),
+                attestation,
+                time: LamportTime::default(),
+            };
+            self.all.insert(tag, checked);
         }
-        // A host that was cut off may have taken a live one for dead. That one is about to publish its key again.
-        let live = db.cluster_peers();
-        before.retain(|tag, _| live.iter().any(|it| it.id.tag() == *tag));
-        self.0.append(&mut before);
+        let mut live = None;
+        self.all.retain(|tag, it| {
+            it.time = times.get(tag).copied().unwrap_or(it.time);
+            // A host that was cut off may have taken a live one for dead. That one is about to publish its key again.
+            times.contains_key(tag)
+                || live
+                    .get_or_insert_with(|| db.cluster_peers())
+                    .iter()
+                    .any(|it| it.id.tag() == *tag)
+        });
     }
 
-    pub(super) fn get(&self, tag: NodeTag) -> Option<&Attestation> {
-        self.0.get(&tag)?.attestation.as_ref()
+    pub(super) fn get(&self, tag: NodeTag) -> Option<&Attested> {
+        self.all.get(&tag)?.attested.as_ref()
     }
 
     /// Returns the valid ones, each with the time of its record.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&Attestation, LamportTime)> + Clone {
-        self.0
-            .values()
-            .filter_map(|it| Some((it.attestation.as_ref()?, it.time)))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&Attested, LamportTime)> + Clone {
+        let all = self.all.values();
+        all.filter_map(|it| Some((it.attested.as_ref()?, it.time)))
     }
+}
+
+fn attested(attestation: Option<&Attestation>, keyring: Option<&Keyring>) -> Option<Attested> {
+    Some(Attested::new(attestation?, keyring?))
 }
 
 impl OwnKey {
@@ -263,6 +291,7 @@ impl Membership {
 
 /// Decodes a record. Any member can write any key, so only the signature identifies the node.
 fn decode(db: &NetworkDb, tag: NodeTag, value: &[u8]) -> Option<Attestation> {
+    overlay_sync::work::count_decoded();
     let attestation = Attestation::decode(value, &db.protocol().cluster);
     attestation.filter(|it| it.tag() == tag)
 }

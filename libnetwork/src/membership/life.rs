@@ -1,6 +1,7 @@
 //! Reads and writes what the cluster stores about the life of its hosts. The rules are in [`life`](crate::life).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -8,11 +9,13 @@ use networkdb::internal::engine::{Lookup, MemberState, MemberStatus, RemovalErro
 use networkdb::internal::{NetworkDb, NodeTag};
 use networkdb::{Closed, Key, NetworkId, NodeId, NodeName, TableName, WriteError};
 use overlay_sync::record::PEER_TABLE;
+use parking_lot::Mutex;
 use tracing::info;
 
 use super::Membership;
+use super::decoded::DecodedHosts;
 use super::keys::{KEYS, Revocations};
-use super::records::{self, known_records};
+use super::records;
 use crate::hosts::HostRecord;
 use crate::life::{End, Facts, Life, Lives, Profile, Step};
 use crate::tables::{cluster, delete_hidden, each_record, lease_table, table, table_name, tag_in};
@@ -43,12 +46,15 @@ pub enum RemoveError {
 
 /// Returns the hosts that a node knows.
 pub async fn lives(db: &NetworkDb) -> Result<Lives, Closed> {
-    read(db, known_records(db), db.members().await?).await
+    let mut decoded = DecodedHosts::default();
+    let records = decoded.records(db);
+    read(db, &Mutex::new(decoded), records, db.members().await?).await
 }
 
 pub(super) async fn read(
     db: &NetworkDb,
-    records: BTreeMap<NodeId, HostRecord>,
+    decoded: &Mutex<DecodedHosts>,
+    records: BTreeMap<NodeId, Arc<HostRecord>>,
     members: Vec<MemberStatus>,
 ) -> Result<Lives, Closed> {
     // A node that is not attached has no definitions and no addresses.
@@ -60,26 +66,25 @@ pub(super) async fn read(
     for (id, record) in records {
         all.entry(id).or_default().record = Some(record);
     }
-    for entry in table(db, PROFILES).iter() {
-        let profile = serde_json::from_slice::<Profile>(&entry.value).ok();
-        if let Some((tag, profile)) = tag_in(entry.key.as_str()).zip(profile) {
-            let facts = all
-                .entry(NodeId::new(profile.node.clone(), tag))
-                .or_default();
-            facts.profile = Some((profile, entry.full_version().time));
-        }
+    for (id, profile, time) in decoded.lock().profiles(db) {
+        all.entry(id).or_default().profile = Some((profile, time));
     }
-    let keys = table(db, KEYS)
-        .iter()
-        .filter_map(|it| tag_in(it.key.as_str()));
-    let mut keys: BTreeSet<NodeTag> = keys.collect();
+    let (mut keys, mut ended) = (BTreeSet::new(), BTreeMap::new());
+    each_record(db.store(), &table_name(KEYS), "", |record, _| {
+        keys.extend(record.value().and(tag_in(record.key())));
+    });
     let (ends, revoked) = (table(db, ENDS), Revocations::read(db));
+    let tables = db.store().network(&cluster());
+    if let Some(table) = tables.and_then(|it| it.table(&table_name(ENDS))) {
+        table.walk(|record| ended.extend(tag_in(record.key()).zip(Key::new(record.key()).ok())));
+    }
     for (id, facts) in &mut all {
-        let key = Key::new(id.tag().to_string()).expect("a short key");
-        let found = db.store().lookup(&cluster(), &table_name(ENDS), &key);
-        facts.is_restored = matches!(found, Lookup::Deleted);
-        let end = ends.get(key.as_str()).ok().flatten();
-        facts.end = end.map(|it| serde_json::from_slice(&it.value).unwrap_or(End::Removed));
+        if let Some(key) = ended.get(&id.tag()) {
+            let found = db.store().lookup(&cluster(), &table_name(ENDS), key);
+            facts.is_restored = matches!(found, Lookup::Deleted);
+            let end = ends.get(key.as_str()).ok().flatten();
+            facts.end = end.map(|it| serde_json::from_slice(&it.value).unwrap_or(End::Removed));
+        }
         (facts.is_revoked, facts.has_key) = (revoked.contains(id), keys.remove(&id.tag()));
     }
     for member in members {

@@ -260,32 +260,36 @@ impl HostMap {
         (!named.is_empty()).then(|| named.join(", "))
     }
 
+    /// Returns true if both lead to the same WireGuard device.
+    pub(super) fn has_peers_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.lives, &other.lives)
+            && self.own_site == other.own_site
+            && self.keys == other.keys
+    }
+
     /// Returns true if both have the very same parts.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.lives, &other.lives)
-            && (&self.keys, &self.own_site) == (&other.keys, &other.own_site)
-            && self.changes_since(other).is_empty()
+        self.has_peers_of(other) && self.changes_since(other).is_empty()
     }
 
     fn changes_since(&self, earlier: &Self) -> Vec<Change> {
-        let changed = self.entries.iter().filter_map(|(tag, after)| {
-            let before = earlier.entries.get(tag);
-            before
-                .is_none_or(|it| !Arc::ptr_eq(it, after))
-                .then(|| Change {
-                    before: before.cloned(),
-                    after: Some(Arc::clone(after)),
-                })
-        });
-        let gone = earlier
-            .entries
-            .iter()
-            .filter(|(tag, _)| !self.entries.contains_key(tag));
-        let gone = gone.map(|(_, it)| Change {
+        let (mut changes, mut before) = (Vec::new(), earlier.entries.iter().peekable());
+        let gone = |(_, it): (_, &Arc<HostEntry>)| Change {
             before: Some(Arc::clone(it)),
             after: None,
-        });
-        changed.chain(gone).collect()
+        };
+        for (tag, after) in &self.entries {
+            while let Some(ended) = before.next_if(|it| it.0 < tag) {
+                changes.push(gone(ended));
+            }
+            let before = before.next_if(|it| it.0 == tag).map(|it| it.1);
+            if before.is_none_or(|it| !Arc::ptr_eq(it, after)) {
+                let (before, after) = (before.cloned(), Some(Arc::clone(after)));
+                changes.push(Change { before, after });
+            }
+        }
+        changes.extend(before.map(gone));
+        changes
     }
 }
 

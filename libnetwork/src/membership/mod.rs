@@ -11,12 +11,13 @@
 //! |---|---|
 //! | `map`, `owner` | the [`HostMap`], and its only writer |
 //! | `plan`, `task` | the decisions, and the loop that carries them out |
-//! | `records`, `keys`, `life`, `bootstrap` | the tables about hosts |
+//! | `records`, `keys`, `life`, `bootstrap`, `decoded` | the tables about hosts |
 //! | `join`, `names`, `token` | the requests with which hosts find each other, and the addresses for them |
 //! | `address`, `device` | the address of this host, and the traits for the machine |
 
 pub mod address;
 pub(crate) mod bootstrap;
+mod decoded;
 mod device;
 mod join;
 mod keys;
@@ -45,6 +46,7 @@ use tokio::sync::{Notify, watch};
 
 use self::address::AddressHandle;
 use self::bootstrap::Knowledge;
+use self::decoded::DecodedHosts;
 pub use self::device::{Device, Tunnels};
 pub use self::join::{JoinRequest, Request};
 pub use self::keys::Revocations;
@@ -81,6 +83,7 @@ struct Shared {
     broken_tunnels: Mutex<BrokenTunnels>,
     map: watch::Sender<Arc<HostMap>>,
     owner: tokio::sync::Mutex<Owner>,
+    decoded: Mutex<DecodedHosts>,
     /// Ends the wait for the next plan.
     wake: Notify,
     /// The first read of the cluster's tables has ended.
@@ -150,6 +153,7 @@ impl Membership {
             broken_tunnels: Mutex::default(),
             map: watch::Sender::new(Arc::new(empty)),
             owner: tokio::sync::Mutex::default(),
+            decoded: Mutex::default(),
             wake: Notify::new(),
             has_synced: AtomicBool::default(),
             is_started: AtomicBool::default(),
@@ -215,6 +219,7 @@ impl Membership {
     /// Sets the time down after which the others remove this host; with `None` only an operator does. Default: a day.
     pub fn set_expiry(&self, expiry: Option<Duration>) {
         self.0.settings.lock().expiry = expiry;
+        self.0.wake.notify_one();
     }
 
     pub(crate) fn set_version(&self, version: &str) {
@@ -222,8 +227,9 @@ impl Membership {
     }
 
     pub(crate) fn set_underlay(&self, underlay: Underlay) {
-        self.0.settings.lock().underlay = Some(underlay);
-        self.0.wake.notify_one();
+        if self.0.settings.lock().underlay.replace(underlay.clone()) != Some(underlay) {
+            self.0.wake.notify_one();
+        }
     }
 
     pub(crate) fn set_broken_tunnels(&self, broken: BrokenTunnels) {
@@ -261,8 +267,7 @@ impl Membership {
 
     /// Returns true if the cluster has an encrypted network, or encrypts the next one. All hosts then have a WireGuard device.
     fn encrypts(&self, networks: &Networks) -> bool {
-        networks.iter().any(NetworkDefinition::is_encrypted)
-            || bootstrap::encrypts_new_networks(&self.0.node)
+        networks.iter().any(NetworkDefinition::is_encrypted) || self.encrypts_new_networks()
     }
 
     fn known_networks(&self) -> Networks {

@@ -1,6 +1,6 @@
 //! Makes the [`HostMap`] from the nodes, the tables and the observations of the data path. Nothing else writes it.
 //!
-//! It reads the tables only after they or the states of the nodes have changed, and verifies each signature once.
+//! It reads the tables only after they or the states of the nodes have changed, and decodes and verifies each record once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,6 +34,7 @@ pub(super) enum Precision {
 pub(super) struct Owner {
     /// The sources of `stored`.
     sources: Option<Sources>,
+    leases: Option<Digest>,
     /// The parts of the entries that follow from the tables.
     stored: BTreeMap<NodeTag, HostEntry>,
     attestations: Attestations,
@@ -49,7 +50,6 @@ struct Sources {
     tables: [Option<Digest>; 5],
     nodes: Vec<Node>,
     attached: usize,
-    leases: Option<Digest>,
     introduced: Vec<(NodeTag, Vec<u8>)>,
     keyring: Option<Keyring>,
     has_tunnels: bool,
@@ -73,10 +73,16 @@ impl Membership {
         let (db, mut owner) = (&self.0.node, self.0.owner.lock().await);
         let members = db.members().await?;
         let (before, sources) = (self.map(), self.sources(&members, uptime));
+        let leases = db.table_digest(&cluster(), &lease_table());
+        // A lease matters only if its host is not up.
+        let has_other_leases =
+            owner.leases != leases && life::failed_owners(db.store()) != before.lives.with_leases();
+        let is_new = has_other_leases || owner.sources.as_ref() != Some(&sources);
+        owner.leases = leases;
         let (mut lives, mut keys) = (Arc::clone(&before.lives), before.keys.clone());
-        let is_new = owner.sources.as_ref() != Some(&sources);
         if is_new {
-            lives = Arc::new(life::read(db, records::known_records(db), members.clone()).await?);
+            let records = self.0.decoded.lock().records(db);
+            lives = Arc::new(life::read(db, &self.0.decoded, records, members.clone()).await?);
             keys = owner
                 .read_tables(self, &sources, &lives, &members)
                 .map(Arc::new)
@@ -123,7 +129,6 @@ impl Membership {
                 .map(|it| db.table_digest(&cluster, &it)),
             nodes: nodes.collect(),
             attached: db.peers(&cluster).len(),
-            leases: db.table_digest(&cluster, &lease_table()),
             introduced: self.introductions(uptime),
             keyring: db.keyring().borrow().clone(),
             has_tunnels: self.0.tunnels.get().is_some(),
@@ -159,7 +164,8 @@ impl Owner {
         let (db, revoked) = (&membership.0.node, Revocations::read(&membership.0.node));
         // Without the table, all peers would seem to have left.
         let peers = db.is_attached(&cluster()).then(|| {
-            self.attestations.read(db, &sources.introduced);
+            self.attestations
+                .read(db, &sources.introduced, sources.keyring.as_ref());
             // A host that was removed while it was cut off comes back with a join request.
             let is_introduced = |tag| sources.introduced.iter().any(|it| it.0 == tag);
             let ended = lives
@@ -175,11 +181,7 @@ impl Owner {
         for (id, life) in lives.iter() {
             let entry = self.stored.entry(id.tag()).or_default();
             (entry.life, entry.tunnel) = (Some(life), lives.tunnel_of(id));
-            let attestation = self
-                .attestations
-                .get(id.tag())
-                .zip(sources.keyring.as_ref());
-            entry.has_primary_key = attestation.map(|(it, keyring)| it.proves(keyring.primary()));
+            entry.has_primary_key = self.attestations.get(id.tag()).map(|it| it.has_primary_key);
         }
         for (tag, tunnel) in &self.selection.peers {
             let entry = self.stored.entry(*tag).or_default();
@@ -206,28 +208,22 @@ impl Owner {
         let valid = self
             .attestations
             .iter()
-            .filter(|(it, _)| !out.contains(&it.tag()));
-        let Some(keyring) = &sources.keyring else {
+            .filter(|(it, _)| !out.contains(&it.tag));
+        if sources.keyring.is_none() {
             return Peers::default();
-        };
-        let has_lagging_keys = valid
-            .clone()
-            .any(|(it, _)| it.key_count() > keyring.keys().count() && it.proves(keyring.primary()));
+        }
+        let has_lagging_keys = valid.clone().any(|(it, _)| it.has_more_keys);
         if let Some(own) = membership.own_tunnel() {
-            let candidates = valid.map(|(attestation, time)| Candidate {
-                attestation,
-                is_up: is_up(attestation.tag()),
+            let candidates = valid.map(|(attested, time)| Candidate {
+                attested,
+                is_up: is_up(attested.tag),
                 address: members
-                    .get(&attestation.tag())
+                    .get(&attested.tag)
                     .and_then(|it| Some(it.addr?.ip())),
-                is_introduced: sources
-                    .introduced
-                    .iter()
-                    .any(|it| it.0 == attestation.tag()),
+                is_introduced: sources.introduced.iter().any(|it| it.0 == attested.tag),
                 time,
             });
-            self.selection =
-                peers::select(candidates, (db.id().tag(), own), keyring, &self.selection);
+            self.selection = peers::select(candidates, (db.id().tag(), own), &self.selection);
         }
         let neighbours = self.selection.peers.iter().map(|(tag, it)| Neighbour {
             tag: *tag,

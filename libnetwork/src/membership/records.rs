@@ -1,15 +1,18 @@
 //! Publishes the record of this host, and reads those of the others. The rules are in [`hosts`](crate::hosts).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use networkdb::internal::{NetworkDb, node::NodeStatus};
 use networkdb::{Closed, NodeId, Raw, Table, TableName, TableOptions, WriteError};
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use super::decoded::DecodedHosts;
 use super::{Membership, life};
 use crate::hosts::{Capability, Host, HostRecord, Hosts, UpgradeNeeded};
-use crate::tables::{cluster, each_record};
+use crate::tables::cluster;
 
 /// Version in the record of a program that sets none.
 pub(super) const LIBRARY_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -25,7 +28,7 @@ impl Membership {
     /// Returns the hosts of the cluster.
     pub async fn hosts(&self) -> Result<Hosts, Closed> {
         let version = self.0.settings.lock().version.clone();
-        read(&self.0.node, &version).await
+        read(&self.0.node, &version, &self.0.decoded).await
     }
 
     /// Refuses a feature unless all hosts have a capability. Waits up to 1.5 s for the records of hosts that are up, and
@@ -111,7 +114,7 @@ impl Membership {
 
 /// Returns the hosts that a node knows.
 pub async fn hosts(db: &NetworkDb) -> Result<Hosts, Closed> {
-    read(db, LIBRARY_VERSION).await
+    read(db, LIBRARY_VERSION, &Mutex::default()).await
 }
 
 /// Same as [`Membership::require`].
@@ -148,15 +151,20 @@ pub(crate) fn table() -> TableName {
 }
 
 /// Returns the hosts. This one has `version` until it has published its record.
-async fn read(db: &NetworkDb, version: &str) -> Result<Hosts, Closed> {
-    let (members, mut records) = (db.members().await?, known_records(db));
+async fn read(
+    db: &NetworkDb,
+    version: &str,
+    decoded: &Mutex<DecodedHosts>,
+) -> Result<Hosts, Closed> {
+    let members = db.members().await?;
+    let mut records = decoded.lock().records(db);
     if let Some(me) = members.iter().find(|it| it.id == *db.id())
         && records.get(&me.id).is_none_or(|record| record.is_stale(me))
     {
         let record = HostRecord::new(db.status().await?.hostname, version.to_owned(), me.epoch);
-        records.insert(me.id.clone(), record);
+        records.insert(me.id.clone(), Arc::new(record));
     }
-    Ok(life::read(db, records, members).await?.hosts())
+    Ok(life::read(db, decoded, records, members).await?.hosts())
 }
 
 /// Deletes the record of a host.
@@ -175,18 +183,4 @@ fn records(db: &NetworkDb) -> Table<Raw> {
 /// Returns the key of a host's record: the tag of its node's key.
 fn key(host: &NodeId) -> String {
     host.tag().to_string()
-}
-
-/// Returns the records, those of failed hosts included. Ignores invalid ones, and those that another host has written.
-pub(crate) fn known_records(db: &NetworkDb) -> BTreeMap<NodeId, HostRecord> {
-    let mut records = BTreeMap::new();
-    each_record(db.store(), &table(), "", |record, value| {
-        let owner = &record.owner().node;
-        if record.key() == key(owner)
-            && let Ok(decoded) = serde_json::from_slice(value)
-        {
-            records.insert(owner.clone(), decoded);
-        }
-    });
-    records
 }

@@ -7,17 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use networkdb::internal::node::NodeStatus;
 use networkdb::{Closed, Mirror, Raw, WriteError};
 use overlay_sync::kernel::wireguard::WireGuardError;
-use overlay_sync::pace::{calm_factor, until_beat};
+use overlay_sync::pace::{host_factor, merge_time, until_beat};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
 
 use super::address::AddressHandle;
+use super::bootstrap;
 use super::join::NoAnswer;
 use super::keys::{KEYS, OwnKey};
 use super::life::{ENDS, PROFILES};
@@ -38,6 +40,9 @@ const RESTART_MAX: Duration = Duration::from_secs(10);
 
 /// Time after its first start for which a host is new. It acts on one failed connection, because its operator waits.
 const NEW_TIME: Duration = Duration::from_secs(30);
+
+/// Number of periods between two rounds among many hosts, while nothing changes.
+const CALM_BEATS: u32 = 15;
 
 /// The key of a step, and its result.
 type Ended = (String, Result<Option<Outcome>, WriteError>);
@@ -128,20 +133,33 @@ impl Task {
         self.networks = self.membership.known_networks();
         loop {
             let pause = self.round().await?;
-            let tables = select_all(signals.tables.iter_mut().map(|it| Box::pin(it.changed())));
+            let merged = sleep(merge_time(self.membership.map().entries.len()));
+            let hosts = async {
+                merged.await;
+                let tables = select_all(signals.tables.iter_mut().map(|it| Box::pin(it.changed())));
+                tokio::select! {
+                    biased;
+                    changed = signals.members.changed() => changed.map_err(|_| Closed),
+                    (changed, ..) = tables => changed,
+                }
+            };
             let values = select_all(signals.values.iter_mut().map(|it| it.next()));
             tokio::select! {
                 biased;
                 Some(ended) = self.running.next() => self.finish(ended).await?,
-                changed = signals.members.changed() => changed.map_err(|_| Closed)?,
+                changed = hosts => changed?,
                 changed = signals.networks.changed() => {
                     changed?;
                     self.networks = self.membership.known_networks();
                 }
-                (changed, ..) = tables => changed?,
                 _ = values => {}
                 () = shared.wake.notified() => {}
                 () = sleep(pause) => {}
+            }
+            // The next round covers all these changes.
+            signals.members.mark_unchanged();
+            for table in &mut signals.tables {
+                table.changed().now_or_never().transpose()?;
             }
         }
     }
@@ -190,7 +208,11 @@ impl Task {
             .await?;
         let encrypts = match &self.configured {
             Some(it) if Arc::ptr_eq(&it.map, &map) && it.encrypts => true,
-            Some(_) | None => membership.device().is_some() && membership.encrypts(&self.networks),
+            Some(_) | None => {
+                let is_encrypted = || self.networks.iter().any(|it| it.is_encrypted());
+                membership.device().is_some()
+                    && (is_encrypted() || bootstrap::encrypts_among(db, map.lives().records()))
+            }
         };
         let plan = self.plan(&map, &status, has_site, encrypts);
         if plan.is_hidden.is_some()
@@ -216,18 +238,25 @@ impl Task {
                 db.fit_path(mtu).await?;
             }
         }
-        let is_calm = self.planner.is_idle() && !map.has_down_hosts();
-        let beat = PERIOD
-            * if is_calm {
-                calm_factor(map.entries.len())
-            } else {
-                1
-            };
+        let beat = match self.is_calm(&map, status.uptime) {
+            true => PERIOD * CALM_BEATS,
+            false => PERIOD,
+        };
         let due = self
             .schedule
             .next_due()
             .map(|it| it.saturating_sub(status.uptime));
         Ok(until_beat(db.unix_time(), beat).min(due.unwrap_or(Duration::MAX)))
+    }
+
+    /// Returns true among many hosts if nothing waits for its time.
+    fn is_calm(&self, map: &HostMap, uptime: Duration) -> bool {
+        host_factor(map.entries.len()) > 1
+            && uptime > NEW_TIME
+            && self.planner.is_idle()
+            && self.schedule.is_empty()
+            && !map.has_down_hosts()
+            && self.membership.introductions(uptime).is_empty()
     }
 
     fn plan(&mut self, map: &HostMap, status: &NodeStatus, has_site: bool, encrypts: bool) -> Plan {
@@ -282,7 +311,7 @@ impl Task {
         }
         let answered = self.planner.joining.answered();
         let is_known = |it: &Configured| {
-            Arc::ptr_eq(&it.map, map) && it.encrypts == encrypts && it.answered == answered
+            it.map.has_peers_of(map) && it.encrypts == encrypts && it.answered == answered
         };
         if self.configured.as_ref().is_some_and(is_known) {
             return;
@@ -387,7 +416,7 @@ impl Action {
             Step::PublishKey => self.key.publish(db).await?,
             Step::Isolate => self.key.isolate(db).await?,
             Step::AskSilentHosts => membership.call_silent_hosts().await,
-            Step::DeleteRecord(id, _) => records::delete(db, &id).await?,
+            Step::DeleteRecord(id, ..) => records::delete(db, &id).await?,
             Step::Life(step) => membership.make_step(step, self.map.lives()).await?,
             Step::Call(address, ..) => db.call(address).await,
             Step::LookUp(members, _) => membership.look_up_all(&members).await,

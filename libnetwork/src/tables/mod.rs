@@ -102,6 +102,13 @@ pub(crate) fn lease_table() -> TableName {
 
 /// Returns the tag of the node that the key of a record names.
 pub(crate) fn tag_in(key: &str) -> Option<NodeTag> {
-    let tag = u64::from_str_radix(key, 16).ok().map(NodeTag);
-    tag.filter(|it| it.to_string() == key)
+    // A tag is shown as 16 small digits.
+    let is_shown = key.len() == 16
+        && key
+            .bytes()
+            .all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
+    u64::from_str_radix(key, 16)
+        .ok()
+        .filter(|_| is_shown)
+        .map(NodeTag)
 }

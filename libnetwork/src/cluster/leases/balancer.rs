@@ -10,6 +10,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use overlay_sync::DataPath;
+use overlay_sync::pace::until_calm_beat;
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use overlay_sync::service::source::{SourceLease, SourceLeases, SourceNeeds, record_key};
 use tokio::time::timeout;
@@ -52,7 +53,15 @@ impl Addresses {
                     report(&self.host.faults, RELEASE, &Ok::<(), WriteError>(()));
                     Ok(changes.changed().await)
                 }
-                false => timeout(PERIOD, changes.changed()).await,
+                false => {
+                    // An address that is missing or unneeded must not wait.
+                    let is_well = served.is_some() && unneeded.is_empty();
+                    let pause = match is_well {
+                        true => until_calm_beat(&self.host.db, PERIOD),
+                        false => PERIOD,
+                    };
+                    timeout(pause, changes.changed()).await
+                }
             };
             match changed {
                 Ok(Ok(())) => unneeded.clear(),

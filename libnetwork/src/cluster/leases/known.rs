@@ -242,7 +242,9 @@ pub(super) fn consent_rule(db: &NetworkDb) -> ConsentRule {
         let has_endpoint = disk::has_endpoint(&store, &me, &network, offset);
         let endpoints = has_endpoint.then_some((offset, true)).into_iter().collect();
         let prefix = format!("{network}/");
-        let others = new.others_with(&prefix);
+        let is_near =
+            |key: &Key| Lease::place_in(key).is_some_and(|(_, it)| it.overlaps(request.block));
+        let others = new.others_with(&prefix).filter(|(key, ..)| is_near(key));
         let leases = others.filter_map(|(key, _, version)| lease_in(&network, &key, &version));
         let leases: Vec<Lease> = leases.collect();
         let vips =

@@ -18,6 +18,7 @@
 //! way.
 
 mod balancer;
+mod concerns;
 pub(crate) mod disk;
 mod known;
 mod requests;
@@ -25,6 +26,7 @@ mod upkeep;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
@@ -93,6 +95,7 @@ impl Addresses {
             disk: Disk::new(db),
             db: db.clone(),
             requests: Mutex::default(),
+            concerns: AtomicU64::default(),
             faults,
         };
         let rule = consent_rule(db);
@@ -198,6 +201,8 @@ struct Host {
     disk: Disk,
     /// Held while the leases of this host change.
     requests: Mutex<()>,
+    /// Number of changes that have concerned its addresses.
+    concerns: AtomicU64,
     faults: Registry,
 }
 

@@ -7,14 +7,16 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
 
-use networkdb::internal::engine::{Digest, Lookup};
-use networkdb::internal::node::Peer;
+use networkdb::internal::engine::Lookup;
+use overlay_sync::pace::host_factor;
+
 use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
 use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 use tokio::sync::mpsc;
 use tokio::time::interval;
 use tracing::{info, warn};
 
+use super::concerns::Inputs;
 use super::known::definition;
 use super::{
     AssignError, Disconnected, Host, Place, StartError, cluster, each_record, end_leases, table,
@@ -31,11 +33,8 @@ const NETWORKS_PER_SKIP: usize = 4;
 /// It skips another one for every so many endpoints.
 const ENDPOINTS_PER_SKIP: usize = 50;
 
-/// It skips another one for every so many hosts.
-const HOSTS_PER_SKIP: usize = 16;
-
-/// Digests of all networks, and the live members. While they stay the same, so do the leases and the records.
-pub(super) type Inputs = (Vec<Digest>, Vec<Peer>);
+/// Among many hosts, it skips so many more. Only time and the records of failed hosts change nothing in its [`Inputs`].
+const HOST_SKIPS: usize = 11;
 
 /// Task that looks after the leases of this host.
 #[derive(Debug)]
@@ -65,7 +64,16 @@ impl Upkeep {
     }
 
     /// Runs until all handles are dropped or the node stops.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(self) {
+        let host = Arc::clone(&self.host);
+        tokio::select! {
+            biased;
+            _ = host.count_concerns() => {}
+            () = self.run_rounds() => {}
+        }
+    }
+
+    async fn run_rounds(mut self) {
         let host = Arc::clone(&self.host);
         let mut round = interval(REQUEST_TIME_MAX);
         loop {
@@ -107,9 +115,7 @@ impl Upkeep {
             return Ok(());
         }
         self.host.attach().await?;
-        let inputs = self.host.inputs();
-        let (networks, hosts) = (inputs.0.len(), inputs.1.len());
-        let state = Some(inputs);
+        let (state, networks) = (Some(self.host.inputs()), self.host.db.networks().len());
         let is_calm = state == self.checked && self.proposed.is_empty() && self.host.is_current();
         if is_calm && self.skips > 0 {
             self.skips -= 1;
@@ -117,7 +123,9 @@ impl Upkeep {
         }
         self.checked = None;
         self.skips = networks.saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP;
-        self.skips += hosts / HOSTS_PER_SKIP;
+        if host_factor(self.host.db.member_count()) > 1 {
+            self.skips += HOST_SKIPS;
+        }
         // An error in one network does not stop the work in the others, unless their leases may have ended.
         let mut done = self.host.resume().await;
         if done.is_err() && !self.host.is_current() {
@@ -185,12 +193,6 @@ impl Upkeep {
 }
 
 impl Host {
-    pub(super) fn inputs(&self) -> Inputs {
-        let networks = self.db.networks().into_iter();
-        let digests = networks.filter_map(|network| self.db.digest(&network));
-        (digests.collect(), self.db.peers(&cluster()))
-    }
-
     /// Calls [`Host::resume`] if the other hosts may have dropped the leases of this one.
     pub(super) async fn resume_after_absence(&self) -> Result<(), WriteError> {
         match self.is_current() {

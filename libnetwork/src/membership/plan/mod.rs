@@ -89,8 +89,9 @@ pub(super) enum Step {
     Isolate,
     /// Sends a request to all hosts. One that has held up a change counts as silent until it replies to another one.
     AskSilentHosts,
-    /// Deletes the record of a host, which has an earlier epoch than its node. A host that does not know that would trust it.
-    DeleteRecord(NodeId, Epoch),
+    /// Deletes the record of a host, which has an earlier epoch than its node. A host that does not know that would trust it. The
+    /// time is the turn of this host.
+    DeleteRecord(NodeId, Epoch, Duration),
     Life(life::Step),
     /// Has the database call a host, at first after some time.
     Call(SocketAddr, Duration, Pace),
@@ -221,8 +222,13 @@ impl Planner {
         if !facts.status.silent.is_empty() {
             plan.add(Step::AskSilentHosts);
         }
+        let mut turn = None;
         for (id, epoch) in facts.map.lives().stale_records() {
-            plan.add(Step::DeleteRecord(id.clone(), epoch));
+            plan.add(Step::DeleteRecord(
+                id.clone(),
+                epoch,
+                *turn.get_or_insert_with(|| facts.map.lives().turn()),
+            ));
         }
     }
 }
@@ -241,8 +247,8 @@ impl Plan {
             | Step::PublishRecord
             | Step::PublishKey
             | Step::Isolate
-            | Step::AskSilentHosts
-            | Step::DeleteRecord(..) => format!("{step:?}"),
+            | Step::AskSilentHosts => format!("{step:?}"),
+            Step::DeleteRecord(id, epoch, _) => format!("record/{}/{}", id.tag(), epoch.0),
         };
         self.steps.insert(key, step);
     }
@@ -272,8 +278,8 @@ impl schedule::Step for Step {
         if let Self::Call(_, after, _) = self {
             return *after;
         }
-        if matches!(self, Self::DeleteRecord(..)) {
-            STALE_TIME
+        if let Self::DeleteRecord(.., turn) = self {
+            STALE_TIME + *turn
         } else {
             Duration::ZERO
         }
