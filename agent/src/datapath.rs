@@ -255,7 +255,7 @@ impl DataPathSettings {
             probes.context("--data-path on: cannot start the probe thread")?;
         }
         info!(%local, port = self.port, "data path started");
-        let supervisor = Supervisor::start(shim.0.clone());
+        let supervisor = Supervisor::start(shim.0.clone(), db.clone());
         let parts = DataPathParts {
             path,
             firewall,

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use diagnostic::Families;
 use libnetwork::dns::NameServer;
+use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
+use overlay_sync::pace::until_calm_beat;
 use overlay_sync::shim::Shim;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -96,9 +98,9 @@ pub(crate) fn run() -> io::Result<()> {
 
 impl Supervisor {
     /// Starts the task.
-    pub(crate) fn start(shim: Shim) -> Self {
+    pub(crate) fn start(shim: Shim, db: NetworkDb) -> Self {
         let (sender, health) = watch::channel(Health::default());
-        let task = tasks::spawn("shim-probes", supervise(shim, sender)).abort_handle();
+        let task = tasks::spawn("shim-probes", supervise(shim, db, sender)).abort_handle();
         Self { health, task }
     }
 
@@ -181,7 +183,7 @@ impl Judge {
     }
 }
 
-async fn supervise(shim: Shim, sender: watch::Sender<Health>) {
+async fn supervise(shim: Shim, db: NetworkDb, sender: watch::Sender<Health>) {
     let (mut judge, mut health) = (Judge::default(), Health::default());
     let mut tick = interval(PERIOD);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -192,6 +194,12 @@ async fn supervise(shim: Shim, sender: watch::Sender<Health>) {
         let probed = probe(&shim, &mut health).await;
         let probed = probed.map(|()| now().saturating_duration_since(start));
         health.latency = probed.as_ref().ok().copied();
+        // If this process runs late too, another shim would be no faster.
+        if health.latency.is_some_and(|it| it >= LATE)
+            && db.status().await.is_ok_and(|it| it.health_score > 0)
+        {
+            continue;
+        }
         let (trouble, replaces) = judge.update(probed);
         if trouble.is_none() {
             health.stuck = None;
@@ -201,6 +209,13 @@ async fn supervise(shim: Shim, sender: watch::Sender<Health>) {
             let replaced = blocking(&shim, Shim::replace).await;
             health.replacements += u64::from(replaced.is_ok());
             health.stuck = replaced.err().map(|error| error.to_string());
+        }
+        if !judge.recent.contains(&true)
+            && judge.failures == 0
+            && health.refused.is_empty()
+            && health.unreachable.is_none()
+        {
+            tick.reset_after(until_calm_beat(&db, PERIOD));
         }
         health.trouble = trouble;
         sender.send_replace(health.clone());

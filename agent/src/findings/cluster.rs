@@ -74,10 +74,7 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
         let request = join_request(facts.seeds.first().copied());
         causes.push(Cause::new("", codes::not_joined(seeds.join(", "), request)));
     } else if others.len() > 1 && others.iter().all(is_gone) {
-        causes.push(Cause::new(
-            "",
-            codes::no_member_reached(others.len(), search_advice(&others, facts)),
-        ));
+        causes.push(no_member_reached(&others, facts));
     } else {
         let causes_of = others
             .iter()
@@ -105,6 +102,13 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
     silent(facts, causes);
     shared_ids(&others, facts, causes);
     clocks(&others, facts.address.advertised.ip(), causes);
+}
+
+pub(super) fn no_member_reached(others: &[&MemberStatus], facts: &Facts) -> Cause {
+    Cause::new(
+        "",
+        codes::no_member_reached(others.len(), search_advice(others, facts)),
+    )
 }
 
 /// Returns true if a member is missing because one of the two refuses the other. Its ports are open then.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use libnetwork::cluster::rotation::{Keys, Mismatch};
 use libnetwork::hosts::is_up;
+use libnetwork::membership::HostWatch;
 use libnetwork::membership::{HostMap, Membership};
 use networkdb::internal::Epoch;
 use networkdb::internal::engine::Digest;
@@ -18,19 +19,22 @@ use networkdb::internal::node::{
 };
 use networkdb::internal::tasks;
 use networkdb::{NetworkId, NodeId};
-use overlay_sync::DataPath;
+
 use overlay_sync::driver::{Balancing, Ended};
 use overlay_sync::kernel::wireguard;
+use overlay_sync::pace::host_factor;
 use overlay_sync::probe::report::Coverage;
-use overlay_sync::reconcile::report::{NetworkReport, State, SyncReport};
+use overlay_sync::reconcile::report::NetworkReport;
 use overlay_sync::reconcile::services::ServicesReport;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::address::AddressFacts;
+use super::differences::{Difference, compare};
 use super::firewall::{FirewallFacts, Inspector};
 use super::flapping::Returns;
 use super::history::History;
+use super::silence::Silence;
 use super::tables::{self, TableFacts};
 use super::tcp::{TcpAnswer, TcpProbes};
 use super::{checksums, now};
@@ -58,11 +62,6 @@ const DATA_PATH_TIMEOUT: Duration = Duration::from_secs(1);
 /// and forgotten.
 const EXTERNAL_CHANGES: usize = 10;
 
-/// Number of comparisons with the kernel before a difference counts, and the pause between them. It is longer than a change
-/// takes to reach the kernel.
-const COMPARISONS: usize = 3;
-const COMPARISON_PAUSE: Duration = Duration::from_millis(300);
-
 /// Facts about this node and its host.
 #[derive(Debug)]
 pub(super) struct Facts {
@@ -75,6 +74,8 @@ pub(super) struct Facts {
     pub(super) mismatches: BTreeMap<IpAddr, Mismatch>,
     /// Number of times that each node was declared down and came back within the last minutes.
     pub(super) returns: BTreeMap<NodeId, usize>,
+    /// The members count as up, but this host hears none of them.
+    pub(super) is_cut_off: bool,
     /// Members with which this host gossips inside the tunnels.
     pub(super) tunnelled: BTreeSet<NodeId>,
     /// Results of connections to gossip ports.
@@ -130,17 +131,6 @@ pub(super) struct DataPathFacts {
     pub(super) shim_log: Option<PathBuf>,
 }
 
-/// A lasting difference between the tables and the kernel.
-#[derive(Clone, Debug)]
-pub(super) struct Difference {
-    pub(super) network: String,
-    pub(super) is_service: bool,
-    pub(super) operations: usize,
-    /// The first operation that would repair it.
-    pub(super) first: String,
-    at: Instant,
-}
-
 /// Reads the facts.
 #[derive(Debug)]
 pub(super) struct Reader {
@@ -157,6 +147,7 @@ pub(super) struct Reader {
     /// A member has answered a probe during this run.
     was_reached: bool,
     returns: Returns,
+    silence: Silence,
     /// `None` in tests without sockets.
     tcp: Option<TcpProbes>,
     firewall: Inspector,
@@ -228,6 +219,7 @@ impl Reader {
             last_member: None,
             was_reached: false,
             returns: Returns::default(),
+            silence: Silence::default(),
             tcp,
             firewall: Inspector::default(),
             history: History::default(),
@@ -259,6 +251,10 @@ impl Reader {
         self.db.depart().await;
     }
 
+    pub(super) fn watch_hosts(&self) -> HostWatch {
+        self.membership.watch()
+    }
+
     pub(super) fn source(&self) -> Option<&DataPathParts> {
         self.source.as_ref()
     }
@@ -285,11 +281,7 @@ impl Reader {
             .collect();
         let up = others.iter().find(|member| !is_silent(member));
         self.last_member = up.and_then(|it| it.addr).or(self.last_member);
-        let tcp = self
-            .tcp
-            .as_mut()
-            .map(|tcp| tcp.update(&others))
-            .unwrap_or_default();
+        let (is_cut_off, tcp) = self.call_members(&others).await?;
         let mismatches = self
             .keys
             .as_ref()
@@ -319,6 +311,7 @@ impl Reader {
                 is_hidden: map.needs_tunnels() && !state.is_inner,
                 state,
             },
+            is_cut_off,
             tunnelled: map.tunnelled().cloned().collect(),
             tcp,
             called: self.called(&map),
@@ -337,6 +330,20 @@ impl Reader {
             facts.firewall = self.firewall.read(of, &facts, is_full).await;
         }
         Ok(facts)
+    }
+
+    /// Returns true if this host is cut off, and the results of its connections. Those from such a time say nothing about a port.
+    async fn call_members(
+        &mut self,
+        others: &[&MemberStatus],
+    ) -> Result<(bool, BTreeMap<SocketAddr, TcpAnswer>), Closed> {
+        let received = self.db.stats().await?.datagrams_received;
+        let is_cut_off = self
+            .silence
+            .is_cut_off(received, self.db.member_count(), now());
+        let called = if is_cut_off { &[] } else { others };
+        let answers = self.tcp.as_mut().map(|tcp| tcp.update(called));
+        Ok((is_cut_off, answers.unwrap_or_default()))
     }
 
     /// Returns the first syncs that are not done. Asks only about networks that are new or were not done, unless `is_full`.
@@ -417,14 +424,16 @@ impl Reader {
 
     /// Walks the tables if they have changed.
     async fn walk_tables(&mut self, map: &HostMap, members: &[MemberStatus], is_full: bool) {
+        let start = now();
+        if !is_full && self.walk_due.is_some_and(|due| start < due) {
+            return;
+        }
         let states = members.iter().map(|it| (it.id.clone(), it.state, it.epoch));
         let networks = self.db.networks().into_iter();
         let digests = networks.filter_map(|network| self.db.digest(&network));
         let walked = (digests.collect(), states.collect());
-        let start = now();
-        let is_due = self.walk_due.is_none_or(|due| due <= start);
         // Entries of a host without an agent can become visible, which changes no digest.
-        if !is_full && (walked == self.walked || !is_due) {
+        if !is_full && walked == self.walked {
             return;
         }
         let (db, members, hosts) = (self.db.clone(), members.to_vec(), map.hosts());
@@ -433,7 +442,13 @@ impl Reader {
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
         let walk = move || tables::walk(&db, (&members, &hosts), &running);
         (self.tables, self.walked) = (tasks::blocking(walk).await, walked);
-        self.walk_due = next_check(start, self.tables.causes.is_empty());
+        self.walk_due = match self.tables.causes.is_empty() {
+            true => next_check_by(
+                start,
+                PAUSE_FACTOR * host_factor(self.db.member_count()).pow(2),
+            ),
+            false => next_check(start, false),
+        };
     }
 
     async fn read_data_path(&mut self, is_full: bool) -> Option<DataPathFacts> {
@@ -503,67 +518,4 @@ impl Reader {
         }
         Some(facts.clone())
     }
-}
-
-impl DataPathFacts {
-    /// Forgets the differences that a later sync has repaired. If it has failed, the report has its error.
-    fn forget_repaired(&mut self, now: Instant) {
-        let synced = |syncs: &SyncReport| {
-            let ago = Duration::try_from_secs_f64(syncs.full_seconds_ago?).ok()?;
-            now.checked_sub(ago)
-        };
-        let mut synced_at = BTreeMap::new();
-        for report in &self.networks {
-            let at = report.syncs.as_ref().and_then(synced);
-            synced_at.insert((report.network.clone(), false), at);
-        }
-        for report in &self.services {
-            synced_at.insert((report.network.clone(), true), synced(&report.syncs));
-        }
-        self.differences.retain(|difference| {
-            let of = (difference.network.clone(), difference.is_service);
-            let at = synced_at.get(&of).copied().flatten();
-            synced_at.contains_key(&of) && at.is_none_or(|at| at < difference.at)
-        });
-    }
-}
-
-/// Compares the kernel with the tables, until nothing differs or a difference has lasted.
-async fn compare(path: &DataPath, facts: &DataPathFacts) -> Vec<Difference> {
-    let mut found = Vec::new();
-    for attempt in 1..=COMPARISONS {
-        found.clear();
-        for report in &facts.networks {
-            // While records are missing, nothing is removed.
-            let is_comparable = !matches!(report.state, State::Settling | State::Refused);
-            let Ok(network) = report.network.parse() else {
-                continue;
-            };
-            if !is_comparable || report.syncs.is_none() {
-                continue;
-            }
-            let rows = path.plan(&network).await.ok();
-            let services = path.plan_services(&network).await.ok();
-            let plans = [
-                rows.map(|rows| (false, rows.operations, rows.plan)),
-                services.map(|it| (true, it.operations, it.plan)),
-            ];
-            for (is_service, operations, plan) in plans.into_iter().flatten() {
-                if operations > 0 {
-                    found.push(Difference {
-                        network: report.network.clone(),
-                        is_service,
-                        operations,
-                        first: plan.into_iter().next().unwrap_or_default(),
-                        at: now(),
-                    });
-                }
-            }
-        }
-        if found.is_empty() || attempt == COMPARISONS {
-            break;
-        }
-        sleep(COMPARISON_PAUSE).await;
-    }
-    found
 }

@@ -12,6 +12,7 @@ pub(crate) mod codes;
 mod compat;
 mod datapath;
 mod definitions;
+mod differences;
 mod encryption;
 mod facts;
 mod firewall;
@@ -25,6 +26,8 @@ mod manual;
 mod overlap;
 mod records;
 mod services;
+mod silence;
+mod starvation;
 mod tables;
 mod tcp;
 #[cfg(test)]
@@ -38,19 +41,23 @@ use std::time::{Duration, Instant};
 use agent::api::{CodedStatus, Kind, Note};
 use clap::ValueEnum as _;
 use diagnostic::Families;
+use libnetwork::fault::{Coded, Fault};
+use libnetwork::membership::HostEntry;
 use networkdb::internal::node::Closed;
+use networkdb::internal::node::MemberState;
 use networkdb::internal::tasks;
-use overlay_sync::pace::calm_factor;
+use overlay_sync::pace::{calm_factor, host_factor};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-use self::facts::{Facts, Reader, is_silent};
+use self::facts::{DataPathFacts, Facts, Reader, is_silent};
 pub(crate) use self::located::Located;
 #[cfg(test)]
 pub(crate) use self::located::Place;
 pub(crate) use self::losses::Losses;
+use self::starvation::Starvation;
 use self::tracker::{Cause, Change, Tracker};
 use crate::directory;
 use crate::parts::Parts;
@@ -94,6 +101,11 @@ fn causes(facts: &Facts) -> Vec<Cause> {
         return causes;
     }
     firewall::causes(facts, &mut causes);
+    if facts.is_cut_off {
+        causes.push(cluster::no_member_reached(&Vec::from_iter(facts.others()), facts).after(3));
+        cluster::database(facts, &mut causes);
+        return causes;
+    }
     cluster::members(facts, &mut causes);
     cluster::database(facts, &mut causes);
     datapath::causes(facts, &mut causes);
@@ -126,6 +138,7 @@ struct Watcher {
     heap: Heap,
     limits: limits::Inspector,
     losses: Losses,
+    starvation: Starvation,
 }
 
 impl Watcher {
@@ -139,6 +152,7 @@ impl Watcher {
             heap: Heap::default(),
             limits: limits::Inspector::default(),
             losses: Losses::default(),
+            starvation: Starvation::default(),
         }
     }
 
@@ -168,6 +182,9 @@ impl Watcher {
                 causes.extend(self.limits.causes(source, users, is_full).await);
             }
         }
+        self.starvation
+            .explain(facts.node.health_score, now(), &mut causes);
+        let causes = starvation::with_patience(causes, facts.members.len());
         let (noted, mut causes): (Vec<_>, Vec<_>) =
             causes.into_iter().partition(|it| it.coded.code.is_note());
         let is_searching = |it: &Parts| it.definitions.membership.is_searching();
@@ -181,8 +198,10 @@ impl Watcher {
         };
         let is_idle = causes.is_empty() && self.reader.is_idle() && !facts.others().any(is_silent);
         let networks = facts.data_path.as_ref().filter(|_| is_idle);
-        let count = networks.map_or(0, |it| it.networks.len().max(facts.others().count()));
-        self.pause = PERIOD * calm_factor(count);
+        let factor = |it: &DataPathFacts| {
+            calm_factor(it.networks.len()).max(host_factor(facts.others().count() + 1))
+        };
+        self.pause = PERIOD * networks.map_or(1, factor);
         self.tracker
             .update(causes, now(), &named)
             .into_iter()
@@ -194,19 +213,8 @@ impl Watcher {
             .into_iter()
             .map(|it| (it.finding, it.code));
         let mut status = CodedStatus::new(facts.me.name().clone(), up.count(), findings);
-        let notes = notes.into_iter().map(|it| (it.code(), it.text, it.remedy));
-        let of_facts = datapath::notes(&facts)
-            .chain(firewall::note(&facts))
-            .chain(noted.into_iter().map(|it| it.coded))
-            .chain(facts.address.is_hidden.then(codes::host_hidden))
-            .map(|it| (it.code.name(), it.text(), it.remedy()));
-        status
-            .notes
-            .extend(notes.chain(of_facts).map(|(code, text, remedy)| {
-                let mut note = Note::default();
-                (note.code, note.text) = (code, format!("{text}; {remedy}"));
-                note
-            }));
+        let noted = noted.into_iter().map(|it| it.coded);
+        status.notes.extend(write_notes(&facts, notes, noted));
         Ok(status)
     }
 
@@ -217,9 +225,17 @@ impl Watcher {
     ) {
         let mut tick = interval(PERIOD);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut hosts = self.reader.watch_hosts();
+        let trouble = |it: &HostEntry| {
+            let is_down = it
+                .member
+                .as_ref()
+                .is_some_and(|it| it.state == MemberState::Down);
+            (is_down || !it.broken_tunnels.is_empty()).then_some(())
+        };
         loop {
-            let request = tokio::select! {
-                _ = tick.tick() => None,
+            let request = tokio::select! { _ = tick.tick() => None,
+                () = hosts.changed_in(trouble), if self.pause > PERIOD => None,
                 request = requests.recv() => match request {
                     Some(request) => Some(request),
                     None => return,
@@ -312,6 +328,26 @@ impl Monitor {
         families.gauges("faults", help, "code", codes);
         families
     }
+}
+
+/// Returns the notes that are among the faults and the causes, and those that follow from the facts.
+fn write_notes(
+    facts: &Facts,
+    faults: Vec<Fault>,
+    causes: impl Iterator<Item = Coded>,
+) -> Vec<Note> {
+    let of_faults = faults.into_iter().map(|it| (it.code(), it.text, it.remedy));
+    let of_facts = datapath::notes(facts)
+        .chain(firewall::note(facts))
+        .chain(causes)
+        .chain(facts.address.is_hidden.then(codes::host_hidden))
+        .map(|it| (it.code.name(), it.text(), it.remedy()));
+    let write = |(code, text, remedy)| {
+        let mut note = Note::default();
+        (note.code, note.text) = (code, format!("{text}; {remedy}"));
+        note
+    };
+    of_faults.chain(of_facts).map(write).collect()
 }
 
 /// A host that has not met its cluster is never good, even for a moment.

@@ -162,9 +162,10 @@ pub(super) fn absent_owners(
     owners: &BTreeMap<NodeId, Owned>,
     causes: &mut Vec<Cause>,
 ) {
+    let states: BTreeMap<&NodeId, MemberState> =
+        members.iter().map(|it| (&it.id, it.state)).collect();
     for (owner, Owned { entries, example }) in owners {
-        let member = members.iter().find(|member| member.id == *owner);
-        let reason = match member.map(|member| member.state) {
+        let reason = match states.get(owner) {
             Some(MemberState::Left) => "is no member of the cluster",
             // The finding `down` names it.
             Some(MemberState::Down | MemberState::Heard) => continue,

@@ -68,6 +68,7 @@ fn facts() -> Facts {
         members,
         mismatches: BTreeMap::new(),
         returns: BTreeMap::new(),
+        is_cut_off: false,
         tunnelled: [].into(),
         called: Vec::new(),
         tcp: BTreeMap::new(),
@@ -163,6 +164,18 @@ fn silent_members_are_told_apart() {
         &alone,
         &["alone: this host reaches none of the 3 other members"],
     );
+}
+
+#[test]
+fn host_that_hears_no_member_blames_no_port() {
+    let causes = found(|facts| {
+        let addresses = Vec::from_iter(facts.others().filter_map(|it| it.addr));
+        facts
+            .tcp
+            .extend(addresses.into_iter().map(|it| (it, TcpAnswer::Silent)));
+        facts.is_cut_off = true;
+    });
+    check(&causes, &["alone"]);
 }
 
 #[test]

@@ -20,7 +20,8 @@ use tokio::time::sleep;
 
 use super::observer::Observer;
 use super::process::{SOCKET, process};
-use super::{PERIOD, describe};
+use super::{SEARCH_PERIOD, describe};
+use crate::process::until_tick;
 
 /// Longest wait for an answer, in seconds.
 const ANSWER_SECONDS: u64 = 30;
@@ -141,7 +142,7 @@ impl Engine for Client {
             return self.changed.notified().await;
         }
         while process().is_none() {
-            sleep(PERIOD).await;
+            sleep(until_tick(SEARCH_PERIOD)).await;
         }
     }
 

@@ -82,6 +82,9 @@ const OF_SYSTEMD: &str = "systemd";
 /// Interval between two checks whether Docker runs.
 const PERIOD: Duration = Duration::from_millis(500);
 
+/// Interval between two looks for a Docker that has started. It waits 15 s for a plugin.
+const SEARCH_PERIOD: Duration = Duration::from_secs(1);
+
 /// Longest wait for the version of Docker.
 const VERSION_MAX: Duration = Duration::from_secs(2);
 
@@ -202,7 +205,7 @@ impl Docker {
         }
         if self.shim.text(plugin::SOCKET).is_none() {
             while !process::runs_here() {
-                sleep(crate::process::until_tick(PERIOD)).await;
+                sleep(crate::process::until_tick(SEARCH_PERIOD)).await;
             }
             self.shim.put(listen()?);
         }

@@ -102,8 +102,9 @@ impl Inspector {
             return;
         }
         self.read = (generation, ports.clone());
-        let known = self.rules.take().filter(|_| is_same);
+        let known = self.rules.take();
         let task = spawn_blocking(move || {
+            let known = known.filter(|it| is_same || it.is_current());
             let rules = known.map_or_else(|| OtherRules::read().map(Arc::new), Ok)?;
             let mut obstacles = BTreeSet::new();
             for Ports {
