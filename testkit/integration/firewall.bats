@@ -58,11 +58,17 @@ arrives() {
     is_closed 127.0.0.1/8081 inside lan
 }
 
-@test "a flow of datagrams follows its published port" {
+# Moves a port while a client sends to it, on a host that tracks so many other flows: move_port COUNT
+move_port() {
     start_agent 1
     create 1 app
     create 1 other
     container 1 other first
+    on 1 sysctl -qw net.netfilter.nf_conntrack_udp_timeout=600
+    on 1 python3 -c "import socket
+client = socket.socket(type=socket.SOCK_DGRAM)
+for port in range($1):
+    client.sendto(b'', ('127.0.0.9', 10000 + port))"
     answers=$BATS_TEST_TMPDIR/answers
     on 2 python3 "$PACKETS" ask 10.77.0.2 5002 >"$answers" 3>&- &
     eventually ends_with "$answers" none
@@ -78,6 +84,15 @@ arrives() {
     answer new 5000
     eventually ends_with "$answers" new
     prints_no bystander cat "$answers"
+    (($(on 1 conntrack --count) >= $1))
+}
+
+@test "a flow of datagrams follows its published port" {
+    move_port 0
+}
+
+@test "it also does among so many flows that the kernel selects them" {
+    move_port 20000
 }
 
 # bats test_tags=push

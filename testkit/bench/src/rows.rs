@@ -6,9 +6,9 @@ use anyhow::Result;
 
 use crate::figure::Report;
 use crate::{
-    addresses, attach, bulk, crowd, datapath, detect, docker, fast_path, fdb, floor, growth, idle,
-    join, many_hosts, many_services, memory, names, nat, ops, podman, propagate, ps, rate, repair,
-    scale, services, traffic,
+    addresses, attach, bulk, busy, crowd, datapath, detect, docker, fast_path, fdb, floor, growth,
+    idle, join, joins, many_hosts, many_services, memory, names, nat, ops, podman, propagate, ps,
+    rate, repair, scale, services, traffic,
 };
 
 /// Amount of work of a row.
@@ -119,6 +119,13 @@ pub(crate) const ROWS: &[Row] = &[
         "the same with WireGuard (root)",
         many_hosts::encrypted,
     ),
+    Row::new("joins", "a join among up to 200 hosts (root)", joins::plain),
+    Row::new(
+        "joins-encrypted",
+        "the same among 100 (root)",
+        joins::encrypted,
+    ),
+    Row::new("busy", "a host full of others' state (root)", busy::run),
     Row::new("scale", "an event in large clusters", scale::scale),
     Row::new("faults", "the same with losses and crashes", scale::faults),
 ];
@@ -138,7 +145,7 @@ pub(crate) const FLOOR_ROWS: [&str; 10] = [
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 16] = [
+pub(crate) const ROOT_ROWS: [&str; 19] = [
     "ps",
     "fdb",
     "services",
@@ -155,7 +162,18 @@ pub(crate) const ROOT_ROWS: [&str; 16] = [
     "containers",
     "hosts",
     "hosts-encrypted",
+    "joins",
+    "joins-encrypted",
+    "busy",
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 4] = ["fast-path", "ps", "hosts", "hosts-encrypted"];
+pub(crate) const LONG_ROWS: [&str; 7] = [
+    "fast-path",
+    "ps",
+    "hosts",
+    "hosts-encrypted",
+    "joins",
+    "joins-encrypted",
+    "busy",
+];

@@ -53,7 +53,7 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     {
         return Ok(());
     }
-    let released = std::env::var_os("RELEASED").map(|dir| PathBuf::from(dir).join("networkdb"));
+    let released = super::fleet::released();
     let (mut clusters, mut ways) = (Vec::new(), Vec::new());
     for (number, program) in [binary()?].into_iter().chain(released).enumerate() {
         let hosts = Hosts::up(

@@ -27,6 +27,8 @@ mod check;
 mod definitions;
 mod engines;
 mod swarm;
+#[cfg(test)]
+mod work;
 mod world;
 mod years;
 

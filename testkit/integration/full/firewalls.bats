@@ -123,6 +123,48 @@ END
     journey 'nftables, chain inet filter input' 'nft -f /etc/nftables.conf'
 }
 
+# Records the arguments of each run of nft on host 1 in /run/nft-calls.
+record_nft() {
+    first sh -ec 'nft=$(command -v nft); cp "$nft" /run/nft; : >/run/nft-calls
+        printf "#!/bin/sh\necho \"\$*\" >>/run/nft-calls; exec /run/nft \"\$@\"\n" >/run/recorder
+        chmod +x /run/recorder; mount --bind /run/recorder "$nft"'
+}
+
+@test "a member is found in a block list that is never read, and a port in a small set" {
+    on 1 nft -f - <<END
+table inet crowd {
+    set banned { type ipv4_addr; flags interval; elements = { $(seq -s , -f '44.%.0f.0.0/24' 0 255) }; }
+    set closed { type inet_service; elements = { 23 }; }
+    chain input { type filter hook input priority -10; ip saddr @banned udp dport 4789 drop; udp dport @closed drop; }
+}
+END
+    record_nft
+    start
+    join_and_publish
+    all_works
+    for element in 'banned { 10.77.0.2/31 }' 'closed { 4789 }'; do
+        on 1 nft "add element inet crowd $element"
+        eventually reports '(nftables, chain inet crowd input) closes 4789/udp'
+        on 1 nft "delete element inet crowd $element"
+        eventually first networkdb status
+    done
+    first grep -q 'list ruleset' /run/nft-calls
+    prints_no '-j list ruleset' first cat /run/nft-calls
+}
+
+@test "a new member and a new address in a block list start no program" {
+    on 1 nft 'table ip crowd { set banned { type ipv4_addr; }; chain input { type filter hook input priority 0; ip saddr @banned drop; }; }'
+    start
+    join_and_publish
+    all_works
+    record_nft
+    first networkdb token | grep -o '[^ ]*$' | tail -n 1 | on 3 networkdb up --join -
+    eventually sh -c "ip netns exec tk-$HOSTS-1 nft list set inet networkdb-tunnels members4 | grep -q 10.77.0.4"
+    on 1 nft 'add element ip crowd banned { 44.0.0.1 }'
+    eventually first networkdb status
+    [ -z "$(first cat /run/nft-calls)" ]
+}
+
 # Runs the journey with a variant of iptables: with_iptables PROGRAM
 with_iptables() {
     first sh -ec "$1 -P INPUT DROP; $1 -A INPUT -i lo -j ACCEPT; $1 -A INPUT -m state --state ESTABLISHED -j ACCEPT

@@ -9,6 +9,7 @@ mod first_read;
 mod fuzz_corpus;
 mod hostile;
 mod hours;
+mod outage;
 mod program;
 mod rounds;
 mod rules;
