@@ -1,6 +1,6 @@
 //! Isolation: a node of a large cluster that hears no member suspects its own link first.
 //!
-//! When a switch fails, every node would declare some others down, and so all of them would have to return under a new epoch. That
+//! A failed switch would make every node declare some others down, and so all of them would have to return under a new epoch. That
 //! costs each node work for each other one. Instead, the end of a suspicion is ignored during the first [`PATIENCE`] of a silence, and
 //! shortly after one. The suspicion stays, and is renewed until the suspect refutes it. The next probe finds a member that has failed.
 //!
