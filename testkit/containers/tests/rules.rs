@@ -18,11 +18,13 @@ fn addresses_are_given_out_twice_without_consent() {
 }
 
 #[test]
+#[ignore = "takes long; .ci/full runs it"]
 fn addresses_are_given_out_twice_if_hosts_forget_those_of_others() {
     assert!(breaks(&[Fault::Crash, Fault::CrashAll], Rule::StoredTables));
 }
 
 #[test]
+#[ignore = "takes long; .ci/full runs it"]
 fn addresses_are_given_out_twice_if_hosts_decide_before_they_are_ready() {
     assert!(breaks(&[Fault::Crash, Fault::CrashAll], Rule::Ready));
 }
@@ -63,6 +65,7 @@ fn copy_of_a_host_without_its_tables_founds_no_cluster() {
 }
 
 #[test]
+#[ignore = "takes long; .ci/full runs it"]
 fn ephemeral_hosts_leave_nothing_behind() {
     let done = simulate_containers::run_autoscaling(200);
     assert_eq!(

@@ -14,6 +14,7 @@ use crate::common::{cluster, members_agree};
 /// The failure detector is slow here, because it takes most of the CPU time. With the default settings:
 /// `simulate --hours 25 --nodes 5`.
 #[test]
+#[ignore = "takes long; .ci/full runs it"]
 fn dead_records_expire_in_a_run_of_25_hours() {
     let size = Size {
         nodes: 4,

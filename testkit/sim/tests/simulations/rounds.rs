@@ -170,6 +170,7 @@ fn cluster_recovers_from_each_fault_within_seconds() {
 
 /// A node that is declared failed loses the timers of its suspicions, and old suspicions are not gossiped again.
 #[test]
+#[ignore = "takes long; .ci/full runs it"]
 fn suspicions_stay_unless_they_are_repeated() {
     let stays = (1..=4).filter_map(|seed| play(seed, &[Rule::RepeatedSuspicion]).err());
     assert!(stays.filter(|late| late.contains("Suspect")).count() > 0);
