@@ -300,6 +300,7 @@ impl Lives {
             state: MemberState::Down,
             incarnation: None,
             epoch: Epoch(0),
+            shortest_round_trip: None,
             round_trip: None,
             clock_ahead_ms: None,
         }));

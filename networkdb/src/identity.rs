@@ -179,6 +179,8 @@ pub struct NodeStatement {
     pub protocol: u8,
     /// It passes on writes along broadcast trees.
     pub has_trees: bool,
+    /// It sends its statement and its attachments to every member itself.
+    pub tells_all: bool,
 }
 
 /// A [`NodeStatement`] with its encoding and signature. Cheap to clone.

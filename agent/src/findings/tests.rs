@@ -27,9 +27,6 @@ use agent::api::Finding;
 use super::*;
 use crate::shim::{Health, Trouble};
 
-/// Number of clusters that must have no findings.
-const CLUSTERS: u64 = 100;
-
 /// Returns a member that is up, at 192.0.2.`tag`.
 pub(super) fn member(name: &str, tag: u8) -> MemberStatus {
     MemberStatus {
@@ -38,6 +35,7 @@ pub(super) fn member(name: &str, tag: u8) -> MemberStatus {
         state: MemberState::Alive,
         incarnation: None,
         epoch: Epoch(1),
+        shortest_round_trip: None,
         round_trip: None,
         clock_ahead_ms: None,
     }
@@ -509,7 +507,17 @@ impl Rig {
 
 #[tokio::test(start_paused = true)]
 async fn clusters_whose_nodes_join_leave_and_restart_have_no_findings() {
-    for seed in 0..CLUSTERS {
+    churn(0..10).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "takes long; .ci/full runs it"]
+async fn many_more_such_clusters_have_no_findings() {
+    churn(10..100).await;
+}
+
+async fn churn(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let (mut rig, mut rng) = (Rig::new(seed), StdRng::seed_from_u64(seed));
         for name in ["a", "b", "c", "d"] {
             rig.start(name).await;

@@ -293,6 +293,7 @@ mod tests {
             state,
             incarnation: None,
             epoch: Epoch(10 - tag),
+            shortest_round_trip: None,
             round_trip: None,
         };
         let listed = |nodes: &[MemberStatus]| -> Vec<u64> {

@@ -27,6 +27,7 @@ fn facts(number: u8, state: Option<MemberState>, address: u8) -> Facts {
             state,
             incarnation: None,
             epoch: Epoch(1),
+            shortest_round_trip: None,
             round_trip: None,
             clock_ahead_ms: None,
         }),

@@ -4,6 +4,7 @@
 //! This file calls the parts of the engine in order. The tables decide which record is kept, the cluster state knows its
 //! owner, and the broadcast queues decide which nodes get it next.
 
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use super::Engine;
@@ -11,6 +12,7 @@ use super::context::{Class, ClusterRecord};
 use super::tables::table::{Applied, Expected};
 use super::tables::{Accepted, Prepared, Target, Unsaved, Write, WriteError, WriteRef, unexpected};
 use crate::id::{NetworkId, NodeId, Stamp, Version};
+use crate::identity::SignedNode;
 use crate::record::{AttachmentRecord, NodeRecord, Standing, TableRecord, WriteKind};
 use crate::wire::Route;
 
@@ -287,26 +289,37 @@ impl Engine {
     }
 
     /// Applies a record of a node that was broadcast, and relays it if it is new.
-    pub(super) fn receive_node(&mut self, record: NodeRecord, now: Instant) {
+    pub(super) fn receive_node(&mut self, record: NodeRecord, from: SocketAddr, now: Instant) {
         let is_new = self.cluster.apply_node(&record, false, now, &mut self.io);
         self.route_events(now);
         self.drain_detector(now);
-        if is_new {
+        if is_new && !self.is_announcement(&record.signed, from) {
             let record = ClusterRecord::Node(record);
             self.broadcast.relay(record, now, &mut self.io);
         }
     }
 
     /// Applies a record of an attachment that was broadcast, and relays it if it is new.
-    pub(super) fn receive_attachment(&mut self, record: AttachmentRecord, now: Instant) {
+    pub(super) fn receive_attachment(
+        &mut self,
+        record: AttachmentRecord,
+        from: SocketAddr,
+        now: Instant,
+    ) {
         let is_new = self
             .cluster
             .apply_attachment(&record, false, now, &mut self.io);
         self.route_events(now);
-        if is_new {
+        let subject = self.cluster.statement_of(&record.node);
+        if is_new && !subject.is_some_and(|it| self.is_announcement(it, from)) {
             let record = ClusterRecord::Attachment(record);
             self.broadcast.relay(record, now, &mut self.io);
         }
+    }
+
+    /// Returns true if a record has come from its own node, which has sent it to the other members too.
+    fn is_announcement(&self, subject: &SignedNode, from: SocketAddr) -> bool {
+        subject.addr == from && self.broadcast.is_announced_by(subject, &self.io)
     }
 
     /// Applies records of attachments.

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 use super::Engine;
 use super::io::StreamId;
+#[cfg(feature = "node")]
+use super::io::{Timer, TimerKind};
 use super::membership::SwimSlot;
 use crate::id::NetworkId;
 
@@ -113,6 +115,15 @@ impl Engine {
     #[must_use]
     pub fn deadline_count(&self) -> usize {
         self.io.deadlines.queue.len()
+    }
+
+    /// Returns true for an alarm whose deadline was cancelled or has moved. A driver may deliver it at once, instead of waking for it.
+    #[cfg(feature = "node")]
+    pub(crate) fn is_obsolete(&self, timer: &Timer) -> bool {
+        let deadlines = &self.io.deadlines;
+        let first = deadlines.queue.first_key_value().map(|((due, _), _)| *due);
+        deadlines.alarms.len() < EXACT_ALARMS
+            && matches!(timer.0, TimerKind::Alarm(at) if first.is_none_or(|due| due > at))
     }
 
     /// Handles the deadlines that are due. Those that are set meanwhile wait for the next alarm, so other inputs get a turn.

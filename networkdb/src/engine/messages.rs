@@ -46,8 +46,8 @@ impl Engine {
             match message {
                 Message::Table(record) => self.receive_writes(vec![record], route, now),
                 Message::Records(records) => self.receive_writes(records, route, now),
-                Message::Attachment(record) => self.receive_attachment(record, now),
-                Message::Node(record) => self.receive_node(record, now),
+                Message::Attachment(record) => self.receive_attachment(record, from, now),
+                Message::Node(record) => self.receive_node(record, from, now),
                 Message::Call(call) => {
                     self.cluster.receive_call(&call, from, now, &mut self.io);
                     self.route_events(now);

@@ -276,6 +276,7 @@ impl Engine {
             Event::Broadcast(record, class) => {
                 self.broadcast.push(record, class, now, &mut self.io);
             }
+            Event::Relay(record) if self.broadcast.is_announced_by(&record.signed, &self.io) => {}
             Event::Relay(record) => {
                 let record = ClusterRecord::Node(record);
                 self.broadcast.relay(record, now, &mut self.io);

@@ -233,6 +233,7 @@ impl Driver {
                 self.report.log_if_due(&engine, now());
                 self.table_limits.log(&engine, now());
             }
+            self.skip_obsolete_timer();
             self.drain().await;
             self.state.members.send_if_changed(&self.engine);
             if let Some(addr) = self.duplicate {
@@ -284,6 +285,19 @@ impl Driver {
         self.disk.close(is_leaving).await;
         if let Some(stop) = request {
             reply(stop.done, ());
+        }
+    }
+
+    /// Delivers the next timer now if the engine no longer needs it.
+    fn skip_obsolete_timer(&mut self) {
+        let mut engine = self.engine.lock();
+        if let Some(next) = self
+            .state
+            .timers
+            .first_entry()
+            .filter(|it| engine.is_obsolete(it.get()))
+        {
+            engine.handle(Input::Timer(next.remove()), now());
         }
     }
 

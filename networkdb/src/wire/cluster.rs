@@ -40,6 +40,7 @@ pub fn sign_node(statement: NodeStatement, key: &NodeKey, cluster: &str) -> Sign
         left: statement.left,
         protocol: statement.protocol.into(),
         trees: statement.has_trees,
+        tells_all: statement.tells_all,
     };
     SignedNode::sign(statement, encoded.encode_to_vec().into(), key, cluster)
 }
@@ -70,6 +71,7 @@ fn signed(encoded: Bytes, signature: &[u8]) -> Converted<SignedNode> {
         left: statement.left,
         protocol: u8::try_from(statement.protocol).or(invalid("protocol"))?,
         has_trees: statement.trees,
+        tells_all: statement.tells_all,
     };
     let signature: Signature = array(signature, "signature")?;
     Ok(SignedNode::new(statement, encoded, signature))

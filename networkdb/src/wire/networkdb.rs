@@ -55,6 +55,7 @@ message! {
         left: bool = single bool 6,
         protocol: u32 = single uint32 7,
         trees: bool = single bool 8,
+        tells_all: bool = single bool 9,
     }
 }
 

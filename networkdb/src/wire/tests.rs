@@ -25,6 +25,7 @@ impl NodeStatement {
             left: false,
             protocol: PROTOCOL_VERSION,
             has_trees: false,
+            tells_all: false,
         }
     }
 

@@ -4,7 +4,8 @@
 //! that follow within `push_window` are packed together. Up to `push_direct_max` peers receive every record of this node
 //! directly and relay nothing. With more peers, writes follow two trees (`routed.rs`). Other records, and the writes of a
 //! network with nodes of earlier versions, go to `push_fanout` random peers in each of `push_rounds` rounds, and every
-//! receiver to which they are new does the same. There are more rounds where fan-out times rounds is below ln N + 5.
+//! receiver to which they are new does the same. There are more rounds where fan-out times rounds is below ln N + 5. A node's records
+//! about itself are rare, so it sends them directly to [`ANNOUNCE_FACTOR`] times as many peers.
 //! A newer record of a subject replaces the older one in the queue, and own records are sent before relayed ones. Digests
 //! repair what is lost with a packet, so nothing is sent again on suspicion.
 //!
@@ -23,8 +24,9 @@ use super::cluster::trees::Trees;
 use super::context::{Class, ClusterRecord, Io};
 use super::io::TimerKind;
 use super::tables::{Tables, WriteRef};
-use crate::config::CheckedConfig;
+use crate::config::{CheckedConfig, Rule};
 use crate::id::{LamportTime, NetworkId};
+use crate::identity::SignedNode;
 use crate::wire::{self, COMPOUND_OVERHEAD, Message};
 
 mod bucket;
@@ -41,6 +43,9 @@ use seen::Seen;
 
 /// Largest number of packets of the cluster's queue that one flush sends to a peer.
 const FLUSH_PACKETS_MAX: usize = 64;
+
+/// Factor of `push_direct_max` up to which a node sends its statement and its attachments to each member.
+const ANNOUNCE_FACTOR: usize = 16;
 
 /// The queues of records that wait to be broadcast, and when they are flushed.
 #[derive(Debug)]
@@ -127,6 +132,16 @@ impl Broadcast {
     /// Returns true if this node relays writes to a network that it receives.
     pub(crate) fn relays_in(&self, network: &NetworkId, io: &Io) -> bool {
         io.roster.count_attached(network) > self.config.push_direct_max + 1
+    }
+
+    /// Returns true if a node sends its records about itself to all members, so that no other one has to.
+    pub(crate) fn is_announced_by(&self, node: &SignedNode, io: &Io) -> bool {
+        node.tells_all && self.is_within_reach(io)
+    }
+
+    fn is_within_reach(&self, io: &Io) -> bool {
+        let peers = io.roster.count(&Scope::Cluster).saturating_sub(1);
+        peers <= self.config.push_direct_max.saturating_mul(ANNOUNCE_FACTOR)
     }
 
     /// Queues a received record about a node or an attachment, if this node relays such records.
@@ -325,12 +340,31 @@ impl Broadcast {
             self.cluster = ClusterQueue::default();
             return Remaining::Nothing;
         }
+        if !receivers.is_direct
+            && self.config.is_enabled(Rule::Trees)
+            && self.is_within_reach(io)
+            && self.cluster.peek(Class::Own).is_some()
+        {
+            let all = Receivers {
+                peers: io.roster.others(&Scope::Cluster, &io.me),
+                is_direct: true,
+                trees: None,
+                is_fed: false,
+                rounds: 1,
+            };
+            return self.send_cluster(&all, Class::Own, io);
+        }
+        self.send_cluster(&receivers, Class::Relay, io)
+    }
+
+    /// Sends the records about the cluster whose class is `last` or an earlier one.
+    fn send_cluster(&mut self, receivers: &Receivers, last: Class, io: &mut Io) -> Remaining {
         let capacity = io.message_bytes_max() - COMPOUND_OVERHEAD;
         let (mut packets, mut again) = (0, Vec::new());
-        while packets < FLUSH_PACKETS_MAX && self.cluster.len() > 0 {
+        while packets < FLUSH_PACKETS_MAX && self.cluster.peek(last).is_some() {
             let mut messages: Vec<Bytes> = Vec::new();
             let mut bytes = 0;
-            while let Some(next) = self.cluster.peek() {
+            while let Some(next) = self.cluster.peek(last) {
                 let more = next.message.len() + COMPOUND_OVERHEAD;
                 if bytes + more > capacity && !messages.is_empty() {
                     break;

@@ -46,8 +46,12 @@ impl ClusterQueue {
         self.items.insert(at, item);
     }
 
-    pub(super) fn peek(&self) -> Option<&Item> {
-        self.items.first_key_value().map(|(_, item)| item)
+    /// Returns the next record if its class is `last` or an earlier one.
+    pub(super) fn peek(&self, last: Class) -> Option<&Item> {
+        let first = self.items.first_key_value();
+        first
+            .filter(|((class, _), _)| *class <= last)
+            .map(|(_, item)| item)
     }
 
     pub(super) fn pop(&mut self) -> Option<(Class, Item)> {

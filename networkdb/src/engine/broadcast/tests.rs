@@ -93,7 +93,7 @@ fn record_is_sent_to_all_peers_once_or_to_some_in_several_rounds() {
         push_direct_max: 5,
         ..Config::lan()
     };
-    for (peers, expected) in [(5, [5, 0, 0, 0]), (6, [4, 4, 4, 0])] {
+    for (peers, expected) in [(5, [5, 0, 0, 0]), (80, [80, 0, 0, 0]), (81, [4, 4, 4, 0])] {
         let mut broadcast = TestBroadcast::new(peers, config.clone());
         broadcast.push("me", 1, Class::Own);
         let packets = [(); 4].map(|()| broadcast.flush().len());
@@ -125,4 +125,15 @@ fn flush_right_after_another_waits_for_the_timer() {
     assert!(!broadcast.part.is_due());
     broadcast.part.timer_fired();
     assert!(broadcast.part.is_due());
+}
+
+#[test]
+fn own_record_reaches_each_of_hundreds_of_members_once() {
+    let mut broadcast = TestBroadcast::new(300, Config::lan());
+    broadcast.push("a", 1, Class::Relay);
+    broadcast.push("me", 1, Class::Own);
+    let packets = (0..6).flat_map(|_| broadcast.flush());
+    let (own, relayed): (Vec<_>, Vec<_>) = packets.partition(|(_, it)| names(it) == [("me", 1)]);
+    let receivers = std::collections::BTreeSet::from_iter(own.iter().map(|(to, _)| to));
+    assert_eq!((own.len(), receivers.len(), relayed.len()), (300, 300, 12));
 }

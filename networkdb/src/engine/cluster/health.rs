@@ -148,6 +148,15 @@ impl ClusterState {
         }
     }
 
+    /// Ends the wait for the answer to a ping, which has come. So an idle node wakes less often.
+    pub(super) fn skip_indirect_probe(&mut self, io: &mut Io) {
+        let slot = SwimSlot::IndirectProbe;
+        if let Some(timer) = self.health.timers.remove(&slot) {
+            io.cancel_deadline(&Deadline::Swim(slot));
+            self.detector(io, |detector| detector.handle_timer(timer));
+        }
+    }
+
     /// Handles the timer of the failure detector that waits in a slot.
     pub(crate) fn handle_slot(&mut self, slot: SwimSlot, due: Instant, now: Instant, io: &mut Io) {
         if let Some(timer) = self.health.timers.remove(&slot) {

@@ -13,6 +13,7 @@ use super::{ClusterState, Node, Status};
 use crate::engine::context::Io;
 use crate::engine::membership::Detected;
 use crate::id::{Epoch, NodeId, NodeTag};
+use crate::identity::SignedNode;
 
 /// State of a node as this node knows it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -44,6 +45,8 @@ pub struct MemberStatus {
     pub epoch: Epoch,
     /// Smoothed round-trip time, `None` if it was not measured, or if the node answers only through others.
     pub round_trip: Option<Duration>,
+    /// Shortest of the last three round-trip times, `None` in the same cases.
+    pub shortest_round_trip: Option<Duration>,
     /// Milliseconds by which its wall clock is ahead of this node's, `None` if it is not known.
     pub clock_ahead_ms: Option<i64>,
 }
@@ -103,6 +106,11 @@ impl ClusterState {
             }
     }
 
+    /// Returns the last statement of a node.
+    pub(crate) fn statement_of(&self, id: &NodeId) -> Option<&SignedNode> {
+        self.nodes.get(id).map(|node| &node.signed)
+    }
+
     fn member_status(&self, node: &Node, detected: Option<&Detected>) -> MemberStatus {
         let id = &node.signed.node;
         let state = match node.status {
@@ -122,6 +130,10 @@ impl ClusterState {
             incarnation: detected.map(|detected| detected.incarnation),
             epoch: node.signed.epoch,
             round_trip: round_trip.filter(|_| node.status == Status::Up),
+            shortest_round_trip: self
+                .round_trips
+                .shortest(id.tag())
+                .filter(|_| node.status == Status::Up),
             clock_ahead_ms: self.clock_differences.get(&id.tag()).copied(),
         }
     }

@@ -143,6 +143,7 @@ impl ClusterState {
             left: false,
             protocol: PROTOCOL_VERSION,
             has_trees: config.is_enabled(Rule::Trees),
+            tells_all: config.is_enabled(Rule::Trees),
         };
         let own = wire::sign_node(statement, &identity.key, &config.cluster);
         let me = Node::up(own.clone()).member();
@@ -232,9 +233,8 @@ impl ClusterState {
         if !self.believes(sender, turn, io) {
             return;
         }
-        if let Turn::Ack(number) = turn {
-            self.round_trips.answered(sender.tag, number, now);
-        }
+        let is_answer =
+            matches!(turn, Turn::Ack(number) if self.round_trips.answered(sender.tag, number, now));
         let mut doubted = Vec::new();
         packet.retain(|member, is_down| {
             if !is_down || !self.knows(member) {
@@ -250,6 +250,9 @@ impl ClusterState {
             self.doubt(member, now, io);
         }
         self.detector(io, |detector| detector.handle_packet(&packet));
+        if is_answer {
+            self.skip_indirect_probe(io);
+        }
     }
 
     /// Returns true if this node has exactly this statement of a node.

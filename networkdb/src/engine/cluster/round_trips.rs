@@ -123,11 +123,11 @@ impl RoundTrips {
         }
     }
 
-    /// Measures the round trip if a member has answered the ping of the probe.
-    pub(super) fn answered(&mut self, from: NodeTag, number: u8, now: Instant) {
+    /// Measures the round trip if a member has answered the ping of the probe, and returns true then.
+    pub(super) fn answered(&mut self, from: NodeTag, number: u8, now: Instant) -> bool {
         let is_same = |probe: &mut Probe| probe.to == from && probe.number == number;
         let Some(probe) = self.probe.take_if(is_same) else {
-            return;
+            return false;
         };
         self.unanswered = 0;
         if probe.ping.is_some() {
@@ -137,6 +137,7 @@ impl RoundTrips {
         } else if let Some(way) = self.ways.get_mut(&from) {
             (way.has_answered_repeat, way.is_cut) = (true, false);
         }
+        true
     }
 
     /// Records the round trip of a call to a member.
@@ -186,6 +187,12 @@ impl RoundTrips {
             .iter()
             .filter(move |(_, way)| is_measured(way))
             .map(|(tag, _)| *tag)
+    }
+
+    /// Returns the shortest of the last round trips of a member. Unlike their average, it ignores a moment of load.
+    pub(super) fn shortest(&self, node: NodeTag) -> Option<Duration> {
+        let way = self.ways.get(&node).filter(|way| !way.is_cut)?;
+        way.samples.into_iter().min()
     }
 
     /// Returns the round trip that is expected of a node.

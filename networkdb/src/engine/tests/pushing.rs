@@ -151,7 +151,7 @@ fn direct_record_is_sent_once_to_each_member() {
 #[test]
 fn relayed_record_is_sent_to_some_peers_in_each_of_three_rounds() {
     let config = Config {
-        push_direct_max: 5,
+        push_direct_max: 1,
         ..Config::lan()
     };
     let mut rig = among(30, config);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::net::addr;
-use super::rules::{Rig, dead, live, other_addr, records_of, stamp};
+use super::rules::{Rig, attachment, dead, live, other_addr, records_of, stamp};
 use super::*;
 use crate::identity::NodeStatement;
 use crate::record::value_hash;
@@ -158,4 +158,41 @@ fn frame_that_has_waited_for_the_stream_timeout_is_not_sent() {
     feed(&mut rig, live("p", stamp(1), 60, "new", "v"));
     rig.now += Duration::from_secs(1);
     assert_eq!(read(&mut rig, children[0]), ["new"]);
+}
+
+#[test]
+fn record_is_relayed_unless_its_node_has_sent_it_to_all() {
+    for (tells_all, from, members, is_relayed) in [
+        (true, addr(0), 70, false),
+        (false, addr(0), 70, true),
+        (true, addr(1), 70, true),
+        (true, addr(0), 1_030, true),
+    ] {
+        let mut rig = Rig::new();
+        let statement = NodeStatement {
+            tells_all,
+            ..NodeStatement::of_test("p", addr(0), 1)
+        };
+        rig.meet(&statement.signed());
+        for number in 1..members {
+            let at = ([127, 1, 0, 1], number).into();
+            rig.engine
+                .io
+                .roster
+                .add(&NodeId::of_test(format!("m{number}")), at);
+        }
+        rig.outputs();
+        let joined = Message::Attachment(attachment("p", stamp(1), false)).encode();
+        let payload = [&[KIND_GOSSIP][..], &joined].concat().into();
+        rig.engine.handle(
+            Input::Datagram { from, payload },
+            rig.now + Duration::from_secs(1),
+        );
+        let has_it = |it: &Output| matches!(it, Output::SendDatagram { payload, .. } if payload.windows(joined.len()).any(|it| *it == joined));
+        assert_eq!(
+            rig.outputs().iter().any(has_it),
+            is_relayed,
+            "{tells_all} {from} {members}"
+        );
+    }
 }

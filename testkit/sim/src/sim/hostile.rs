@@ -248,6 +248,7 @@ impl Hostile<'_> {
             left: self.rng.random_bool(0.3),
             protocol: self.rng.random(),
             has_trees: true,
+            tells_all: true,
         };
         let cluster = &self.sim.setup.config.cluster;
         NodeRecord {
@@ -269,6 +270,7 @@ impl Hostile<'_> {
             left: false,
             protocol: 2,
             has_trees: true,
+            tells_all: true,
         };
         let key = if self.rng.random_bool(0.5) {
             // With the right key this is the node's own statement.
