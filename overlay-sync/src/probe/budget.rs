@@ -19,6 +19,9 @@ const TRAFFIC_TURNS: usize = 20;
 const BACKEND_TURNS: usize = 3;
 const ROUND_TURNS: usize = 10;
 
+/// Turns of [`Lane::Round`] if more hosts than [`ROUND_TURNS`] have working tunnels. No container uses the tunnels that depend on them.
+const SPARSE_TURNS: usize = 5;
+
 /// Turns per beat that a host gets from all others together because it has backends.
 const BACKEND_ANSWERS: usize = 20;
 
@@ -122,7 +125,13 @@ impl Budget {
             total / size
         };
         let for_backends = (BACKEND_ANSWERS * self.with_backends.len()).min(BACKEND_TURNS * size);
-        let for_round = ROUND_TURNS * self.peers.len();
+        let working = self.peers.keys().filter(|host| rests(**host, false));
+        let turns = if working.count() > ROUND_TURNS {
+            SPARSE_TURNS
+        } else {
+            ROUND_TURNS
+        };
+        let for_round = turns * self.peers.len();
         let lanes = [
             (Lane::Faulty, FAULTY_TURNS),
             (Lane::Suspect, SUSPECT_TURNS),
@@ -240,7 +249,7 @@ mod tests {
                         usize::try_from(since.min().map_or(0, |at| budget.beat - at)).unwrap()
                     };
                     let waited = budget.beat - last.values().min().unwrap();
-                    prop_assert!(waited < budget.members.div_ceil(10) as u64, "{waited} beats");
+                    prop_assert!(waited < budget.members.div_ceil(if peers > 10 { 5 } else { 10 }) as u64, "{waited} beats");
                     prop_assert!(budget.longest_wait() <= waited);
                     for (hosts, last, beats) in [
                         (&faulty, &last_faulty, faulty.len().div_ceil(10)),

@@ -54,11 +54,11 @@ fn faults_are_found_in_time() {
     for (hosts, role, [lost, large_lost]) in [
         (10, Role::Idle, [6, 8]),
         (100, Role::Backends, [14, 24]),
-        (100, Role::Idle, [24, 44]),
+        (100, Role::Idle, [44, 84]),
         (300, Role::Traffic, [6, 8]),
         (300, Role::Suspect, [6, 8]),
         (300, Role::Backends, [34, 64]),
-        (300, Role::Idle, [64, 124]),
+        (300, Role::Idle, [124, 244]),
     ] {
         for (limit, state, seconds) in [
             (0, TunnelState::Unreachable, lost),
@@ -142,7 +142,7 @@ fn lossy_links_among_300_hosts_are_no_finding() {
 
 #[test]
 fn coverage_names_old_and_missing_results() {
-    for (hosts, oldest) in [(10, None), (300, Some(58))] {
+    for (hosts, oldest) in [(10, None), (300, Some(118))] {
         let mut crowd = Crowd::new(1, hosts);
         crowd.play(120);
         let coverage = crowd.probes.coverage(crowd.now);
