@@ -2,10 +2,12 @@
 //!
 //! The name of a bridge says nothing about that: `br-lan` leads outside, and `cni0` to containers.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use rustix::io::Errno;
 
 use super::host::{OUTSIDE, is_own_bridge};
 use crate::kernel::nft::table::set_of;
@@ -75,9 +77,13 @@ impl HostPaths {
         let with_address = own.iter().filter(|(_, net)| members.contains(&net.addr()));
         outside.extend(with_address.map(|(link, _)| *link));
         for ip in members.iter().chain(&OUTSIDE).filter(|ip| !is_own(ip)) {
-            // The kernel returns an error if there is no route.
-            let read = || addresses::route_to(&mut socket, *ip).ok().flatten();
-            let Some((link, source)) = *self.routes.entry(*ip).or_insert_with(read) else {
+            let route = match self.routes.entry(*ip) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(new) => {
+                    *new.insert(without_route(addresses::route_to(&mut socket, *ip))?)
+                }
+            };
+            let Some((link, source)) = route else {
                 continue;
             };
             outside.insert(link);
@@ -104,6 +110,25 @@ impl HostPaths {
         }
         Ok(paths)
     }
+}
+
+/// Returns `None` for the errors by which the kernel says that there is no route: none at all, one of the types `unreachable`,
+/// `prohibit` and `blackhole`, or no IPv6.
+fn without_route<T>(answer: Result<Option<T>, RequestError>) -> Result<Option<T>, RequestError> {
+    const NONE: [Errno; 6] = [
+        Errno::NETUNREACH,
+        Errno::HOSTUNREACH,
+        Errno::ACCESS,
+        Errno::INVAL,
+        Errno::OPNOTSUPP,
+        Errno::AFNOSUPPORT,
+    ];
+    answer.or_else(|error| {
+        NONE.into_iter()
+            .any(|it| error.is(it))
+            .then_some(None)
+            .ok_or(error)
+    })
 }
 
 impl Paths {

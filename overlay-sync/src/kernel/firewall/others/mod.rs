@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use rustix::io::Errno;
 
 pub use self::ruleset::Hook;
 use self::ruleset::{Chains, Packet, Value};
@@ -242,11 +243,15 @@ fn search(set: &Set, addresses: &BTreeSet<IpAddr>) -> Vec<Value> {
     let Ok(mut socket) = Socket::open_netfilter() else {
         return vec![Value::Unknown];
     };
-    // The kernel refuses the addresses of the other IP version.
-    let answers = addresses
-        .iter()
-        .filter_map(|ip| Some((*ip, set.contains(&mut socket, *ip).ok()?)));
-    let answers: Vec<(IpAddr, bool)> = answers.collect();
+    let mut answers = Vec::new();
+    for ip in addresses {
+        match set.contains(&mut socket, *ip) {
+            Ok(is_element) => answers.push((*ip, is_element)),
+            // The kernel refuses the addresses of the other IP version.
+            Err(error) if error.is(Errno::INVAL) || error.is(Errno::RANGE) => {}
+            Err(_) => return vec![Value::Unknown],
+        }
+    }
     let rest = if answers.is_empty() {
         Value::Unknown
     } else {
