@@ -45,6 +45,8 @@ pub enum Capability {
     ServiceOptions,
     /// The host sends multicast to the others, and lists its containers for discovery.
     NetworkFeatures,
+    /// The host follows the scheduler `near`.
+    Near,
 }
 
 /// Value of the record of a host.
@@ -123,13 +125,14 @@ pub struct UpgradeNeeded {
 
 impl Capability {
     /// Capabilities of this version.
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Addresses,
         Self::Services,
         Self::Swarm,
         Self::Encryption,
         Self::ServiceOptions,
         Self::NetworkFeatures,
+        Self::Near,
     ];
 
     /// Returns the name that records have.
@@ -142,6 +145,7 @@ impl Capability {
             Self::Encryption => "encryption",
             Self::ServiceOptions => "service-options",
             Self::NetworkFeatures => "network-features",
+            Self::Near => "near",
         }
     }
 
@@ -163,6 +167,7 @@ impl Capability {
                 "older agents open neither ports with an address nor long ranges"
             }
             Self::NetworkFeatures => "older agents ignore multicast and discovery",
+            Self::Near => "older agents send requests to far containers too",
         }
     }
 }
@@ -306,6 +311,7 @@ mod tests {
             state: MemberState::Alive,
             incarnation: None,
             epoch: Epoch(epoch),
+            shortest_round_trip: None,
             round_trip: None,
             clock_ahead_ms: None,
         });

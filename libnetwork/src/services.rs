@@ -6,6 +6,7 @@ pub mod image;
 mod member;
 mod ports;
 mod rules;
+mod selection;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,8 @@ pub use self::ports::{PortsError, checked_ports, parse_ports, ports_text};
 pub use self::rules::PortRule;
 #[doc(hidden)]
 pub use self::rules::{Port, Ports};
+#[doc(hidden)]
+pub use self::selection::Selection;
 use crate::addresses::Subnets;
 use crate::definitions::{DefinitionError, Name};
 
@@ -34,6 +37,9 @@ const EXCERPT_MAX: usize = 100;
 
 /// Field of a record with the [`PortRule`]s.
 const PORT_RULES: &str = "port_rules";
+
+/// Field of a record with [`ServiceOptions::is_near`]. Release 0.1.3 would drop a scheduler that it does not know.
+const NEAR: &str = "near";
 
 /// Field of a record with its [`Handover`].
 const HANDOVER: &str = "handover";
@@ -83,6 +89,23 @@ pub struct ServiceOptions {
     pub port_rules: Vec<PortRule>,
     /// Selects the container of a connection. By default they take turns.
     pub scheduler: Option<Scheduler>,
+    /// The nearest containers take turns. A `scheduler` takes precedence. Hosts before release 0.1.4 use all containers.
+    pub is_near: bool,
+}
+
+impl ServiceOptions {
+    /// Returns the scheduler as users choose it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn selection(&self) -> Option<Selection> {
+        let own = self.scheduler.and_then(|it| it.name().parse().ok());
+        own.or(self.is_near.then_some(Selection::Near))
+    }
+
+    #[doc(hidden)]
+    pub fn select(&mut self, selection: Option<Selection>) {
+        (self.scheduler, self.is_near) = selection.map(Selection::split).unwrap_or_default();
+    }
 }
 
 /// Why a service cannot be created.
@@ -151,7 +174,8 @@ impl ServiceDefinition {
                 .unknown
                 .get("scheduler")
                 .and_then(Value::as_str)
-                .and_then(|it| parse_scheduler(it).ok()),
+                .and_then(|it| it.parse::<Selection>().ok()?.split().0),
+            is_near: self.unknown.get(NEAR) == Some(&Value::Bool(true)),
         }
     }
 
@@ -166,6 +190,7 @@ impl ServiceDefinition {
             ("from_labels", from_labels),
             (PORT_RULES, rules),
             ("scheduler", scheduler),
+            (NEAR, options.is_near.then_some(Value::Bool(true))),
         ] {
             self.unknown.remove(name);
             self.unknown.extend(value.map(|it| (name.to_owned(), it)));
@@ -275,19 +300,6 @@ impl ServiceDefinition {
             let vip = self.vip.filter(|vip| other.vip == Some(*vip))?;
             Some(ServiceConflict::Vip { name: name(), vip })
         })
-    }
-}
-
-/// Parses the name of a scheduler that both load balancers have.
-#[doc(hidden)]
-pub fn parse_scheduler(text: &str) -> Result<Scheduler, String> {
-    match text.trim().to_ascii_lowercase().as_str() {
-        "rr" | "round-robin" => Ok(Scheduler::RoundRobin),
-        "sh" | "source-hash" => Ok(Scheduler::SourceHash),
-        _ => Err(format!(
-            "{:?} is no scheduler; use rr for round robin, or sh to keep a client with one container",
-            excerpt(text)
-        )),
     }
 }
 

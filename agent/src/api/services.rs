@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use diagnostic::{Call, Method};
 use libnetwork::Name;
+use libnetwork::services::Selection;
 use libnetwork::services::{Check, PortRule, Ports};
 use overlay_sync::record::PortConfig;
 use overlay_sync::service::Scheduler;
@@ -42,6 +43,10 @@ pub struct ServiceDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub scheduler: Option<Scheduler>,
+    /// True if the nearest containers take turns. `scheduler` is absent then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub near: bool,
     /// True if the labels of a container have defined it. It then ends with its last container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -73,6 +78,10 @@ pub struct ServiceContainer {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub trouble: Option<String>,
+    /// True if the host of this agent sends new connections to it; absent unless it balances the service with `near`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(required = false, nullable = false)]
+    pub used: Option<bool>,
 }
 
 /// A service to create.
@@ -112,6 +121,10 @@ pub struct ServiceRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false)]
     pub scheduler: Option<Scheduler>,
+    /// Lets the nearest containers take turns. It excludes the scheduler `sh`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub near: bool,
 }
 
 /// The settings of a service that can change. Absent aliases and ports are removed.
@@ -136,6 +149,10 @@ pub struct ServiceChange {
     /// `rr` or `sh`. If it is absent, it stays.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<Scheduler>,
+    /// True lets the nearest containers take turns. A `scheduler` without it ends that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub near: bool,
     /// The aliases and ports that the client has read. If they are given, only the differences from them are applied, so
     /// concurrent changes stay.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -218,6 +235,13 @@ impl ServiceList {
 }
 
 impl ServiceDetails {
+    /// Returns its scheduler as users choose it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn selection(&self) -> Option<Selection> {
+        Selection::join(self.scheduler, self.near).ok()?
+    }
+
     /// Returns its ports of both sorts.
     #[doc(hidden)]
     #[must_use]
@@ -241,6 +265,7 @@ impl From<libnetwork::ServiceDefinition> for ServiceDetails {
             check: options.check,
             port_rules: options.port_rules,
             scheduler: options.scheduler,
+            near: options.is_near && options.scheduler.is_none(),
             from_labels: options.is_from_labels,
             containers: None,
             warnings: Vec::new(),
@@ -262,6 +287,7 @@ impl ServiceRequest {
             check: None,
             port_rules: Vec::new(),
             scheduler: None,
+            near: false,
         }
     }
 

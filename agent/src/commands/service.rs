@@ -11,6 +11,7 @@ use agent::api::services::{
 };
 use anyhow::Result;
 use diagnostic::Client;
+use libnetwork::services::Selection;
 use libnetwork::services::{Port, Ports};
 use networkdb::NetworkId;
 
@@ -148,7 +149,8 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
     (new.vip, new.check) = (args.vip, args.check.clone());
     let ports = checked(all(&args.publish))?;
     (new.ports, new.port_rules) = (ports.plain.clone(), ports.rules.clone());
-    (new.aliases, new.scheduler) = (args.aliases.clone(), args.scheduler);
+    new.aliases.clone_from(&args.aliases);
+    (new.scheduler, new.near) = args.scheduler.map(Selection::split).unwrap_or_default();
     if args.endpoint_mode == Mode::Dnsrr {
         new.endpoint_mode = EndpointMode::Dnsrr;
     }
@@ -156,8 +158,8 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
     if service.from_labels {
         let mut change = ServiceChange::default();
         change.set_ports(ports.clone());
-        (change.aliases, change.scheduler) =
-            (new.aliases.clone(), Some(new.scheduler.unwrap_or_default()));
+        change.aliases.clone_from(&new.aliases);
+        (change.scheduler, change.near) = args.scheduler.unwrap_or_default().split();
         change.check = Some(new.check.clone());
         let before = service.all_ports();
         service = agent::call(client, &change.put(&args.network, args.name.as_str())).await?;
@@ -166,7 +168,7 @@ async fn create(client: &Client, args: &CreateServiceArgs) -> Result<()> {
     }
     let held = &service.definition;
     if BTreeSet::from_iter(service.all_ports().iter()) != BTreeSet::from_iter(ports.iter())
-        || service.scheduler.unwrap_or_default() != new.scheduler.unwrap_or_default()
+        || service.selection().unwrap_or_default() != args.scheduler.unwrap_or_default()
         || BTreeSet::from_iter(&held.aliases) != BTreeSet::from_iter(&new.aliases)
         || service.check != new.check
     {
@@ -216,7 +218,7 @@ async fn update(client: &Client, args: &UpdateServiceArgs) -> Result<()> {
     let (service, mut change) = (found.named(&args.name)?, ServiceChange::default());
     let held = &service.definition;
     change.set_ports(updated_ports(service, args)?);
-    change.scheduler = args.scheduler;
+    (change.scheduler, change.near) = args.scheduler.map(Selection::split).unwrap_or_default();
     if let Some(alias) = args.alias_rm.iter().find(|it| !held.aliases.contains(it)) {
         return Err(Refused(format!("service {} has no alias {alias}", held.name)).into());
     }
@@ -302,7 +304,7 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
         for port in service.all_ports().texts() {
             print("port:", &port);
         }
-        if let Some(scheduler) = service.scheduler {
+        if let Some(scheduler) = service.selection() {
             print("scheduler:", scheduler.name());
         }
         if let Some(check) = &service.check {
@@ -315,6 +317,9 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
             let (name, node) = (line(&container.name), line(directory.host(&container.node)));
             let addresses = container.addresses.iter().map(|ip| format!("{ip}, "));
             let state = match (container.ready, &container.trouble) {
+                (true, None) if container.used == Some(true) => {
+                    "ready, used by this host".to_owned()
+                }
                 (true, None) => "ready".to_owned(),
                 (false, None) => "not ready".to_owned(),
                 (_, Some(cause)) => format!("not ready: it {}", line(cause)),

@@ -1,6 +1,6 @@
 //! `/v1/definitions/services`: the services of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use diagnostic::api::{Json, JsonBody, OpenApiRouter, PathParams, Problem, no_que
 use futures_util::future::join_all;
 use libnetwork::cluster::{self, Definitions, ServiceRecord, VipRequest};
 use libnetwork::hosts::{Capability, Host};
-use libnetwork::services::{PortRule, ServiceOptions, checked_ports, parse_scheduler};
+use libnetwork::services::{PortRule, Selection, ServiceOptions, checked_ports};
 use libnetwork::{Name, ServiceDefinition};
 use overlay_sync::record::Protocol;
 use overlay_sync::service::Scheduler;
@@ -62,11 +62,10 @@ pub(crate) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
 #[utoipa::path(get, path = "/v1/definitions/services", tag = "definitions", operation_id = "listServiceDefinitions", responses(
     (status = 200, description = "The services.", body = ServiceList)
 ))]
-async fn list_services(
-    State(definitions): State<Definitions>,
-) -> Result<Json<ServiceList>, Problem> {
-    let mut list = ServiceList::default();
-    list.services = describe_all(&definitions, definitions.services().await?);
+async fn list_services(State(rpc): State<Rpc>) -> Result<Json<ServiceList>, Problem> {
+    let (mut list, definitions) = (ServiceList::default(), &rpc.parts.definitions);
+    list.services = describe_all(definitions, definitions.services().await?);
+    mark_used(&rpc, &mut list.services).await;
     Ok(Json(list))
 }
 
@@ -101,7 +100,7 @@ async fn create_service(
     };
     let mut options = ServiceOptions::default();
     (options.check, options.port_rules) = (new.check, new.port_rules);
-    options.scheduler = checked_scheduler(new.scheduler)?.flatten();
+    options.select(checked_scheduler(new.scheduler, new.near)?.flatten());
     let new = cluster::NewService {
         network: new.network,
         name: new.name,
@@ -127,17 +126,16 @@ async fn create_service(
     (status = 404, description = "There is no such service.", body = Problem, content_type = "application/problem+json"),
 ))]
 async fn get_service(
-    State(definitions): State<Definitions>,
+    State(rpc): State<Rpc>,
     PathParams(path): PathParams<ServicePath>,
 ) -> Result<Json<ServiceDetails>, Problem> {
+    let definitions = &rpc.parts.definitions;
     let service = definitions.service(&path.network, &path.service).await;
     let service = service.map_err(change_problem)?;
     let records = definitions.service_records(&service.network);
-    Ok(Json(with_containers(
-        service,
-        records.as_ref(),
-        &definitions.trouble_causes(),
-    )))
+    let mut details = with_containers(service, records.as_ref(), &definitions.trouble_causes());
+    mark_used(&rpc, std::slice::from_mut(&mut details)).await;
+    Ok(Json(details))
 }
 
 /// Replaces the settings of a service that can change.
@@ -160,7 +158,7 @@ async fn change_service(
 ) -> Result<Json<ServiceDetails>, Problem> {
     let ports = checked_ports(change.ports).map_err(Problem::shape)?;
     let ServicePath { network, service } = &path;
-    let scheduler = checked_scheduler(change.scheduler)?;
+    let scheduler = checked_scheduler(change.scheduler, change.near)?;
     let changed = rpc
         .parts
         .definitions
@@ -186,19 +184,19 @@ async fn change_service(
                     PortRule::eq,
                 );
             }
-            options.scheduler = scheduler.unwrap_or(options.scheduler);
+            options.select(scheduler.unwrap_or(options.selection()));
             options.check = change.check.clone().unwrap_or(options.check.take());
         });
     with_warnings(&rpc, changed.await.map_err(change_problem)?.into()).await
 }
 
 /// Refuses a scheduler that a host may lack. Round robin is stored as none, because it needs no newer version.
-fn checked_scheduler(given: Option<Scheduler>) -> Result<Option<Option<Scheduler>>, Problem> {
-    let checked = given
-        .map(|it| parse_scheduler(it.name()))
-        .transpose()
-        .map_err(Problem::shape)?;
-    Ok(checked.map(|it| Some(it).filter(|it| *it != Scheduler::RoundRobin)))
+fn checked_scheduler(
+    given: Option<Scheduler>,
+    is_near: bool,
+) -> Result<Option<Option<Selection>>, Problem> {
+    let checked = Selection::join(given, is_near).map_err(Problem::shape)?;
+    Ok(checked.map(|it| Some(it).filter(|it| *it != Selection::RoundRobin)))
 }
 
 /// Removes and adds what differs between two lists. An item replaces its `rival`. Without the first list, it replaces all.
@@ -256,6 +254,45 @@ fn with_containers(
     details
 }
 
+/// Says which containers of the services with `near` get new connections from the data path of this host, if that answers.
+async fn mark_used(rpc: &Rpc, services: &mut [ServiceDetails]) {
+    let Some(parts) = rpc
+        .parts
+        .data_path
+        .as_ref()
+        .filter(|_| services.iter().any(|it| it.near))
+    else {
+        return;
+    };
+    let Ok(Ok(reports)) = timeout(USERS_MAX, parts.path.services()).await else {
+        return;
+    };
+    let reports: BTreeMap<&str, _> = reports
+        .iter()
+        .flat_map(|it| &it.services)
+        .map(|it| (it.id.as_str(), &it.frontends))
+        .collect();
+    for service in services.iter_mut().filter(|it| it.near) {
+        let key = format!("{}/{}", service.definition.network, service.definition.name);
+        let Some(frontends) = reports.get(key.as_str()).filter(|it| !it.is_empty()) else {
+            continue;
+        };
+        let active = frontends
+            .iter()
+            .flat_map(|it| &it.targets)
+            .filter(|(_, weight)| **weight > 0);
+        let address = |text: &str| {
+            text.parse()
+                .ok()
+                .or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
+        };
+        let used: BTreeSet<IpAddr> = active.filter_map(|(target, _)| address(target)).collect();
+        for container in service.containers.iter_mut().flatten() {
+            container.used = Some(container.addresses.iter().any(|it| used.contains(it)));
+        }
+    }
+}
+
 /// Names the hosts that do not open the ports of a service, because of their version or another program.
 async fn with_warnings(
     rpc: &Rpc,
@@ -268,7 +305,12 @@ async fn with_warnings(
             old.host_list()
         ));
     }
-    if let (Some(_), Err(old)) = (service.scheduler, hosts.require(Capability::ServiceOptions)) {
+    let needed = if service.near {
+        Capability::Near
+    } else {
+        Capability::ServiceOptions
+    };
+    if let (Some(_), Err(old)) = (service.selection(), hosts.require(needed)) {
         service.warnings.push(format!(
             "its scheduler has no effect on hosts with an older version: {}",
             old.host_list()

@@ -15,6 +15,7 @@ use overlay_sync::service::{DefinedService, DefinedServices};
 use tokio::time::sleep;
 
 use super::leases::disk;
+use super::near::{Surveyor, way_to};
 use super::{Definitions, Troubles, services_of};
 use crate::fault::{Fault, Subject, codes};
 use crate::services::{
@@ -77,12 +78,14 @@ impl Definitions {
     #[must_use]
     pub fn services_for_balancer(&self) -> DefinedServices {
         let own = self.node.advertised_addr().ip();
-        for_balancer(
-            &super::services(&self.node),
-            &self.troubles(),
-            (&Rivals::default(), own),
-        )
-        .0
+        let services = super::services(&self.node);
+        let (mut defined, _) = for_balancer(&services, &self.troubles(), (&Rivals::default(), own));
+        Surveyor::default().assign(
+            (&self.membership.map(), self.node.id()),
+            &services,
+            &mut defined,
+        );
+        defined
     }
 
     /// Returns the addresses at which other programs of this host have some ports.
@@ -125,6 +128,7 @@ impl Definitions {
             .node
             .typed_table(&disk::network_of(self.node.id()), &disk::table(RIVALS));
         let mut rivals = Rivals(stored.iter().map(|it| (it.value, BOOT_TIME)).collect());
+        let (mut hosts, mut surveyor) = (self.membership.watch(), Surveyor::default());
         loop {
             let services = services_of(&mirror);
             let published: BTreeSet<HostPort> = services
@@ -133,7 +137,15 @@ impl Definitions {
                 .collect();
             self.look_for_rivals(&mut rivals, &published, &stored)
                 .await?;
-            let (defined, notes) = for_balancer(&services, &self.troubles(), (&rivals, own));
+            let (mut defined, notes) = for_balancer(&services, &self.troubles(), (&rivals, own));
+            let near = surveyor.assign(
+                (&self.membership.map(), self.node.id()),
+                &services,
+                &mut defined,
+            );
+            let has_near = !near.is_empty();
+            self.near
+                .send_if_modified(|held| std::mem::replace(held, near) != *held);
             path.define_services(defined).await.map_err(|_| Closed)?;
             self.faults
                 .replace(RIVALS, notes.into_iter().map(|it| (it, Duration::ZERO)));
@@ -147,6 +159,7 @@ impl Definitions {
                     changed = mirror.changed() => break changed?,
                     changed = troubles.changed() => break changed?,
                     _ = observed.changed() => break,
+                    () = hosts.changed_in(way_to), if has_near => break,
                     () = sleep(PERIOD), if !published.is_empty() => self.look_for_rivals(&mut rivals, &published, &stored).await?,
                 }
             }

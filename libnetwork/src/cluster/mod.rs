@@ -10,6 +10,7 @@ mod changes;
 mod encryption;
 mod encryption_default;
 pub mod leases;
+mod near;
 mod networks;
 #[doc(hidden)]
 pub mod rotation;
@@ -32,6 +33,7 @@ use tokio::time::sleep;
 
 pub(crate) use self::backends::{Replica, Trouble, Troubles, obstacle};
 pub use self::encryption::EncryptionError;
+pub(crate) use self::near::NearServices;
 pub(crate) use self::networks::routes;
 pub use self::networks::{NetworkSettings, NewNetwork};
 pub use self::service_records::ServiceRecord;
@@ -85,6 +87,8 @@ pub struct Definitions {
     pub faults: Registry,
     /// The troubles that this host has found with the containers of hosts whose agents do not answer.
     pub(crate) observed: watch::Sender<Vec<Trouble>>,
+    /// The services that prefer near containers, as the data path knows them.
+    pub(crate) near: watch::Sender<NearServices>,
 }
 
 /// A definition that was created, or that existed.
@@ -250,6 +254,7 @@ impl Definitions {
             decoded,
             faults,
             observed: watch::Sender::default(),
+            near: watch::Sender::default(),
         })
     }
 

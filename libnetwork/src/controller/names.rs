@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::{AttachError, Controller, Endpoint, GATEWAY, Host, NAMES};
-use crate::cluster;
+use crate::cluster::{self, Definitions, NearServices};
 use crate::dns::{self, EngineText, Scope, View};
 use crate::drivers::{Driver, Network, blocking, open};
 use crate::fault::{Coded, Subject, codes};
@@ -54,6 +54,8 @@ pub(super) struct Names {
     earlier: Mutex<BTreeMap<NetworkId, Lines>>,
     /// Views by the id of an endpoint whose container is not known yet.
     early_views: Mutex<BTreeMap<Key, View>>,
+    /// The services whose names list near containers first.
+    near: watch::Sender<NearServices>,
 }
 
 impl Names {
@@ -101,6 +103,15 @@ impl Names {
             shim: Some(shim),
             earlier: Mutex::new(earlier),
             ..Self::default()
+        }
+    }
+
+    /// Learns which services prefer near containers. It never returns.
+    pub(super) async fn follow_near(&self, definitions: &Definitions) {
+        let mut near = definitions.near.subscribe();
+        near.mark_changed();
+        while near.changed().await.is_ok() {
+            self.near.send_replace(near.borrow_and_update().clone());
         }
     }
 
@@ -468,11 +479,11 @@ async fn follow(
     let mut of_services = lines_of_services(services.as_ref());
     let earlier = host.names.earlier.lock().remove(&network.id);
     let mut earlier = earlier.unwrap_or_default();
-    let mut published = None;
+    let (mut published, mut near) = (None, host.names.near.subscribe());
     loop {
         endpoints.mark_unchanged();
         let mut lines = match &records {
-            Some(records) => names_in(records),
+            Some(records) => names_in(records, &near.borrow_and_update()),
             None => host.own_names(&network.id),
         };
         lines.extend(earlier.iter().chain(&of_services).cloned());
@@ -492,6 +503,7 @@ async fn follow(
             () = changed(records.as_mut()) => {}
             () = changed(services.as_mut()) => of_services = lines_of_services(services.as_ref()),
             _ = endpoints.changed() => {}
+            _ = near.changed(), if records.is_some() => {}
             () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() || published.is_none() => {
                 if let Some(kept) = driver.unrecorded(&network.id).await {
                     let address = |line: &str| line.split(' ').next()?.parse().ok();
@@ -511,11 +523,16 @@ fn lines_of_services(services: Option<&Mirror<Vec<u8>>>) -> Lines {
     services.flat_map(dns::lines_of_service).collect()
 }
 
-fn names_in(records: &Mirror<EndpointRecord>) -> Lines {
+fn names_in(records: &Mirror<EndpointRecord>, near: &NearServices) -> Lines {
     let records = records.current();
-    records
+    let lines = records
         .values()
-        .flat_map(|record| dns::lines_of(&record.value))
+        .flat_map(|record| dns::lines_of(&record.value));
+    lines
+        .chain(dns::near_lines(
+            records.values().map(|it| (&it.owner, &it.value)),
+            near,
+        ))
         .collect()
 }
 

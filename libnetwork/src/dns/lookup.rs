@@ -39,8 +39,8 @@ enum Names<'a> {
 /// Meaning of a name.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Found<'a> {
-    /// Containers of one of our networks.
-    Addresses(&'a [IpAddr]),
+    /// Containers of one of our networks, and those of them that come first.
+    Addresses(&'a [IpAddr], &'a [IpAddr]),
     /// A container of a network of the engine, whose name server answers.
     Engine,
 }
@@ -110,7 +110,9 @@ impl<'a> Network<'a> {
 
     fn find(&self, name: &str) -> Option<Found<'a>> {
         match self.names {
-            Names::Zone(zone) => zone.addresses(name).map(Found::Addresses),
+            Names::Zone(zone) => zone
+                .addresses(name)
+                .map(|all| Found::Addresses(all, zone.near(name))),
             Names::Engine(names) => names.contains(name).then_some(Found::Engine),
         }
     }
@@ -153,7 +155,7 @@ mod tests {
         .into_lowercase();
         let networks = Networks::new(&view, &zones);
         names.map(|name| match networks.find(name) {
-            Some(Found::Addresses(addresses)) => addresses[0].to_string(),
+            Some(Found::Addresses(addresses, _)) => addresses[0].to_string(),
             Some(Found::Engine) => "engine".to_owned(),
             None => "none".to_owned(),
         })

@@ -69,8 +69,13 @@ pub(super) enum Code {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Record {
     Address(IpAddr),
+    /// An address that comes before the others.
+    Near(IpAddr),
     Name(String),
-    Service { port: u16, target: String },
+    Service {
+        port: u16,
+        target: String,
+    },
 }
 
 /// A received query.
@@ -147,11 +152,15 @@ impl<'a> Query<'a> {
         };
         let edns = self.edns_record(Code::Success);
         let room = usize::from(size) - HEADER - self.question.len() - edns.len();
+        let (mut near, mut others): (Vec<_>, Vec<_>) =
+            records.iter().partition(|it| matches!(it, Record::Near(_)));
         // Programs use the first address. The id of a query is random.
-        let first = usize::from(self.id).checked_rem(records.len());
-        let (last, first) = records.split_at(first.unwrap_or_default());
+        for group in [&mut near, &mut others] {
+            let first = usize::from(self.id).checked_rem(group.len());
+            group.rotate_left(first.unwrap_or_default());
+        }
         let (mut answers, mut count, mut flags) = (Vec::new(), 0, AUTHORITATIVE);
-        for record in first.iter().chain(last) {
+        for record in near.into_iter().chain(others) {
             let answer = record.encode()?;
             if answers.len() + answer.len() > room {
                 flags |= TRUNCATED;
@@ -195,8 +204,12 @@ impl Record {
         /// A compressed name that points behind the header.
         const QUESTION: u16 = 0xc00c;
         let (kind, data) = match self {
-            Self::Address(IpAddr::V4(address)) => (A, address.octets().to_vec()),
-            Self::Address(IpAddr::V6(address)) => (AAAA, address.octets().to_vec()),
+            Self::Address(IpAddr::V4(address)) | Self::Near(IpAddr::V4(address)) => {
+                (A, address.octets().to_vec())
+            }
+            Self::Address(IpAddr::V6(address)) | Self::Near(IpAddr::V6(address)) => {
+                (AAAA, address.octets().to_vec())
+            }
             Self::Name(name) => (PTR, encode_name(name)?),
             Self::Service { port, target } => {
                 let numbers = [0, 0, *port].map(u16::to_be_bytes);

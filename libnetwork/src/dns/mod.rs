@@ -38,7 +38,7 @@ pub use self::server::NameServer;
 pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
 pub use self::zone::{Zone, lines_of};
-pub(crate) use self::zone::{line_of, lines_of_service};
+pub(crate) use self::zone::{line_of, lines_of_service, near_lines};
 
 /// Address of the name server in each container.
 pub const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

@@ -60,12 +60,19 @@ pub(super) fn deny(query: &Query<'_>, networks: &Networks<'_>) -> Vec<u8> {
 fn records(networks: &Networks<'_>, name: &str, kind: u16) -> Option<Vec<Record>> {
     match kind {
         A | AAAA | MX => {
-            let Found::Addresses(addresses) = networks.find(name)? else {
+            let Found::Addresses(addresses, near) = networks.find(name)? else {
                 return None;
             };
             let is_wanted = |address: &IpAddr| kind == if address.is_ipv4() { A } else { AAAA };
             let addresses = addresses.iter().copied().filter(is_wanted);
-            Some(addresses.map(Record::Address).collect())
+            let record = |it| {
+                if near.contains(&it) {
+                    Record::Near(it)
+                } else {
+                    Record::Address(it)
+                }
+            };
+            Some(addresses.map(record).collect())
         }
         PTR => {
             let address = reversed_address(name)?;
@@ -129,6 +136,32 @@ mod tests {
 
     fn answer(query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         with_networks(|networks| reply(&Query::parse(query)?, networks, transport))
+    }
+
+    #[test]
+    fn near_addresses_take_turns_before_the_others() {
+        let text = "10.0.1.1 web\n10.0.1.2 web\n10.0.1.3 web\nnear 10.0.1.2 Web\nnear 10.0.1.3 web\nnear 10.0.1.4 web";
+        let (id, zone, view) = (
+            NetworkId::new("1").unwrap(),
+            Zone::parse("app", text),
+            View::default(),
+        );
+        for (number, expected) in [(0, [2, 3, 1]), (1, [3, 2, 1]), (2, [2, 3, 1])] {
+            let (query, networks) = (
+                query_of(number, "web", TYPE::A),
+                Networks::new(&view, &[(&id, &zone)]),
+            );
+            let answer = reply(&Query::parse(&query).unwrap(), &networks, Transport::Udp).unwrap();
+            let found = Packet::parse(&answer)
+                .unwrap()
+                .answers
+                .into_iter()
+                .map(|it| it.rdata);
+            assert_eq!(
+                Vec::from_iter(found),
+                expected.map(|it| RData::A(Ipv4Addr::new(10, 0, 1, it).into()))
+            );
+        }
     }
 
     /// Returns the sorted data of the answers, `None` if the query is passed on.

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use networkdb::NodeId;
 use overlay_sync::record::{EndpointRecord, Protocol};
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::NearServices;
 use crate::definitions::Name;
 use crate::services::ServiceDefinition;
 
@@ -14,6 +16,9 @@ const NAME_MAX: usize = 512;
 
 /// Takes the place of the address in a line with names that exist even without one.
 const NO_ADDRESS: &str = "-";
+
+/// Begins a line with an address, and names that list it before their others.
+const NEAR: &str = "near";
 
 /// Names and addresses of a network.
 ///
@@ -25,6 +30,8 @@ pub struct Zone {
     addresses: BTreeMap<String, Vec<IpAddr>>,
     names: BTreeMap<IpAddr, String>,
     ports: BTreeMap<String, u16>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    near: BTreeMap<String, Vec<IpAddr>>,
 }
 
 impl Zone {
@@ -45,6 +52,14 @@ impl Zone {
                 for name in rest.split(' ') {
                     zone.addresses.entry(name.to_ascii_lowercase()).or_default();
                 }
+            } else if first == NEAR {
+                let (address, names) = rest.split_once(' ').unwrap_or_default();
+                for name in names.split(' ') {
+                    zone.near
+                        .entry(name.to_ascii_lowercase())
+                        .or_default()
+                        .extend(address.parse::<IpAddr>());
+                }
             } else if let Ok(port) = rest.parse() {
                 zone.ports.insert(first.to_ascii_lowercase(), port);
             }
@@ -64,6 +79,11 @@ impl Zone {
     /// Returns the addresses of a lower-case name.
     pub(super) fn addresses(&self, name: &str) -> Option<&[IpAddr]> {
         self.addresses.get(name).map(Vec::as_slice)
+    }
+
+    /// Returns those of them that come first.
+    pub(super) fn near(&self, name: &str) -> &[IpAddr] {
+        self.near.get(name).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the name of an address.
@@ -127,6 +147,38 @@ pub fn lines_of(endpoint: &EndpointRecord) -> BTreeSet<String> {
     }
     lines.extend(line_of(*endpoint_ip, own));
     lines
+}
+
+/// Returns the lines that put the nearest containers of some services first. Each record comes with its host.
+pub(crate) fn near_lines<'a>(
+    records: impl Iterator<Item = (&'a NodeId, &'a EndpointRecord)>,
+    near: &NearServices,
+) -> Vec<String> {
+    let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (host, record) in records.filter(|(_, it)| !it.is_service_disabled) {
+        if let Some(service) = near
+            .get(&record.service_id)
+            .filter(|it| !it.failing.contains(&record.endpoint_ip))
+        {
+            by_service
+                .entry(&record.service_id)
+                .or_default()
+                .push((service.distances.of(host), record));
+        }
+    }
+    let nearest = by_service.values().flat_map(|all| {
+        let best = all.iter().map(|(distance, _)| *distance).min();
+        all.iter()
+            .filter(move |(distance, _)| best.is_some_and(|it| distance.is_close_to(it)))
+    });
+    let lines = nearest.filter_map(|(_, record)| {
+        let names = [&record.service_name].into_iter().chain(&record.aliases);
+        line_of(
+            record.endpoint_ip,
+            names.flat_map(|it| [format!("tasks.{it}"), it.clone()]),
+        )
+    });
+    lines.map(|line| format!("{NEAR} {line}")).collect()
 }
 
 /// Returns the lines of a service. Its names exist also while it has no containers, so no query for them leaves the host.

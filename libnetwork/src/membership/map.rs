@@ -101,6 +101,11 @@ impl HostEntry {
         self.member.as_ref()?.round_trip
     }
 
+    /// Returns the shortest of the last round trips.
+    pub(crate) fn shortest_round_trip(&self) -> Option<Duration> {
+        self.member.as_ref()?.shortest_round_trip
+    }
+
     /// Returns true if its agent is a live member.
     #[must_use]
     pub fn is_up(&self) -> bool {
@@ -138,9 +143,16 @@ impl HostEntry {
         let Some((new, old)) = self.member.as_mut().zip(before.member.as_ref()) else {
             return;
         };
-        let trips = new.round_trip.zip(old.round_trip);
-        if trips.is_some_and(|(new, old)| new.abs_diff(old) < ROUND_TRIP_STEP.max(old / 4)) {
-            new.round_trip = old.round_trip;
+        for (new, old) in [
+            (&mut new.round_trip, old.round_trip),
+            (&mut new.shortest_round_trip, old.shortest_round_trip),
+        ] {
+            if new
+                .zip(old)
+                .is_some_and(|(new, old)| new.abs_diff(old) < ROUND_TRIP_STEP.max(old / 4))
+            {
+                *new = old;
+            }
         }
         let clocks = new.clock_ahead_ms.zip(old.clock_ahead_ms);
         if clocks.is_some_and(|(new, old)| new.abs_diff(old) < CLOCK_STEP_MS) {

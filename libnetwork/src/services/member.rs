@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use overlay_sync::record::{PortConfig, Protocol};
-use overlay_sync::service::Scheduler;
+
 use serde::{Deserialize, Serialize};
 
-use super::{Check, PortRule, Ports, excerpt, parse_scheduler};
+use super::{Check, PortRule, Ports, Selection, excerpt};
 use crate::definitions::Name;
 
 /// Start of the labels that containers have for us.
@@ -40,7 +40,7 @@ pub(crate) struct Labels {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) port_rules: Vec<PortRule>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) scheduler: Option<Scheduler>,
+    pub(crate) scheduler: Option<Selection>,
     /// The container's other services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) further: Vec<(Name, Self)>,
@@ -89,7 +89,7 @@ impl Labels {
                 continue;
             };
             labels.port_rules.extend(setting.parse().ok());
-            labels.scheduler = Scheduler::from_name(setting).or(labels.scheduler);
+            labels.scheduler = setting.parse().ok().or(labels.scheduler);
         }
         labels
     }
@@ -209,7 +209,7 @@ fn read_label(
                     .map_err(|it: super::CheckError| it.to_string())?,
             )
         }
-        "scheduler" => new.scheduler = Some(parse_scheduler(value)?),
+        "scheduler" => new.scheduler = Some(value.parse()?),
         _ => {
             return Err(format!(
                 "there are only {LABEL_PREFIX}service, {LABEL_PREFIX}publish, {LABEL_PREFIX}check and {LABEL_PREFIX}scheduler"
@@ -271,7 +271,7 @@ mod tests {
                 ["80:80/tcp", "127.0.0.1:81:81/tcp"].map(String::from)
             )
         );
-        assert_eq!(api.scheduler, Some(Scheduler::SourceHash));
+        assert_eq!(api.scheduler, Some(Selection::SourceHash));
         assert_eq!(Labels::of_record(api.for_record()), *api);
     }
 

@@ -40,7 +40,7 @@ impl Mergeable for ServiceDefinition {
         }
         all.extend(
             options
-                .scheduler
+                .selection()
                 .map(|it| ("scheduler".to_owned(), it.name().to_owned())),
         );
         all.extend(options.check.map(|it| ("check".to_owned(), it.to_string())));
@@ -78,12 +78,17 @@ impl Mergeable for ServiceDefinition {
         );
         match name {
             "check" | "scheduler" => {
-                self.unknown.remove(name);
-                self.unknown.extend(
-                    from.unknown
-                        .get(name)
-                        .map(|it| (name.to_owned(), it.clone())),
-                );
+                for field in [name]
+                    .into_iter()
+                    .chain((name == "scheduler").then_some(super::NEAR))
+                {
+                    self.unknown.remove(field);
+                    self.unknown.extend(
+                        from.unknown
+                            .get(field)
+                            .map(|it| (field.to_owned(), it.clone())),
+                    );
+                }
             }
             "VIP" => self.vip = from.vip,
             "endpoint mode" => self.vip = from.vip.and(self.vip.or(from.vip)),

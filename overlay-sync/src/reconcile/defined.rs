@@ -16,8 +16,18 @@ use crate::service::{DefinedService, DefinedServices, ReturnPaths};
 
 impl<K: Kernel> Reconciler<K> {
     /// Replaces the defined services, also those of networks that this node attaches to later.
-    pub(crate) fn define_services(&mut self, defined: DefinedServices) {
+    pub(crate) fn define_services(&mut self, mut defined: DefinedServices) {
         let now = self.clock.now();
+        for service in defined.values_mut().flat_map(BTreeMap::values_mut) {
+            let scheduler = service.scheduler.unwrap_or_default();
+            if self
+                .balancer
+                .as_ref()
+                .is_some_and(|it| it.has_ranges(scheduler))
+            {
+                service.fold_ranges();
+            }
+        }
         for (id, entry) in &mut self.networks {
             if let AttachedNetwork::Running(network) = entry
                 && defined.get(id) != self.defined.get(id)

@@ -452,7 +452,12 @@ impl<K: Kernel> Reconciler<K> {
         };
         let (held, ops) = service_sync.plan(balancer)?;
         let report = ServicesReport::new(network, running, service_sync, now);
-        Ok(Balanced::new(report, balancer.name(), &held, &ops))
+        Ok(Balanced::new(
+            report,
+            balancer.name(),
+            (&held, &service_sync.scopes),
+            &ops,
+        ))
     }
 
     /// Compares desired and actual services of a network, repairs all differences and returns the operations.

@@ -56,7 +56,7 @@ pub(super) struct ServiceSync {
     /// Frontends whose last operation has failed, with the reason.
     pub(super) failed: BTreeMap<Frontend, String>,
     /// The scopes that the balancer has.
-    scopes: PortScopes,
+    pub(super) scopes: PortScopes,
     /// False if the services may have others.
     has_scopes: bool,
     paths: Option<ReturnPaths>,

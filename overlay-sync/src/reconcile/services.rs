@@ -14,7 +14,7 @@ use crate::kernel::balancer::BalancerState;
 use crate::record::PortConfig;
 use crate::service::plan::ServiceOp;
 use crate::service::table::{Backend, BackendState, ServiceView};
-use crate::service::{Frontend, VirtualService};
+use crate::service::{Frontend, PortScopes, VirtualService};
 
 /// Limit on the listed operations.
 const PLAN_LINES_MAX: usize = 1_000;
@@ -222,7 +222,12 @@ fn service_report(service_sync: &ServiceSync, id: &str, view: &ServiceView) -> S
         id: id.to_owned(),
         name: view.name.clone(),
         vip: view.vip.map(|vip| vip.to_string()),
-        ports: view.ports.iter().map(port_report).collect(),
+        ports: view
+            .ports
+            .iter()
+            .flat_map(|it| service_sync.scopes.ports_of(it))
+            .map(|it| port_report(&it))
+            .collect(),
         aliases: view.aliases.clone(),
         members: view.backends.iter().map(member).collect(),
         lost: view
@@ -231,9 +236,8 @@ fn service_report(service_sync: &ServiceSync, id: &str, view: &ServiceView) -> S
             .map(ToString::to_string)
             .collect(),
         frontends: frontends
-            .map(|(frontend, service)| {
-                let index = service_sync.last_known.indices.get(frontend).copied();
-                FrontendReport::new(frontend, service, index)
+            .flat_map(|it| {
+                FrontendReport::of_each(it, (&service_sync.last_known, &service_sync.scopes))
             })
             .collect(),
         refused: refused
@@ -265,6 +269,20 @@ fn state_name(state: BackendState) -> &'static str {
 }
 
 impl FrontendReport {
+    /// Describes a frontend, or each port of a range.
+    fn of_each(
+        (frontend, service): (&Frontend, &VirtualService),
+        (held, scopes): (&BalancerState, &PortScopes),
+    ) -> Vec<Self> {
+        let (index, all) = (
+            held.indices.get(frontend).copied(),
+            scopes.unfold(*frontend, service),
+        );
+        all.iter()
+            .map(|(frontend, service)| Self::new(frontend, service, index))
+            .collect()
+    }
+
     fn new(frontend: &Frontend, service: &VirtualService, index: Option<u32>) -> Self {
         let targets = service.targets.iter();
         Self {
@@ -282,13 +300,16 @@ impl Balanced {
     pub(super) fn new(
         mut wanted: ServicesReport,
         balancer: &str,
-        held: &BalancerState,
+        (held, scopes): (&BalancerState, &PortScopes),
         ops: &[ServiceOp],
     ) -> Self {
-        let indices: BTreeMap<String, u32> = held
-            .indices
+        let services = held.config.services.iter();
+        let reports: Vec<_> = services
+            .flat_map(|it| FrontendReport::of_each(it, (held, scopes)))
+            .collect();
+        let indices: BTreeMap<&String, u32> = reports
             .iter()
-            .map(|(frontend, index)| (frontend.to_string(), *index))
+            .filter_map(|it| Some((&it.frontend, it.index?)))
             .collect();
         let frontends = wanted
             .services
@@ -297,16 +318,10 @@ impl Balanced {
         for frontend in frontends {
             frontend.index = indices.get(&frontend.frontend).copied();
         }
-        let services = held.config.services.iter();
         Self {
             wanted,
             balancer: balancer.to_owned(),
-            held: services
-                .map(|(frontend, service)| {
-                    let index = held.indices.get(frontend).copied();
-                    FrontendReport::new(frontend, service, index)
-                })
-                .collect(),
+            held: reports,
             unreached: held.unreachable.iter().map(ToString::to_string).collect(),
             plan: ops
                 .iter()

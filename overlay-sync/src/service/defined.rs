@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use networkdb::NetworkId;
 
 use super::Scheduler;
+use super::near::Distances;
 use crate::mac::Mac;
 use crate::record::{PortConfig, Protocol};
 use crate::vni::Vni;
@@ -34,6 +36,8 @@ pub struct DefinedService {
     pub scheduler: Option<Scheduler>,
     /// Backends that do not answer on some ports, or with `None` on any. They get connections there only if no other one can.
     pub failing: BTreeMap<IpAddr, Option<BTreeSet<(Protocol, u16)>>>,
+    /// Only the nearest backends get new connections, by these distances.
+    pub near: Option<Arc<Distances>>,
 }
 
 /// The addresses of this host that have a published port. By default all do.
@@ -51,6 +55,8 @@ pub struct PortScope {
     pub stands_by: bool,
     /// Another network stands by. This one takes the port from it, and leaves it its open connections.
     pub takes_over: bool,
+    /// The port stands for a range that ends with this one. Each of its ports leads to the same port of a backend.
+    pub last: Option<u16>,
 }
 
 /// All that the host has to know about the published ports of a network.
@@ -62,6 +68,23 @@ pub struct PortScopes {
     pub(crate) opens_others: bool,
     /// Subnets of the network. A reply to a client in these would not leave it.
     pub(crate) subnets: Vec<IpNet>,
+}
+
+impl PortScopes {
+    /// Returns scopes with one range on all addresses.
+    #[must_use]
+    pub fn of_range(protocol: Protocol, first: u16, last: u16) -> Self {
+        let scope = PortScope {
+            is_unreserved: true,
+            last: Some(last),
+            ..PortScope::default()
+        };
+        Self {
+            defined: [((protocol, first), scope)].into(),
+            opens_others: true,
+            subnets: Vec::new(),
+        }
+    }
 }
 
 impl PortScope {

@@ -9,7 +9,10 @@
 //! of a backend behind one frontend.
 
 mod defined;
+#[doc(hidden)]
+pub mod near;
 pub mod plan;
+mod ranges;
 pub mod source;
 pub mod table;
 

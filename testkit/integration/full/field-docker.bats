@@ -132,7 +132,7 @@ pid_of() {
 
 @test "a service behaves as docker run -p does" {
     in_docker 3 plain web -p 9080:80 -p 9080:80/udp
-    in_docker 3 served web "${WEB[@]}" -p 9081:80 -p 9081:80/udp
+    in_docker 3 served web "${WEB[@]}" --label "networkdb.scheduler=${TESTKIT_SCHEDULER:-rr}" -p 9081:80 -p 9081:80/udp
     for host in 2 3 4; do eventually gives "web $FAR" far ask tcp "$FAR" 10.77.0.$host 8080; done
     # shellcheck disable=SC2046 # They are several arguments.
     ip netns exec "$HOSTS-far" python3 -B "$BATS_TEST_DIRNAME/../port_oracle.py" "${TESTKIT_SEED:-1}" "${TESTKIT_STEPS:-100}" \

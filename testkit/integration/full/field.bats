@@ -181,10 +181,11 @@ stop_server() {
     on 2 networkdb service ls | grep -F '8081:80/tcp,50000-60000:50000-60000/udp'
     backend 2 media m1 80 50000 60000
     backend 3 media m2 80 50000 60000
-    # The rules for 10,000 ports can hold up the data path of a busy host for a minute.
-    patiently is_listed media 2/2 on 1
-    for port in 50000 60000; do patiently gives "m[12] $FAR" far ask udp "$FAR" "${ADDRESS[1]}" $port; done
+    eventually is_listed media 2/2 on 1
+    for port in 50000 60000; do eventually gives "m[12] $FAR" far ask udp "$FAR" "${ADDRESS[1]}" $port; done
     gives 'refused*' far ask udp "$FAR" "${ADDRESS[1]}" 60001
+    (($(on 1 nft list ruleset | wc -c) < 50000))
+    on 1 curl -s localhost:2000/v1/services | grep -qF 0.0.0.0:55555/udp
     for host in 2 3; do patiently gives "$(far ask tcp "$FAR" "${ADDRESS[1]}" 8081)" far ask tcp "$FAR" "${ADDRESS[$host]}" 8081; done
     on 1 networkdb export >"$BATS_TEST_TMPDIR/file"
     on 1 networkdb service update --publish-rm 50000/udp --scheduler rr media

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use clap::{Subcommand, ValueEnum};
 use diagnostic::flags::ServerArgs;
 use libnetwork::Name;
-use libnetwork::services::{Check, Ports, PortsError, parse_scheduler};
-use overlay_sync::service::Scheduler;
+use libnetwork::services::{Check, Ports, PortsError, Selection};
 
 use super::networks::{OutputFormat, name};
 
@@ -63,9 +62,9 @@ pub(crate) struct CreateServiceArgs {
     /// Check that a container must pass to get requests: tcp:PORT or http:PORT/PATH
     #[arg(long, value_name = "CHECK")]
     pub(crate) check: Option<Check>,
-    /// Selects the container of a connection: rr takes turns, and sh keeps a client with one container [default: rr]
-    #[arg(long, value_name = "SCHEDULER", value_parser = parse_scheduler)]
-    pub(crate) scheduler: Option<Scheduler>,
+    /// Selects the container of a connection: rr takes turns, near prefers the nearest containers, and sh keeps a client with one container [default: rr]
+    #[arg(long, value_name = "SCHEDULER")]
+    pub(crate) scheduler: Option<Selection>,
     /// Virtual IP [default: a free one]
     #[arg(long, value_name = "IP")]
     pub(crate) vip: Option<IpAddr>,
@@ -101,9 +100,9 @@ pub(crate) struct UpdateServiceArgs {
     /// Check that a container must pass to get requests: tcp:PORT or http:PORT/PATH
     #[arg(long, value_name = "CHECK")]
     pub(crate) check: Option<Check>,
-    /// Selects the container of a connection: rr takes turns, and sh keeps a client with one container
-    #[arg(long, value_name = "SCHEDULER", value_parser = parse_scheduler)]
-    pub(crate) scheduler: Option<Scheduler>,
+    /// Selects the container of a connection: rr takes turns, near prefers the nearest containers, and sh keeps a client with one container
+    #[arg(long, value_name = "SCHEDULER")]
+    pub(crate) scheduler: Option<Selection>,
     /// Remove the check
     #[arg(long, conflicts_with = "check")]
     pub(crate) no_check: bool,

@@ -9,12 +9,12 @@ use agent::api::definitions::{EndpointMode, NewNetwork, overlay};
 use agent::api::networks::{NetworkDetails, NetworkRequest};
 use agent::api::services::ServiceDetails;
 use ipnet::IpNet;
-use libnetwork::services::{self, Check, Port, parse_ports, parse_scheduler, ports_text};
+use libnetwork::services::{self, Check, Port, Selection, parse_ports, ports_text};
 use libnetwork::{Name, Subnets};
 use networkdb::internal::input::{SmallFile, decode, shorten};
 use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
-use overlay_sync::service::Scheduler;
+
 use serde::{Deserialize, Serialize};
 
 /// Limits on the size of a file, and on its networks.
@@ -212,16 +212,16 @@ impl Service {
                         .map(|it| Ports::Text(it.to_string())),
                 )
                 .collect(),
-            scheduler: details.scheduler.map(|it| it.name().to_owned()),
+            scheduler: details.selection().map(|it| it.name().to_owned()),
             check: details.check.clone(),
             network,
         }
     }
 
-    pub(super) fn scheduler(&self) -> Result<Scheduler, String> {
+    pub(super) fn scheduler(&self) -> Result<Selection, String> {
         self.scheduler
             .as_deref()
-            .map_or(Ok(Scheduler::default()), parse_scheduler)
+            .map_or(Ok(Selection::default()), str::parse)
     }
 
     pub(super) fn ports(&self) -> Result<services::Ports, String> {

@@ -323,11 +323,8 @@ impl<'a> Services<'a> {
         }
         self.check_vip(service, owner)?;
         let mut new = ServiceRequest::new(service.network.to_string(), service.name.clone());
-        (new.endpoint_mode, new.vip, new.scheduler) = (
-            service.endpoint_mode,
-            service.vip,
-            Some(service.scheduler()?),
-        );
+        (new.endpoint_mode, new.vip) = (service.endpoint_mode, service.vip);
+        (new.scheduler, new.near) = service.scheduler()?.split();
         (new.ports, new.port_rules) = (ports.plain, ports.rules);
         (new.aliases, new.check) = (service.aliases.clone(), service.check.clone());
         Ok(vec![Step::CreateService(new)])
@@ -391,7 +388,7 @@ impl<'a> Services<'a> {
         }
         let (held_ports, scheduler) = (details.all_ports(), service.scheduler()?);
         let is_same = BTreeSet::from_iter(ports.iter()) == BTreeSet::from_iter(held_ports.iter())
-            && scheduler == details.scheduler.unwrap_or_default()
+            && scheduler == details.selection().unwrap_or_default()
             && BTreeSet::from_iter(&service.aliases) == BTreeSet::from_iter(&held.aliases)
             && service.check == details.check;
         if is_same && !details.from_labels {
@@ -410,7 +407,8 @@ impl<'a> Services<'a> {
             steps.push(Step::ReleasePorts(network.clone(), name.clone(), release));
         }
         change.set_ports(ports);
-        (change.aliases, change.scheduler) = (service.aliases.clone(), Some(scheduler));
+        change.aliases.clone_from(&service.aliases);
+        (change.scheduler, change.near) = scheduler.split();
         change.check = Some(service.check.clone());
         steps.push(Step::UpdateService(network.clone(), name.clone(), change));
         Ok(steps)

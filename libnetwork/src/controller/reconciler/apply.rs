@@ -301,10 +301,9 @@ async fn change_service(
             );
         }
         (Step::SetScheduler(scheduler), Some(service)) => {
-            let changed = service.clone().with_options(&ServiceOptions {
-                scheduler,
-                ..service.options()
-            });
+            let mut options = service.options();
+            options.select(scheduler);
+            let changed = service.clone().with_options(&options);
             definitions
                 .replace_service(&service, Some(&changed))
                 .await?;

@@ -344,6 +344,7 @@ impl Controller {
             biased;
             Err(Closed) = self.follow_networks(definitions) => {}
             Err(Closed) = self.follow_services(definitions, balances) => {}
+            () = self.0.names.follow_near(definitions) => {}
         }
     }
 

@@ -38,10 +38,11 @@ const HOSTS_PERIOD: Duration = Duration::from_secs(4);
 const OBSERVE_PERIOD: Duration = Duration::from_millis(1_500);
 
 /// Capabilities whose absence is reported while a service or a network needs them.
-pub(super) const NEEDED: [Capability; 3] = [
+pub(super) const NEEDED: [Capability; 4] = [
     Capability::Services,
     Capability::ServiceOptions,
     Capability::NetworkFeatures,
+    Capability::Near,
 ];
 
 /// All that a plan depends on, except the memory.
@@ -88,7 +89,7 @@ pub(super) struct Memory {
     pub(super) backends: BTreeMap<Key, Prepared>,
     pub(super) mtus: BTreeMap<Interface, Fitted>,
     /// The time of the last look at the hosts, and those that lack each of the [`NEEDED`] capabilities.
-    pub(super) old_hosts: Option<(Duration, [Option<String>; 3])>,
+    pub(super) old_hosts: Option<(Duration, [Option<String>; 4])>,
     /// The time of the last look at the containers of hosts whose agents do not answer.
     pub(super) observed: Option<Duration>,
     /// A network has multicast or discovery.
@@ -426,10 +427,11 @@ fn plan_old_hosts(
         .networks
         .iter()
         .filter(|it| it.has_multicast() || it.discovery().is_some());
-    let concerned: [Vec<_>; 3] = [
+    let concerned: [Vec<_>; 4] = [
         known.published.iter().map(name).collect(),
         known.with_options.iter().map(name).chain(further).collect(),
         networks.map(|it| &it.name).collect(),
+        known.near.iter().map(name).collect(),
     ];
     memory.has_features = !concerned[2].is_empty();
     let looked = memory.old_hosts.as_ref();
@@ -442,6 +444,7 @@ fn plan_old_hosts(
         codes::ports_on_old_hosts,
         codes::service_options_on_old_hosts,
         codes::features_on_old_hosts,
+        codes::service_options_on_old_hosts,
     ];
     for ((services, cause), hosts) in concerned
         .iter()

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use networkdb::NetworkId;
-use overlay_sync::service::Scheduler;
 
 use crate::cluster::{Replica, ServiceSettings, Troubles, obstacle};
 use crate::definitions::{Name, Networks};
 use crate::endpoint::Endpoint;
 use crate::fault::{Coded, Fault, Subject, codes};
 use crate::services::{
-    HostPort, Labels, Port, Ports, ServiceDefinition, host_port, host_port_text, port_owners,
+    HostPort, Labels, Port, Ports, Selection, ServiceDefinition, host_port, host_port_text,
+    port_owners,
 };
 
 /// Time for which running containers may not answer on a published port.
@@ -27,6 +27,8 @@ pub(in crate::controller) struct Known {
     pub(in crate::controller) published: BTreeSet<String>,
     /// Keys of the services with options that older hosts ignore.
     pub(in crate::controller) with_options: Vec<String>,
+    /// Keys of the services with the scheduler `near`.
+    pub(in crate::controller) near: Vec<String>,
     /// The ports on which each published service always listens.
     permanent: BTreeMap<String, Vec<Port>>,
     /// A port of a service that belongs to another one.
@@ -55,7 +57,7 @@ pub(in crate::controller) enum Step {
     Inherit(Ports),
     /// Leave new connections to this successor, as soon as the hosts have had time to join its network.
     HandOver(Box<ServiceDefinition>),
-    SetScheduler(Option<Scheduler>),
+    SetScheduler(Option<Selection>),
     /// It has no containers.
     End,
 }
@@ -112,6 +114,7 @@ impl Known {
                 it.options().scheduler.is_some() || !it.options().port_rules.is_empty()
             })
             .collect(),
+            near: keys(|it| it.options().selection() == Some(Selection::Near)).collect(),
             by_key: services.into_iter().map(|it| (it.key(), it)).collect(),
         }
     }
@@ -436,14 +439,14 @@ impl Asking<'_> {
     ) {
         let options = service.options();
         let wanted = replicas.map(|all| all.iter().filter_map(|it| it.labels.scheduler).max());
-        if let Some(wanted) = wanted.filter(|it| *it != options.scheduler) {
+        if let Some(wanted) = wanted.filter(|it| *it != options.selection()) {
             plan.steps
                 .entry(service.key())
                 .or_insert(Step::SetScheduler(wanted));
         } else if let Some(own) = self
             .labels
             .scheduler
-            .filter(|it| *it != options.scheduler.unwrap_or_default())
+            .filter(|it| *it != options.selection().unwrap_or_default())
         {
             let (network, container) = (
                 network_name(self.networks, &service.network),

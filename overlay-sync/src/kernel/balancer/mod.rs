@@ -10,6 +10,7 @@ mod ipvs;
 pub mod memory;
 pub(crate) mod mss;
 mod nftables;
+mod ranges;
 mod resets;
 mod selector;
 mod source_nat;
@@ -25,6 +26,7 @@ use networkdb::NetworkId;
 use self::bridge_addresses::{addresses, change_addresses};
 use self::ipvs::Ipvs;
 use self::nftables::Nftables;
+use self::ranges::{Change, Ranges};
 use self::selector::{Place, TargetSelector};
 use self::source_nat::SourceNat;
 use self::uplink::Uplinks;
@@ -36,7 +38,9 @@ use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, Socket};
 use super::{KernelError, OpFailure};
 use crate::service::plan::ServiceOp;
-use crate::service::{BalancerConfig, Frontend, PortScopes, ReturnPaths, Target, VirtualService};
+use crate::service::{
+    BalancerConfig, Frontend, PortScopes, Published, ReturnPaths, Scheduler, Target, VirtualService,
+};
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::{Held, Kind};
@@ -122,6 +126,12 @@ pub trait Balancer: fmt::Debug + Send {
     /// Sets the addresses on which [`Balancer::apply`] opens ports from now on. Without this call, it opens them on all.
     #[doc(hidden)]
     fn set_port_scopes(&mut self, _network: &NetworkId, _scopes: &PortScopes) {}
+
+    /// Returns true if a port of a service with this scheduler can stand for a range, as its scope says.
+    #[doc(hidden)]
+    fn has_ranges(&self, _scheduler: Scheduler) -> bool {
+        false
+    }
 
     /// Lets backends see the clients of published ports, or ends that. If the paths are `partial`, it removes none.
     #[doc(hidden)]
@@ -293,7 +303,25 @@ impl KernelBalancer {
         let uplink = self.uplink(network, namespace)?;
         let mut held = BalancerState::default();
         held.config.addresses = addresses(namespace, network)?;
-        let services = self.selector.read((namespace.file(), uplink))?;
+        let mut services = self.selector.read((namespace.file(), uplink))?;
+        let ranges = Ranges::read(namespace.file())?;
+        let (are_intact, first_index) = (
+            ranges.are_intact(namespace.file())?,
+            services.values().map(|it| it.0 + 1).max(),
+        );
+        for ((first, range), index) in ranges.0.iter().zip(first_index.unwrap_or(INDEX_MIN)..) {
+            let frontend = Frontend::Published(*first);
+            let is_single_too = services
+                .insert(frontend, (index, range.service.clone()))
+                .is_some();
+            held.unreachable
+                .extend((is_single_too || !are_intact).then_some(frontend));
+        }
+        let is_as_long = |port: &Published, uplinks: &Uplinks| {
+            uplinks
+                .scope(network, *port)
+                .is_none_or(|it| it.last == ranges.0.get(port).map(|it| it.last))
+        };
         let has_published = services
             .keys()
             .any(|frontend| matches!(frontend, Frontend::Published(_)));
@@ -306,7 +334,9 @@ impl KernelBalancer {
             let is_intact = match &frontend {
                 Frontend::Address(ip) => selects && source_nat.translates(*ip),
                 Frontend::Published(port) => {
-                    published.contains(port) && source_nat.publishes(uplink.inner(port.is_v6))
+                    published.contains(port)
+                        && is_as_long(port, &self.uplinks)
+                        && source_nat.publishes(uplink.inner(port.is_v6))
                 }
             };
             held.indices.insert(frontend, index);
@@ -330,17 +360,26 @@ impl KernelBalancer {
         self.remove_leftovers(namespace)?;
         let mut failures = self.prepare(network, namespace, ops)?;
         let failed: BTreeSet<usize> = failures.iter().map(|(at, _)| *at).collect();
-        let positions: Vec<usize> = (0..ops.len())
-            .filter(|at| is_for_selector(&ops[*at]) && !failed.contains(at))
-            .collect();
-        let sent: Vec<ServiceOp> = positions.iter().map(|at| ops[*at].clone()).collect();
+        let pending = ops
+            .iter()
+            .enumerate()
+            .filter(|(at, _)| !failed.contains(at));
+        let last = |port| self.uplinks.scope(network, port).map(|it| it.last);
+        let change = Change::new(
+            Ranges::read(namespace.file())?,
+            pending,
+            last,
+            self.supports_zero_weight(),
+        );
+        let (positions, sent): (Vec<usize>, Vec<ServiceOp>) = change.rest.iter().cloned().unzip();
         let uplink = self.uplink(network, namespace)?;
         // IPVS forgets connections with their target, so they are listed before.
-        let cut = resets::list(namespace.file(), ops)?;
+        let cut = resets::list(namespace.file(), &change.ended)?;
         let failed_ops = self
             .change_rules((namespace, uplink), ops, &sent)?
             .into_iter();
-        resets::provoke(namespace.file(), ops, &cut);
+        change.apply(namespace.file())?;
+        resets::provoke(namespace.file(), &change.ended, &cut);
         failures.extend(failed_ops.map(|(position, error)| (positions[position], error)));
         self.fingerprints.remove(&namespace.id);
         let failed: BTreeSet<usize> = failures.iter().map(|(at, _)| *at).collect();
@@ -489,7 +528,9 @@ impl Balancer for KernelBalancer {
     ) -> Result<BTreeMap<(Frontend, Target), u64>, KernelError> {
         self.with(network, "count the connections", |balancer, namespace| {
             let uplink = balancer.uplink(network, namespace)?;
-            balancer.selector.connections((namespace.file(), uplink))
+            let mut counts = balancer.selector.connections((namespace.file(), uplink))?;
+            counts.extend(Ranges::read(namespace.file())?.connections(namespace.file())?);
+            Ok(counts)
         })
     }
 
@@ -507,7 +548,7 @@ impl Balancer for KernelBalancer {
             nft::remove(
                 Some(namespace.file()),
                 INET,
-                &[selector, other_selector, source_nat::TABLE],
+                &[selector, other_selector, source_nat::TABLE, ranges::TABLE],
             )?;
             balancer.cleared.insert(namespace.id);
             let leftovers = addresses(namespace, network)?.into_iter();
@@ -524,6 +565,12 @@ impl Balancer for KernelBalancer {
         self.in_use.remove(network);
         self.uplinks.scopes.remove(network);
         cleared
+    }
+
+    /// IPVS has a hash of its own, so a client would get other targets for a range than for single ports.
+    fn has_ranges(&self, scheduler: Scheduler) -> bool {
+        scheduler == Scheduler::RoundRobin
+            || scheduler == Scheduler::SourceHash && self.name() != Ipvs.name()
     }
 
     fn set_port_scopes(&mut self, network: &NetworkId, scopes: &PortScopes) {
@@ -557,11 +604,4 @@ impl Balancer for KernelBalancer {
         let before = self.fingerprints.insert(namespace.id, found);
         Some(before.is_some_and(|before| before != found))
     }
-}
-
-fn is_for_selector(op: &ServiceOp) -> bool {
-    matches!(
-        op,
-        ServiceOp::Set(..) | ServiceOp::Remove(_) | ServiceOp::EndConnections(..)
-    )
 }

@@ -3,7 +3,6 @@
 //! A reset needs a sequence number that only the two ends know. So the client gets a SYN-ACK, which connection tracking lets pass
 //! with any number. It answers with an ACK (RFC 5961, section 4), and whoever gets that instead of the target resets the connection.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
@@ -13,12 +12,12 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;
 
+use super::ranges::Paths;
 use crate::checksum::checksum;
 use crate::kernel::conntrack;
 use crate::kernel::sys::netns;
 use crate::kernel::sys::socket::RequestError;
 use crate::record;
-use crate::service::plan::ServiceOp;
 
 /// Pauses while the kernel still tracks ended connections, in milliseconds.
 const PAUSES: [u64; 6] = [4, 8, 16, 32, 64, 128];
@@ -26,14 +25,8 @@ const PAUSES: [u64; 6] = [4, 8, 16, 32, 64, 128];
 /// The frontend and the client of a connection.
 type Ends = (SocketAddr, SocketAddr);
 
-/// Lists the open TCP connections that some operations end.
-pub(super) fn list(namespace: &File, ops: &[ServiceOp]) -> Result<Vec<Ends>, RequestError> {
-    let mut paths = BTreeSet::new();
-    for op in ops {
-        if let ServiceOp::EndConnections(frontend, target) = op {
-            paths.insert((*frontend, *target));
-        }
-    }
+/// Lists the open TCP connections between some frontends and targets.
+pub(super) fn list(namespace: &File, paths: &Paths) -> Result<Vec<Ends>, RequestError> {
     if paths.is_empty() {
         return Ok(Vec::new());
     }
@@ -48,14 +41,14 @@ pub(super) fn list(namespace: &File, ops: &[ServiceOp]) -> Result<Vec<Ends>, Req
         .collect())
 }
 
-/// Makes the clients of the connections that some operations have ended send a packet.
-pub(super) fn provoke(namespace: &File, ops: &[ServiceOp], connections: &[Ends]) {
+/// Makes the clients of the connections that have ended on some paths send a packet.
+pub(super) fn provoke(namespace: &File, paths: &Paths, connections: &[Ends]) {
     if connections.is_empty() {
         return;
     }
     // IPVS forgets them some ticks later. Until then it drops the client's packet, and the client does not repeat that.
     for pause in PAUSES {
-        if list(namespace, ops).unwrap_or_default().is_empty() {
+        if list(namespace, paths).unwrap_or_default().is_empty() {
             break;
         }
         thread::sleep(Duration::from_millis(pause));

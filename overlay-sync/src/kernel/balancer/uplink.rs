@@ -174,7 +174,7 @@ impl Uplinks {
     }
 
     /// Returns the scope of a port, `None` if it is unknown.
-    fn scope(&self, network: &NetworkId, port: Published) -> Option<PortScope> {
+    pub(super) fn scope(&self, network: &NetworkId, port: Published) -> Option<PortScope> {
         let scopes = self.scopes.get(network);
         let defined = scopes.and_then(|it| it.defined.get(&(port.protocol, port.port)));
         defined.cloned().or_else(|| {

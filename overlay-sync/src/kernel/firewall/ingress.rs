@@ -157,7 +157,7 @@ impl Ingress {
             );
             table = table.chain(&name, &format!("filter hook {hook} priority raw"), [rule]);
         }
-        let table = with_translation(table, &subnets)?;
+        let table = with_translation(table, ports, &subnets)?;
         let link = format!("\"{UPLINK_PREFIX}*\"");
         let sources = [
             format!("oifname != {link} return"),
@@ -204,22 +204,37 @@ pub fn open_ports() -> Result<BTreeSet<(Protocol, u16, IpNet)>, KernelError> {
     let held = elements::held()
         .map_err(|error| kernel_error("read the published ports".to_owned(), error))?;
     let each = held.iter().flat_map(|(port, it)| {
-        it.subnets
-            .iter()
-            .map(|net| (port.protocol, port.port, *net))
+        let numbers = port.port..=it.last.unwrap_or(port.port);
+        numbers.flat_map(move |number| {
+            it.subnets
+                .iter()
+                .map(move |net| (port.protocol, number, *net))
+        })
     });
     Ok(each.collect())
 }
 
 /// Adds the chains that translate the destination. Some ports are limited to the addresses in `subnets`.
-fn with_translation(mut table: Table, subnets: &BTreeSet<IpNet>) -> Result<Table, RequestError> {
+fn with_translation(
+    mut table: Table,
+    ports: &Ports,
+    subnets: &BTreeSet<IpNet>,
+) -> Result<Table, RequestError> {
     let everywhere = [
         "meta l4proto . th dport . ip daddr @spared4 return",
         "meta l4proto . th dport . ip6 daddr @spared6 return",
         "meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @ports4",
         "meta nfproto ipv6 ip6 daddr != ::1 fib daddr type local dnat ip6 to meta l4proto . th dport map @ports6",
     ];
-    let mut choose = everywhere.map(str::to_owned).to_vec();
+    let ranges = [false, true]
+        .into_iter()
+        .flat_map(|it| elements::range_rules(ports, elements::all(it)));
+    let everywhere: Vec<String> = everywhere
+        .map(str::to_owned)
+        .into_iter()
+        .chain(ranges)
+        .collect();
+    let mut choose = everywhere.clone();
     for subnet in subnets {
         let (name, ip) = (elements::map_of(*subnet), header(subnet.addr()));
         choose.push(format!("{ip} daddr {subnet} jump {name}"));
@@ -227,7 +242,13 @@ fn with_translation(mut table: Table, subnets: &BTreeSet<IpNet>) -> Result<Table
             "meta nfproto ipv{} fib daddr type local dnat {ip} to meta l4proto . th dport map @{name}",
             set_for("", subnet.addr())
         );
-        table = table.chain(&name, "", [rule]);
+        table = table.chain(
+            &name,
+            "",
+            [rule]
+                .into_iter()
+                .chain(elements::range_rules(ports, *subnet)),
+        );
     }
     let mut arriving = vec![LOOPBACK_FROM_OUTSIDE.to_owned()];
     if subnets.iter().all(|it| it.addr().is_loopback()) {
@@ -304,11 +325,13 @@ fn follow(former: impl Iterator<Item = UplinkNumber>, wanted: &Ports) -> Result<
             true => vec![None],
             false => own.chain(single.map(IpNet::addr)).map(Some).collect(),
         };
-        addresses.into_iter().map(move |host_ip| ForwardedPort {
-            protocol: port.protocol,
-            host_ip,
-            host_port: port.port,
-            to: (it.link.inner(port.is_v6), port.port).into(),
+        addresses.into_iter().flat_map(move |host_ip| {
+            (port.port..=it.last.unwrap_or(port.port)).map(move |host_port| ForwardedPort {
+                protocol: port.protocol,
+                host_ip,
+                host_port,
+                to: (it.link.inner(port.is_v6), host_port).into(),
+            })
         })
     });
     let targets = links.into_iter();

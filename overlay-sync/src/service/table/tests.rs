@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::record::{PortConfig, Protocol};
+use crate::service::near::{Distance, Distances};
 
 const DRAIN: Duration = Duration::from_secs(60);
 
@@ -95,6 +96,54 @@ fn weights(services: &Services, vip: u8) -> Vec<(u8, u32)> {
     targets
         .map(|(target, weight)| (last(target.ip), *weight))
         .collect()
+}
+
+#[test]
+fn near_service_uses_the_nearest_backends_that_work() {
+    let ((mut services, now), trip) = (services(false), |it| {
+        Distance::RoundTrip(Duration::from_millis(it))
+    });
+    let distances = [
+        Distance::Here,
+        trip(1),
+        trip(4),
+        trip(100),
+        Distance::Unknown,
+    ];
+    let defined = DefinedService {
+        vip: Some(ip(201)),
+        near: Some(Distances((1..).map(node).zip(distances).collect()).into()),
+        ..DefinedService::default()
+    };
+    services.define([("id1".to_owned(), defined)].into(), now);
+    for host in 1..=5 {
+        services.set(
+            key(host),
+            claim_of(node(host), record(1, 10 + host), 1),
+            now,
+        );
+    }
+    let used = |services: &Services| {
+        Vec::from_iter(
+            weights(services, 201)
+                .iter()
+                .filter(|it| it.1 > 0)
+                .map(|it| it.0),
+        )
+    };
+    assert_eq!(used(&services), [11]);
+    services.set(key(1), claim(disabled(record(1, 11)), 2), now);
+    for (unreachable, expected) in [
+        (1, &[12, 13][..]),
+        (2, &[13]),
+        (3, &[14]),
+        (4, &[15]),
+        (5, &[12, 13, 14, 15]),
+    ] {
+        services.set_unreachable((2..=unreachable).map(node).collect(), now);
+        assert_eq!(used(&services), expected);
+    }
+    assert_eq!(services.take_removed_targets(), BTreeSet::new());
 }
 
 #[test]

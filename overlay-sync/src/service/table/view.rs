@@ -8,6 +8,7 @@ use networkdb::Key;
 
 use super::{ENDLESS, FrontendRejection, Rank, ServiceClaim, Services, Standing};
 use crate::record::{PortConfig, first_key};
+use crate::service::near::Distance;
 use crate::service::{DefinedService, Forwarding, Frontend, Published, Target, VirtualService};
 
 /// State of a backend.
@@ -111,7 +112,14 @@ impl Services {
                 .unwrap_or(service.scheduler);
             let is_failing =
                 |target: &Target| self.is_failing((defined, &view.backends), frontend, target);
-            avoid(service, is_failing);
+            if avoid(service, is_failing)
+                && let Some(near) = defined.and_then(|it| it.near.as_ref())
+            {
+                let claim = |it: &Target| self.claims.get(&view.backends.get(&it.ip)?.key);
+                prefer_near(service, |target| {
+                    claim(target).map_or(Distance::Unknown, |it| near.of(&it.owner))
+                });
+            }
         }
         Some(view)
     }
@@ -302,11 +310,25 @@ impl Services {
     }
 }
 
-/// Gives the weight 0 to the targets that fail, unless no other one gets connections.
-fn avoid(service: &mut VirtualService, is_failing: impl Fn(&Target) -> bool) {
+/// Gives the weight 0 to the targets that fail. Does nothing and returns false if no other one gets connections.
+fn avoid(service: &mut VirtualService, is_failing: impl Fn(&Target) -> bool) -> bool {
     let mut targets = service.targets.iter();
-    if targets.any(|(target, weight)| *weight > 0 && !is_failing(target)) {
-        let failing = service.targets.iter_mut().filter(|(it, _)| is_failing(it));
-        failing.for_each(|(_, weight)| *weight = 0);
-    }
+    let has_others = targets.any(|(target, weight)| *weight > 0 && !is_failing(target));
+    let failing = service
+        .targets
+        .iter_mut()
+        .filter(|(it, _)| has_others && is_failing(it));
+    failing.for_each(|(_, weight)| *weight = 0);
+    has_others
+}
+
+/// Gives the weight 0 to the targets that are much farther away than the nearest one that gets connections.
+fn prefer_near(service: &mut VirtualService, distance: impl Fn(&Target) -> Distance) {
+    let active = service.targets.iter().filter(|(_, weight)| **weight > 0);
+    let best = active.map(|(it, _)| distance(it)).min();
+    let far = service
+        .targets
+        .iter_mut()
+        .filter(|(it, _)| best.is_some_and(|best| !distance(it).is_close_to(best)));
+    far.for_each(|(_, weight)| *weight = 0);
 }

@@ -30,7 +30,11 @@ impl World {
             ),
             ("check", self.pick(&[None, Some("80")])),
         ];
-        let labels = labels.into_iter().filter(|_| labels[0].1.is_some());
+        let scheduler = ("scheduler", (labels[0].1 == Some("api")).then_some("near"));
+        let labels = labels
+            .into_iter()
+            .chain([scheduler])
+            .filter(|_| labels[0].1.is_some());
         let labels =
             labels.filter_map(|(key, value)| Some((format!("networkdb.{key}"), value?.to_owned())));
         labels.collect()

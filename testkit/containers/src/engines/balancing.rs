@@ -2,7 +2,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | C7 | Each host in a network balances the VIP and the ports of a service to exactly its ready containers. While one of them listens, those that do not are left out. |
+//! | C7 | Each host in a network balances the VIP and the ports of a service to exactly its ready containers. While one of them listens, those that do not are left out. With `near`, its own ones come first. |
 //! | C8 | A service of labels exists exactly while a container has them, running or stopped. |
 //! | C9 | Each host is in each network with a published port, and each container behind such a port has the route for its replies. |
 //! | C10 | An interface has the MTU of its network, or that of its host if that is smaller. The way out is no wider than the network. |
@@ -110,11 +110,18 @@ pub(super) fn check_services(
             .filter(|it| !it.is_deaf())
             .filter_map(|it| it.address)
             .collect();
+        let is_here =
+            |it: &&Connection<'_>| it.host.run.as_ref().is_some_and(|it| std::ptr::eq(it, run));
+        let own = ready
+            .clone()
+            .filter(|it| is_here(it) && !it.is_deaf())
+            .filter_map(|it| it.address)
+            .collect();
         let (ready, unknown): (BTreeSet<_>, BTreeSet<_>) = (
             ready.filter_map(|it| it.address).collect(),
             broken().filter_map(|it| it.address).collect(),
         );
-        let check = |wanted| check_targets(run, (network, service), wanted, &unknown);
+        let check = |wanted| check_targets(run, (network, service), wanted, [&unknown, &own]);
         match listening.is_empty() {
             // One that does not work may still count as listening.
             true => check(&ready).or_else(|error| {
@@ -146,11 +153,12 @@ fn has_stopped_container(host: &Host, service: &ServiceDefinition) -> bool {
 }
 
 /// Checks that a host balances a service to the `ready` containers. Those that are `unknown` do not work, and may be among them.
+/// Those `here` listen on this host.
 fn check_targets(
     run: &Run,
     (network, service): (&NetworkDefinition, &ServiceDefinition),
     ready: &BTreeSet<IpAddr>,
-    unknown: &BTreeSet<IpAddr>,
+    [unknown, here]: [&BTreeSet<IpAddr>; 2],
 ) -> Result<(), String> {
     let (agent, key) = (&run.driver.agent, service.key());
     let balanced = balanced(run, network, BTreeSet::new())?;
@@ -167,8 +175,14 @@ fn check_targets(
         return Err(format!("C7: {key} is not balanced to {ready:?}"));
     }
     for (frontend, targets) in &mut own {
+        let has_any = !targets.is_empty();
         targets.retain(|ip| ready.contains(ip) || !unknown.contains(ip));
-        if targets != ready {
+        let is_right = match (service.options().is_near, here.is_empty()) {
+            (false, _) => targets == ready,
+            (true, false) => targets == here,
+            (true, true) => targets.is_subset(ready) && (has_any || ready.is_empty()),
+        };
+        if !is_right {
             return Err(format!(
                 "C7: {frontend:?} of {key} leads to {targets:?}, not to {ready:?}"
             ));

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_sync::kernel::balancer::{Balancer as _, BalancerKind, INDEX_MIN};
 use overlay_sync::record::Protocol;
 use overlay_sync::service::plan::ServiceOp;
-use overlay_sync::service::{Forwarding, Frontend, Scheduler, Target, VirtualService};
+use overlay_sync::service::{Forwarding, Frontend, PortScopes, Scheduler, Target, VirtualService};
 
 use super::bed::SERVERS;
 use super::traffic::{Connection, Datagrams, PORT, query_udp};
@@ -22,7 +22,7 @@ const RESTARTS: usize = 3;
 type Case = fn(&mut Bed) -> Result<()>;
 
 /// All test cases.
-pub(super) const ALL: [(&str, Case); 20] = [
+pub(super) const ALL: [(&str, Case); 22] = [
     ("round robin", round_robin),
     ("round robin, IPv6", |bed| v6(bed, round_robin)),
     ("weighted round robin", weights),
@@ -37,6 +37,8 @@ pub(super) const ALL: [(&str, Case); 20] = [
     ("direct return", direct),
     ("published ports", published),
     ("published ports, IPv6", |bed| v6(bed, published)),
+    ("a range of ports", range),
+    ("a range of ports, IPv6", |bed| v6(bed, range)),
     ("a restart keeps connections and rules", restart),
     ("a new scheduler keeps connections", reschedule),
     ("external changes are repaired", drift::changed),
@@ -350,6 +352,67 @@ fn published(bed: &mut Bed) -> Result<()> {
             )?;
         }
     }
+    Ok(())
+}
+
+/// A range is one frontend. Its connections survive a drain, a restart and a new first port, but not their target.
+fn range(bed: &mut Bed) -> Result<()> {
+    let set = |bed: &mut Bed, first: u16, weights: &[(u8, u32)]| {
+        let scopes = PortScopes::of_range(Protocol::Tcp, first, 10_000);
+        bed.balancer.set_port_scopes(&bed.network, &scopes);
+        bed.balance(&bed.wanted(
+            bed.published(Protocol::Tcp, first),
+            bed.service(weights, first)?,
+        )?)
+    };
+    let end = |bed: &mut Bed, first: u16, server: u8| -> Result<()> {
+        let op = ServiceOp::EndConnections(
+            bed.published(Protocol::Tcp, first),
+            bed.target(server, first)?,
+        );
+        let failures = bed.balancer.apply(&bed.network, &[op]);
+        ensure!(failures.is_empty(), "{:?}", failures[0]);
+        Ok(())
+    };
+    let to = SocketAddr::from((bed.host()?[1], PORT));
+    set(bed, 2, &all())?;
+    check_even(
+        &bed.count(12, |_| Ok(Connection::open(to)?.server))?,
+        &[1, 2, 3],
+    )?;
+    ensure!(rules(bed)?.len() < 10_000, "the rules list single ports");
+    let mut held: Vec<_> = (0..3)
+        .map(|_| Connection::open(to))
+        .collect::<Result<_>>()?;
+    let drained = [(1, 1), (2, 0), (3, 1)];
+    set(bed, 2, &drained)?;
+    check_even(
+        &bed.count(4, |_| Ok(Connection::open(to)?.server))?,
+        &[1, 3],
+    )?;
+    let path = (bed.published(Protocol::Tcp, 2), bed.target(2, 2)?);
+    ensure!(
+        bed.balancer.connections(&bed.network)?.contains_key(&path),
+        "no connection is counted"
+    );
+    bed.restart()?;
+    set(bed, 2, &drained)?;
+    set(bed, 3, &drained)?;
+    end(bed, 2, 1)?;
+    held.iter_mut().try_for_each(Connection::exchange)?;
+    set(bed, 3, &[(1, 1), (2, 1)])?;
+    end(bed, 3, 3)?;
+    for mut connection in held {
+        ensure!(
+            connection.exchange().is_ok() == (connection.server != 3),
+            "{connection:?}"
+        );
+    }
+    set(bed, PORT + 1, &all())?;
+    ensure!(
+        Connection::open(to).is_err(),
+        "a port outside of the range answers"
+    );
     Ok(())
 }
 

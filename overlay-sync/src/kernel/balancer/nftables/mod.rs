@@ -14,6 +14,7 @@ mod table;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
+pub(super) use self::table::SEED;
 use self::table::{SLOTS_MAX, ServicesTable, TABLE};
 use super::{Place, TargetSelector};
 use crate::kernel::conntrack::{self, Connections};

@@ -26,7 +26,7 @@ pub(super) const SLOTS_MAX: u64 = 1 << 16;
 pub(super) const OWN_CHAINS: u32 = 256;
 
 /// Seed of the hash over client addresses. It is constant, so that clients keep their target after a restart.
-const SEED: u32 = 0x6e_6462;
+pub(in crate::kernel::balancer) const SEED: u32 = 0x6e_6462;
 
 /// Number of rules in each fixed chain. Release 86a5d80 has fewer in `choose`, so it replaces this table.
 pub(super) const RULES: [(&str, usize); 8] = [

@@ -1,6 +1,7 @@
 //! The maps and sets of the table. They have the published ports, and are read back after a restart.
 //!
 //! Ports on all addresses are in `ports4` and `ports6`. Each subnet that limits ports has a map and a chain, both named after it.
+//! A range is there as its first port. A rule translates the others, and `ranges4` or `ranges6` has the last one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,7 +12,7 @@ use rustix::io::Errno;
 use super::TABLE;
 use crate::kernel::host::uplink::UplinkNumber;
 use crate::kernel::nft::netlink::{INET, chains, elements};
-use crate::kernel::nft::table::{element_changes, set_for};
+use crate::kernel::nft::table::{element_changes, header, set_for};
 use crate::kernel::sys::links::parse_ip;
 use crate::kernel::sys::socket::RequestError;
 use crate::record::Protocol;
@@ -21,6 +22,8 @@ const FIXED: &str = "map ports4 { type inet_proto . inet_service : ipv4_addr; }
 map ports6 { type inet_proto . inet_service : ipv6_addr; }
 set spared4 { type inet_proto . inet_service . ipv4_addr; }
 set spared6 { type inet_proto . inet_service . ipv6_addr; }
+map ranges4 { type inet_proto . inet_service : inet_service; }
+map ranges6 { type inet_proto . inet_service : inet_service; }
 set refused6 { type inet_proto . inet_service; }
 set virtual4 { type ipv4_addr; }
 set virtual6 { type ipv6_addr; }
@@ -30,8 +33,8 @@ set inside6 { type ipv6_addr . ipv6_addr; flags interval; }";
 /// Published ports.
 pub(in crate::kernel) type Ports = BTreeMap<Published, Forward>;
 
-/// A port, with the address after it in its key and the one in its value.
-type Element = (Published, [Option<IpAddr>; 2]);
+/// A port, with the rest of its key and its value.
+type Element = (Published, [Vec<u8>; 2]);
 
 /// The way of a published port.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -43,6 +46,8 @@ pub(in crate::kernel) struct Forward {
     spared: BTreeSet<IpAddr>,
     /// Connections to `::1` are refused.
     refuses_loopback: bool,
+    /// End of the range that begins with the port.
+    pub(in crate::kernel) last: Option<u16>,
 }
 
 impl Forward {
@@ -61,6 +66,7 @@ impl Forward {
                 .collect(),
             spared: spared.copied().collect(),
             refuses_loopback: false,
+            last: scope.last,
         };
         forward.refuses_loopback = port.is_v6 && forward.is_on_all() && !scope.is_unreserved;
         forward
@@ -78,7 +84,8 @@ impl Forward {
     }
 }
 
-fn all(is_v6: bool) -> IpNet {
+/// Returns the subnet of all addresses.
+pub(super) fn all(is_v6: bool) -> IpNet {
     match is_v6 {
         false => IpNet::V4(ipnet::Ipv4Net::default()),
         true => IpNet::V6(ipnet::Ipv6Net::default()),
@@ -89,6 +96,25 @@ fn all(is_v6: bool) -> IpNet {
 pub(super) fn subnets(ports: &Ports) -> BTreeSet<IpNet> {
     let all = ports.values().flat_map(|it| &it.subnets);
     all.filter(|it| it.prefix_len() > 0).copied().collect()
+}
+
+/// Returns the rules for the ranges on the addresses in exactly this subnet.
+pub(super) fn range_rules(ports: &Ports, subnet: IpNet) -> impl Iterator<Item = String> {
+    let own = ports
+        .iter()
+        .filter(move |(_, it)| it.subnets.contains(&subnet));
+    own.filter_map(|(port, it)| {
+        let (first, last, to) = (port.port, it.last?, it.link.inner(port.is_v6));
+        let version = if port.is_v6 {
+            "ip6 daddr != ::1"
+        } else {
+            "meta nfproto ipv4"
+        };
+        let (protocol, ip) = (port.protocol.name(), header(to));
+        Some(format!(
+            "{version} {protocol} dport {first}-{last} fib daddr type local dnat {ip} to {to}"
+        ))
+    })
 }
 
 /// Returns true if a port refuses connections to `::1`.
@@ -134,7 +160,7 @@ fn read(name: &str, is_v6: bool) -> Result<Vec<Element>, RequestError> {
             protocol: Protocol::from_number(*protocol)?,
             port: u16::from_be_bytes([*high, *low]),
         };
-        Some((port, [rest, value].map(parse_ip)))
+        Some((port, [rest, value].map(<[u8]>::to_vec)))
     });
     found.or_else(|error| error.is(Errno::NOENT).then(Vec::new).ok_or(error))
 }
@@ -148,7 +174,7 @@ pub(super) fn held() -> Result<Ports, RequestError> {
         .chain([false, true].map(all))
     {
         for (port, [_, to]) in read(&map_of(subnet), subnet.addr().is_ipv6())? {
-            if let Some(link) = to.and_then(UplinkNumber::of_inner) {
+            if let Some(link) = parse_ip(&to).and_then(UplinkNumber::of_inner) {
                 let forward = ports.entry(port).or_default();
                 forward.link = link;
                 forward.subnets.insert(subnet);
@@ -158,8 +184,15 @@ pub(super) fn held() -> Result<Ports, RequestError> {
     for (name, is_v6) in [("spared4", false), ("spared6", true), ("refused6", true)] {
         for (port, [address, _]) in read(name, is_v6)? {
             if let Some(forward) = ports.get_mut(&port) {
-                forward.spared.extend(address);
-                forward.refuses_loopback |= address.is_none();
+                forward.spared.extend(parse_ip(&address));
+                forward.refuses_loopback |= address.is_empty();
+            }
+        }
+    }
+    for (name, is_v6) in [("ranges4", false), ("ranges6", true)] {
+        for (port, [_, last]) in read(name, is_v6)? {
+            if let Some(forward) = ports.get_mut(&port) {
+                forward.last = last.first_chunk().copied().map(u16::from_be_bytes);
             }
         }
     }
@@ -182,6 +215,10 @@ pub(super) fn script(known: &Ports, wanted: &Ports) -> String {
                 it.subnets
                     .iter()
                     .map(|it| ((map_of(*it), key.clone()), to.to_string())),
+            );
+            all.extend(
+                it.last
+                    .map(|last| ((set_for("ranges", to), key.clone()), last.to_string())),
             );
             let spared = it
                 .spared

@@ -1,0 +1,66 @@
+//! The schedulers that a service can choose.
+
+use std::str::FromStr;
+
+use overlay_sync::service::Scheduler;
+use serde::{Deserialize, Serialize};
+
+use super::excerpt;
+
+/// Selects the container of a connection. Both load balancers can do each. If labels differ, the last of these counts.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub enum Selection {
+    /// All take turns.
+    #[default]
+    #[serde(rename = "rr")]
+    RoundRobin,
+    /// The nearest ones take turns.
+    #[serde(rename = "near")]
+    Near,
+    /// A client stays with one.
+    #[serde(rename = "sh")]
+    SourceHash,
+}
+
+impl Selection {
+    /// Returns the name that users write.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.split().0.map_or("near", Scheduler::name)
+    }
+
+    /// Returns the two settings that store it. Release 0.1.3 knows only the first.
+    #[must_use]
+    pub fn split(self) -> (Option<Scheduler>, bool) {
+        match self {
+            Self::RoundRobin => (Some(Scheduler::RoundRobin), false),
+            Self::Near => (None, true),
+            Self::SourceHash => (Some(Scheduler::SourceHash), false),
+        }
+    }
+
+    /// Reverses [`Selection::split`]. Refuses a scheduler that a host may lack.
+    pub fn join(scheduler: Option<Scheduler>, is_near: bool) -> Result<Option<Self>, String> {
+        match (scheduler.map(|it| it.name().parse()).transpose()?, is_near) {
+            (None | Some(Self::RoundRobin), true) => Ok(Some(Self::Near)),
+            (Some(other), true) => Err(format!("near excludes the scheduler {}", other.name())),
+            (given, false) => Ok(given),
+        }
+    }
+}
+
+impl FromStr for Selection {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.trim().to_ascii_lowercase().as_str() {
+            "rr" | "round-robin" => Ok(Self::RoundRobin),
+            "near" | "nearest" => Ok(Self::Near),
+            "sh" | "source-hash" => Ok(Self::SourceHash),
+            _ => Err(format!(
+                "{:?} is no scheduler; use rr for round robin, near for the nearest containers, or sh to keep a client with one container",
+                excerpt(text)
+            )),
+        }
+    }
+}

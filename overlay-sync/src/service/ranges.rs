@@ -1,0 +1,141 @@
+//! Long ranges of published ports. The data path treats each as its first port, so that it costs what one port does.
+
+use std::collections::BTreeMap;
+
+use super::{DefinedService, Frontend, PortScope, PortScopes, Published, Target, VirtualService};
+use crate::record::PortConfig;
+
+/// Length from which a range gets a rule of its own. Shorter ones would make many rules.
+const PORTS_MIN: usize = 64;
+
+impl DefinedService {
+    /// Replaces each long range by its first port, whose scope then has the last one.
+    pub(crate) fn fold_ranges(&mut self) {
+        let key = |port: &PortConfig| (port.protocol, port.published_port);
+        let scope = |port: &PortConfig| {
+            let scope = self.scopes.get(&key(port)).filter(|it| it.can_fold());
+            scope.filter(|_| port.published_port == port.target_port)
+        };
+        let continues = |one: &PortConfig, next: &PortConfig| {
+            one.protocol == next.protocol
+                && one.published_port.checked_add(1) == Some(next.published_port)
+                && scope(one).is_some_and(|it| Some(it) == scope(next))
+        };
+        let (mut ports, mut scopes) = (Vec::new(), BTreeMap::new());
+        for run in self.ports.chunk_by(continues) {
+            let last = run
+                .last()
+                .filter(|_| run.len() >= PORTS_MIN)
+                .map(|it| it.published_port);
+            for port in if last.is_some() { &run[..1] } else { run } {
+                ports.push(port.clone());
+                let held = self.scopes.get(&key(port)).cloned();
+                scopes.extend(held.map(|it| (key(port), PortScope { last, ..it })));
+            }
+        }
+        (self.ports, self.scopes) = (ports, scopes);
+    }
+}
+
+impl PortScope {
+    /// Returns false if the port needs a socket, an exception or a handover of its own.
+    fn can_fold(&self) -> bool {
+        self.is_unreserved && self.spared.is_empty() && !self.stands_by && !self.takes_over
+    }
+}
+
+impl PortScopes {
+    /// Returns the ports that one stands for.
+    pub(crate) fn ports_of(&self, first: &PortConfig) -> impl Iterator<Item = PortConfig> {
+        let scope = self.defined.get(&(first.protocol, first.published_port));
+        let further = (first.published_port..=scope.and_then(|it| it.last).unwrap_or(0)).skip(1);
+        let further = further.map(|port| PortConfig {
+            published_port: port,
+            target_port: port,
+            ..first.clone()
+        });
+        [first.clone()].into_iter().chain(further)
+    }
+
+    /// Returns the frontends that one stands for, each with its service.
+    pub(crate) fn unfold(
+        &self,
+        frontend: Frontend,
+        service: &VirtualService,
+    ) -> Vec<(Frontend, VirtualService)> {
+        let mut all = vec![(frontend, service.clone())];
+        if let Frontend::Published(first) = frontend
+            && let Some(last) = self
+                .defined
+                .get(&(first.protocol, first.port))
+                .and_then(|it| it.last)
+        {
+            all.extend((first.port..=last).skip(1).map(|port| {
+                let targets = service
+                    .targets
+                    .iter()
+                    .map(|(it, weight)| (Target { port, ..*it }, *weight));
+                let service = VirtualService {
+                    targets: targets.collect(),
+                    ..*service
+                };
+                (Frontend::Published(Published { port, ..first }), service)
+            }));
+        }
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::btree_map;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::record::Protocol;
+
+    /// Returns a service with the ports from 65,000 on. Each oddity makes one of them differ.
+    fn service(oddities: &BTreeMap<u16, u8>) -> DefinedService {
+        let mut service = DefinedService::default();
+        for port in (65_000..=u16::MAX).filter(|it| oddities.get(it) != Some(&0)) {
+            let mut config = PortConfig {
+                name: String::new(),
+                protocol: Protocol::Udp,
+                target_port: port,
+                published_port: port,
+            };
+            let mut scope = PortScope {
+                is_unreserved: true,
+                ..PortScope::default()
+            };
+            match oddities.get(&port) {
+                Some(1) => config.target_port = 80,
+                Some(2) => scope.subnets = ["10.0.0.0/8".parse().unwrap()].into(),
+                Some(3) => scope.spared = [[127, 0, 0, 53].into()].into(),
+                Some(_) => config.protocol = Protocol::Tcp,
+                None => {}
+            }
+            service.scopes.insert((config.protocol, port), scope);
+            service.ports.push(config);
+        }
+        service
+    }
+
+    proptest! {
+        #[test]
+        fn folded_service_has_the_same_ports_and_scopes(oddities in btree_map(65_000..=u16::MAX, 0..5_u8, 0..4)) {
+            let (whole, mut folded) = (service(&oddities), service(&oddities));
+            folded.fold_ranges();
+            prop_assert!(folded.ports.len() <= 1 + oddities.len() * (PORTS_MIN + 1));
+            let (scopes, mut unfolded) = (PortScopes { defined: folded.scopes, ..PortScopes::default() }, DefinedService::default());
+            for first in &folded.ports {
+                let scope = PortScope { last: None, ..scopes.defined[&(first.protocol, first.published_port)].clone() };
+                for port in scopes.ports_of(first) {
+                    unfolded.scopes.insert((port.protocol, port.published_port), scope.clone());
+                    unfolded.ports.push(port);
+                }
+            }
+            prop_assert_eq!(unfolded, whole);
+        }
+    }
+}
