@@ -33,6 +33,8 @@ pub struct Bridge {
     /// Bridges that this process has set, by name.
     bridges: Arc<Mutex<BTreeMap<String, KnownBridge>>>,
     watch: Arc<AsyncMutex<Option<HostWatch>>>,
+    /// Gateways to whose containers no tracked flow of a published port leads. A search for such flows takes long on a busy host.
+    without_flows: Arc<Mutex<BTreeSet<IpNet>>>,
 }
 
 #[derive(Debug, Default)]
@@ -48,6 +50,7 @@ impl KnownBridge {
         &mut self,
         mut bridge: HostBridge,
         unreserved: &BTreeSet<ForwardedPort>,
+        without_flows: &mut BTreeSet<IpNet>,
     ) -> Result<RefusedPorts, AttachError> {
         let (mut host, mut refused) = (Namespace::host()?, Vec::new());
         self.reserved.retain(|port, _| bridge.ports.contains(port));
@@ -67,7 +70,16 @@ impl KnownBridge {
         bridge.ports.retain(|port| reserved.contains_key(port));
         host.set_bridge(&bridge)?;
         if self.rules.as_ref() != Some(&bridge) {
-            host.set_bridge_rules(&bridge)?;
+            let may_have_flows = !bridge.gateways.iter().all(|it| without_flows.contains(it));
+            let overlaps = |one: &IpNet| {
+                bridge
+                    .gateways
+                    .iter()
+                    .any(|it| it.contains(one) || one.contains(it))
+            };
+            without_flows.retain(|it| !overlaps(it));
+            host.update_bridge_rules(&bridge, may_have_flows)?;
+            without_flows.extend(bridge.gateways.iter().filter(|_| bridge.ports.is_empty()));
             let ports = host.ports(&bridge.name)?;
             host.configure_ports(&ports, bridge.is_isolating)?;
             self.rules = Some(bridge);
@@ -107,11 +119,11 @@ impl Driver for Bridge {
             is_isolating: !network.icc,
             ports: ports.clone(),
         };
-        let (bridges, unreserved) = (Arc::clone(&self.bridges), unreserved.clone());
+        let (driver, unreserved) = (self.clone(), unreserved.clone());
         blocking(move || {
-            let mut bridges = bridges.lock();
+            let mut bridges = driver.bridges.lock();
             let known = bridges.entry(bridge.name.clone()).or_default();
-            known.set(bridge, &unreserved)
+            known.set(bridge, &unreserved, &mut driver.without_flows.lock())
         })
         .await
     }
