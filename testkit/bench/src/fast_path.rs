@@ -5,7 +5,7 @@
 //! | 1, 2 | Docker and the agent, first without the fast path and then with it |
 //! | 3, 4 | Docker in a swarm, and the recorded rules of the release |
 //! | 5, 6 | Docker in a swarm |
-//! | 7, 8 | no rules. Host 7 is also the client of a published port of host 1, whose container is on host 2 |
+//! | 7, 8 | no rules. Host 7 is also the client of a published port of host 1, whose container is on host 2, and of ports with local containers |
 //!
 //! The ways take turns, and each ratio is the median of those of the rounds. [`cost`](super::cost) has the method.
 
@@ -26,6 +26,8 @@ use super::rows::Mode;
 use super::traffic::{PORT, container};
 
 const PUBLISHED: u16 = 8_080;
+const NEAR_PORT: u16 = 8_081;
+const PLAIN_PORT: u16 = 8_082;
 
 /// A port that is not published.
 const OTHER_PORT: u16 = 81;
@@ -40,12 +42,16 @@ const HOSTS: &str = "our hosts";
 const CONTAINER: &str = "container";
 const VIP: &str = "VIP";
 const PORT_WAY: &str = "published port";
+const NEAR: &str = "near port";
+const OTHER_NEAR: &str = "other near port";
+const DOCKER_PORT: &str = "docker run -p";
 
 /// Each way whose rates are divided by those of another one.
-const RATIOS: [(&str, &str); 9] = [
+const RATIOS: [(&str, &str); 10] = [
     (CONTAINER, RELEASE),
     (VIP, RELEASE),
     (PORT_WAY, RELEASE),
+    (NEAR, DOCKER_PORT),
     (CONTAINER, OVERLAY),
     (CONTAINER, OVERLAY_AT_RELEASE),
     (HOSTS, BARE),
@@ -88,6 +94,7 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     ways.insert(OVERLAY_AT_RELEASE, swarm(&release, hosts.address(3))?);
     ways.insert(OVERLAY, swarm(&docker, hosts.address(5))?);
     ways.extend(cluster(&hosts, &ours)?);
+    ways.extend(local_ports(&hosts, &ours)?);
 
     measure(&ways, mode, ("ordinary", report))?;
     for engine in &ours {
@@ -97,7 +104,9 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
             Ok(state.control_groups > 0 && state.addresses == state.control_groups)
         })?;
     }
-    wait_for_port(&hosts)?;
+    for (host, port) in [(1, PUBLISHED), (1, NEAR_PORT), (2, NEAR_PORT)] {
+        wait_for_port(&hosts, host, port)?;
+    }
     measure(&ways, mode, ("fast", report))?;
     let [client, server] = [state(&ours[0])?, state(&ours[1])?];
     let is_used = client.connections > 0 && client.fast_packets > 0 && server.fast_packets > 0;
@@ -160,13 +169,36 @@ fn cluster(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<[(&'static st
         ),
         (PORT_WAY, Way::new(outside, port, (&member, PORT))?),
     ];
-    wait_for_port(hosts)?;
+    wait_for_port(hosts, 1, PUBLISHED)?;
     Ok(ways)
 }
 
-/// Waits until the published port has its backend.
-fn wait_for_port(hosts: &Hosts) -> Result<()> {
-    let port = (hosts.address(1), PUBLISHED).into();
+/// Returns the ways from outside to a container of the same host: through a service with a container on each host, and through Docker.
+fn local_ports(hosts: &Hosts, engines: &[Engine; 2]) -> Result<Ways> {
+    let way = |host: usize, port, options: &str| {
+        let (server, _) = container(&engines[host - 1], options)?;
+        let way = Way::new(
+            (hosts.namespace(7), None),
+            (hosts.address(host), port),
+            (&server, PORT),
+        )?;
+        wait_for_port(hosts, host, port).map(|()| way)
+    };
+    engines[0].run(&format!("networkdb service create --network ours --publish {NEAR_PORT}:{PORT} --scheduler near local"))?;
+    let member = "--network ours --label networkdb.service=local";
+    Ok(Ways::from([
+        (NEAR, way(1, NEAR_PORT, member)?),
+        (OTHER_NEAR, way(2, NEAR_PORT, member)?),
+        (
+            DOCKER_PORT,
+            way(1, PLAIN_PORT, &format!("-p {PLAIN_PORT}:{PORT}"))?,
+        ),
+    ]))
+}
+
+/// Waits until a published port of a host has a backend.
+fn wait_for_port(hosts: &Hosts, host: usize, port: u16) -> Result<()> {
+    let port = (hosts.address(host), port).into();
     let connect = || TcpStream::connect_timeout(&port, Duration::from_secs(1)).is_ok();
     until("the port", SOON, || {
         enter_file(&hosts.namespace(7), connect)
