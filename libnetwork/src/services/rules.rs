@@ -253,7 +253,7 @@ impl FromStr for Ports {
 
 fn too_many() -> PortsError {
     PortsError(format!(
-        "the ranges of a service have at most {EXPANDED_MAX} ports"
+        "a service has at most {EXPANDED_MAX} ports, with all those in its ranges"
     ))
 }
 

@@ -196,6 +196,20 @@ stop_server() {
     for host in 1 2 3; do patiently on $host networkdb status; done
 }
 
+@test "no request fails while a port leaves and joins a range" {
+    start
+    on 1 networkdb service create --network app -p 60-400:60-400 many
+    replica 2 app many m1
+    eventually served_by m1 "${ADDRESS[1]}" 80 on 1
+    start_load 80 "${ADDRESS[1]}"
+    for _ in 1 2 3 4 5; do
+        on 1 networkdb service update --publish-rm 90 many
+        on 1 networkdb service update --publish-add 90:90 many
+        eventually on 1 sh -c 'nft list ruleset | grep -q "dport 60-400"'
+    done
+    no_request_failed
+}
+
 @test "a freed VIP is the last address to be given away, and returns to its service" {
     on 1 networkdb up
     on 1 networkdb network create app --subnet 10.50.0.0/28

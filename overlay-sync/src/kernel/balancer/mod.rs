@@ -5,6 +5,7 @@
 
 mod bridge_addresses;
 mod clients;
+mod interface;
 mod ipvs;
 #[cfg(any(test, feature = "memory-kernel"))]
 pub mod memory;
@@ -17,13 +18,14 @@ mod source_nat;
 mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+
 use std::io;
 use std::path::Path;
 
 use networkdb::NetworkId;
 
 use self::bridge_addresses::{addresses, change_addresses};
+pub use self::interface::{Balancer, BalancerState, INDEX_MIN};
 use self::ipvs::Ipvs;
 use self::nftables::Nftables;
 use self::ranges::{Change, Ranges};
@@ -39,111 +41,11 @@ use super::sys::socket::{RequestError, Socket};
 use super::{KernelError, OpFailure};
 use crate::service::plan::ServiceOp;
 use crate::service::{
-    BalancerConfig, Frontend, PortScopes, Published, ReturnPaths, Scheduler, Target, VirtualService,
+    Frontend, PortScopes, Published, ReturnPaths, Scheduler, Target, VirtualService,
 };
 
 #[expect(deprecated, reason = "paths of fdc4a37")]
 pub use crate::compat::{Held, Kind};
-
-/// Actual state of load balancing in the namespace of a network.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct BalancerState {
-    /// Services, addresses and sources in the kernel.
-    pub config: BalancerConfig,
-    /// Number of each frontend in this namespace, at least [`INDEX_MIN`]. With IPVS it is the firewall mark of the
-    /// packets. It stays the same while the frontend exists and may differ between hosts.
-    pub indices: BTreeMap<Frontend, u32>,
-    /// Frontends whose packets are not forwarded: rules are missing or differ, for an address in the namespace and for a
-    /// published port on the host. The reconciler sets them again as a whole.
-    pub unreachable: BTreeSet<Frontend>,
-}
-
-impl BalancerState {
-    /// Updates this state as a balancer does when the operation succeeds.
-    pub fn apply(&mut self, op: &ServiceOp) {
-        if let ServiceOp::Set(frontend, _) | ServiceOp::Remove(frontend) = op {
-            self.unreachable.remove(frontend);
-        }
-        self.config.apply(op);
-    }
-}
-
-/// Lowest number of a frontend, the same as in Docker.
-pub const INDEX_MIN: u32 = 256;
-
-/// Balances connections in the namespaces of networks. All calls block; only the data path thread makes them.
-pub trait Balancer: fmt::Debug + Send {
-    /// Returns the name: `ipvs` or `nftables`.
-    fn name(&self) -> &'static str;
-
-    /// Returns true if the kernel stores targets with weight 0. Otherwise they are left out; their connections continue
-    /// in both cases.
-    fn supports_zero_weight(&self) -> bool;
-
-    /// Returns the reason if the balancer does not support a service.
-    fn unsupported_reason(&self, service: &VirtualService) -> Option<&'static str>;
-
-    /// Former name of [`Balancer::supports_zero_weight`].
-    #[deprecated(note = "use `Balancer::supports_zero_weight`")]
-    fn holds_idle(&self) -> bool {
-        self.supports_zero_weight()
-    }
-
-    /// Former name of [`Balancer::unsupported_reason`].
-    #[deprecated(note = "use `Balancer::unsupported_reason`")]
-    fn refusal(&self, service: &VirtualService) -> Option<&'static str> {
-        self.unsupported_reason(service)
-    }
-
-    /// Reads our load balancing state in the namespace of a network. It is empty if the namespace does not exist.
-    fn read(&mut self, network: &NetworkId) -> Result<BalancerState, KernelError>;
-
-    /// Applies operations in order and returns those that failed. A failure does not stop the batch. Adding an existing
-    /// object and removing a missing one succeed. If the whole call fails, every operation is returned as failed.
-    fn apply(&mut self, network: &NetworkId, ops: &[ServiceOp]) -> Vec<OpFailure>;
-
-    /// Counts open connections by frontend and target. Pairs without connections may be missing.
-    fn connections(
-        &mut self,
-        network: &NetworkId,
-    ) -> Result<BTreeMap<(Frontend, Target), u64>, KernelError>;
-
-    /// Removes all load balancing state of a network, in its namespace and on the host.
-    fn clear(&mut self, network: &NetworkId) -> Result<(), KernelError>;
-
-    /// Returns true if this balancer itself has changed the rules of a namespace to this generation. `None` stands for
-    /// the host.
-    fn is_own_change(&self, _network: Option<&NetworkId>, _generation: u32) -> bool {
-        false
-    }
-
-    /// Returns true if services have changed since the last call, but not through this balancer. Returns `None` if the
-    /// kernel reports such changes.
-    fn has_unreported_change(&mut self, _network: &NetworkId) -> Option<bool> {
-        None
-    }
-
-    /// Sets the addresses on which [`Balancer::apply`] opens ports from now on. Without this call, it opens them on all.
-    #[doc(hidden)]
-    fn set_port_scopes(&mut self, _network: &NetworkId, _scopes: &PortScopes) {}
-
-    /// Returns true if a port of a service with this scheduler can stand for a range, as its scope says.
-    #[doc(hidden)]
-    fn has_ranges(&self, _scheduler: Scheduler) -> bool {
-        false
-    }
-
-    /// Lets backends see the clients of published ports, or ends that. If the paths are `partial`, it removes none.
-    #[doc(hidden)]
-    fn set_return_paths(
-        &mut self,
-        _network: &NetworkId,
-        _paths: Option<&ReturnPaths>,
-        _partial: bool,
-    ) -> Result<(), KernelError> {
-        Ok(())
-    }
-}
 
 /// Kernel facility that selects targets.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -371,16 +273,14 @@ impl KernelBalancer {
             last,
             self.supports_zero_weight(),
         );
-        let (positions, sent): (Vec<usize>, Vec<ServiceOp>) = change.rest.iter().cloned().unzip();
         let uplink = self.uplink(network, namespace)?;
         // IPVS forgets connections with their target, so they are listed before.
         let cut = resets::list(namespace.file(), &change.ended)?;
-        let failed_ops = self
-            .change_rules((namespace, uplink), ops, &sent)?
-            .into_iter();
+        let [first, last] = change.for_selector();
+        failures.extend(self.change_rules((namespace, uplink), ops, &first)?);
         change.apply(namespace.file())?;
+        failures.extend(self.change_rules((namespace, uplink), &[], &last)?);
         resets::provoke(namespace.file(), &change.ended, &cut);
-        failures.extend(failed_ops.map(|(position, error)| (positions[position], error)));
         self.fingerprints.remove(&namespace.id);
         let failed: BTreeSet<usize> = failures.iter().map(|(at, _)| *at).collect();
         let served = ops.iter().enumerate().filter_map(|(at, op)| {
@@ -448,28 +348,34 @@ impl KernelBalancer {
         Ok(failures)
     }
 
-    /// Changes source addresses, and the services in `sent`. Returns the positions in `sent` and errors of operations
-    /// that failed.
+    /// Changes source addresses, and the services in `sent`. Each of these has a position. Returns the positions and errors of
+    /// those that failed.
     fn change_rules(
         &mut self,
         (namespace, uplink): (&OpenNamespace, UplinkNumber),
         ops: &[ServiceOp],
-        sent: &[ServiceOp],
+        sent: &[(usize, ServiceOp)],
     ) -> Result<Vec<(usize, RequestError)>, RequestError> {
         let place = (namespace.file(), uplink);
+        let (positions, sent): (Vec<usize>, Vec<ServiceOp>) = sent.iter().cloned().unzip();
+        let locate = |all: Vec<(usize, RequestError)>| {
+            all.into_iter()
+                .map(|(at, error)| (positions[at], error))
+                .collect()
+        };
         let selected = ops.iter().filter(|op| source_nat::is_concerned(op));
         if selected.clone().next().is_none() {
-            return match sent {
+            return match &sent[..] {
                 [] => Ok(Vec::new()),
-                sent => self.selector.apply(place, "", sent),
+                sent => self.selector.apply(place, "", sent).map(locate),
             };
         }
         let mut source_nat = self.take_source_nat(namespace)?;
         source_nat.repair(namespace.file())?;
         let script = source_nat.script(uplink, selected);
-        let failures = self.selector.apply(place, &script, sent)?;
+        let failures = self.selector.apply(place, &script, &sent)?;
         self.source_nat.insert(namespace.id, source_nat);
-        Ok(failures)
+        Ok(locate(failures))
     }
 }
 

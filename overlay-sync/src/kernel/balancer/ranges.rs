@@ -48,7 +48,7 @@ pub(super) struct Change {
     /// An operation concerns a range.
     is_needed: bool,
     /// The operations for the selector, each with its position among all.
-    pub(super) rest: Vec<(usize, ServiceOp)>,
+    rest: Vec<(usize, ServiceOp)>,
     /// The paths whose connections end, with single ports.
     pub(super) ended: Paths,
 }
@@ -246,6 +246,13 @@ impl Change {
             .ended
             .retain(|it| !single.contains(it) && !change.after.serves(*it));
         change
+    }
+
+    /// Returns the operations for the selector before and after [`Change::apply`]. So a port that enters or leaves a range always has a rule.
+    pub(super) fn for_selector(&self) -> [Vec<(usize, ServiceOp)>; 2] {
+        let all = self.rest.iter().cloned();
+        let (last, first) = all.partition(|(_, op)| self.is_needed && op.is_removal());
+        [first, last]
     }
 
     /// Ends the connections of a frontend to a target.
