@@ -27,6 +27,8 @@ pub(super) struct Inspector {
     /// Namespaces whose table of connections is full, by their descriptions.
     full: Vec<(String, Connections)>,
     due: Option<Instant>,
+    /// Time of the next reading of the neighbour tables. The kernel lists all links with them.
+    neighbours_due: Option<Instant>,
 }
 
 impl Inspector {
@@ -59,6 +61,10 @@ impl Inspector {
             self.due = next_check(start, true).max(Some(start + PERIOD));
         }
         let mut causes = Vec::from_iter(self.full.first().map(full_connections));
+        if !is_full && self.neighbours_due.is_some_and(|due| start < due) {
+            return causes;
+        }
+        let (began, before) = (now(), causes.len());
         match limits::neighbour_tables() {
             Ok(tables) => causes.extend(tables.iter().filter_map(|it| self.overflow(it, start))),
             Err(error) => causes.push(Cause::new(
@@ -66,6 +72,7 @@ impl Inspector {
                 codes::neighbours_unreadable(error),
             )),
         }
+        self.neighbours_due = next_check(began, true).filter(|_| causes.len() == before);
         causes
     }
 

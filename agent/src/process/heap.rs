@@ -6,11 +6,15 @@ const SHRUNK_MIN: usize = 2 << 20;
 /// Number of readings at which memory is returned then. The data path drops its copy of the records a moment later.
 const RELEASES: u8 = 3;
 
+/// Number of readings after which memory is returned in any case. Setting up many networks leaves much of it free.
+const READINGS_MAX: u8 = 30;
+
 /// Follows the size of the tables.
 #[derive(Debug, Default)]
 pub(crate) struct Heap {
     peak: usize,
     pending: u8,
+    readings: u8,
 }
 
 impl Heap {
@@ -20,7 +24,8 @@ impl Heap {
         if self.peak - bytes >= SHRUNK_MIN.max(self.peak / 4) {
             (self.peak, self.pending) = (bytes, RELEASES);
         }
-        let is_due = self.pending > 0;
+        self.readings = (self.readings + 1) % READINGS_MAX;
+        let is_due = self.pending > 0 || self.readings == 0;
         self.pending = self.pending.saturating_sub(1);
         is_due
     }
