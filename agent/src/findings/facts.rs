@@ -34,6 +34,7 @@ use super::differences::{Difference, compare};
 use super::firewall::{FirewallFacts, Inspector};
 use super::flapping::Returns;
 use super::history::History;
+use super::pause::{Check, PAUSE_FACTOR};
 use super::silence::Silence;
 use super::tables::{self, TableFacts};
 use super::tcp::{TcpAnswer, TcpProbes};
@@ -43,17 +44,8 @@ use crate::parts::DataPathParts;
 use crate::shim::Health;
 use libnetwork::membership::address::AddressState;
 
-/// A check that takes some time pauses for this multiple of it.
-const PAUSE_FACTOR: u32 = 300;
-
-/// The same after it has found something, so that the finding ends soon after its cause.
-const FOUND_FACTOR: u32 = 20;
-
-/// The same for a search for leftovers after one that has found none.
+/// A search for leftovers that has found none pauses for this multiple of its duration.
 const LEFTOVERS_FACTOR: u32 = 3_000;
-
-/// Longest pause of such a check.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Longest wait for the data path, which may be busy. Its last report is used until it answers.
 const DATA_PATH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -167,17 +159,6 @@ pub(super) struct Reader {
 /// Returns true if a member is not up.
 pub(super) fn is_silent(member: &MemberStatus) -> bool {
     !is_up(member)
-}
-
-/// Returns the time at which a check that began at `start` may run again.
-pub(super) fn next_check(start: Instant, is_well: bool) -> Option<Instant> {
-    next_check_by(start, if is_well { PAUSE_FACTOR } else { FOUND_FACTOR })
-}
-
-fn next_check_by(start: Instant, factor: u32) -> Option<Instant> {
-    let end = now();
-    let pause = end.saturating_duration_since(start) * factor;
-    Some(end + pause.min(PAUSE_MAX))
 }
 
 impl Facts {
@@ -424,8 +405,8 @@ impl Reader {
 
     /// Walks the tables if they have changed.
     async fn walk_tables(&mut self, map: &HostMap, members: &[MemberStatus], is_full: bool) {
-        let start = now();
-        if !is_full && self.walk_due.is_some_and(|due| start < due) {
+        let check = Check::start();
+        if !is_full && self.walk_due.is_some_and(|due| check.start < due) {
             return;
         }
         let states = members.iter().map(|it| (it.id.clone(), it.state, it.epoch));
@@ -443,11 +424,8 @@ impl Reader {
         let walk = move || tables::walk(&db, (&members, &hosts), &running);
         (self.tables, self.walked) = (tasks::blocking(walk).await, walked);
         self.walk_due = match self.tables.causes.is_empty() {
-            true => next_check_by(
-                start,
-                PAUSE_FACTOR * host_factor(self.db.member_count()).pow(2),
-            ),
-            false => next_check(start, false),
+            true => check.next_by(PAUSE_FACTOR * host_factor(self.db.member_count()).pow(2)),
+            false => check.next(false),
         };
     }
 
@@ -478,8 +456,8 @@ impl Reader {
             .filter(|id| source.wireguard.carries(id))
             .map(Into::into)
             .collect();
-        let start = now();
-        if is_full || self.services_due.is_none_or(|due| due <= start) {
+        let check = Check::start();
+        if is_full || self.services_due.is_none_or(|due| due <= check.start) {
             if let Ok(Ok(services)) = timeout(DATA_PATH_TIMEOUT, path.incomplete_services()).await {
                 facts.services = services;
             }
@@ -487,16 +465,17 @@ impl Reader {
                 .services
                 .iter()
                 .all(|it| it.services.is_empty() && it.rejected.is_empty() && it.reason.is_none());
-            self.services_due = next_check(start, is_well);
+            self.services_due = check.next(is_well);
         }
-        let (start, has_none) = (now(), facts.leftovers.is_empty());
-        if is_full || !has_none || self.leftovers_due.is_none_or(|due| due <= start) {
+        let (check, has_none) = (Check::start(), facts.leftovers.is_empty());
+        if is_full || !has_none || self.leftovers_due.is_none_or(|due| due <= check.start) {
             if let Ok(Ok(leftovers)) = timeout(DATA_PATH_TIMEOUT, path.leftovers()).await {
                 facts.leftovers = leftovers;
             }
-            self.leftovers_due = next_check_by(start, LEFTOVERS_FACTOR);
+            self.leftovers_due = check.next_by(LEFTOVERS_FACTOR);
         }
-        facts.changed_externally.clear();
+        let start = check.start;
+facts.changed_externally.clear();
         for report in &facts.networks {
             let drift = &report.counts.drift;
             let count = drift.fdb + drift.neighbours + drift.devices + drift.learned;

@@ -8,9 +8,9 @@ use networkdb::internal::tasks;
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
 
 use super::codes;
-use super::facts::next_check;
 use super::history::History;
-use super::now;
+use super::pause::Check;
+
 use super::tracker::Cause;
 use crate::names::shown;
 use crate::parts::DataPathParts;
@@ -39,7 +39,7 @@ impl Inspector {
         users: impl FnOnce() -> (Vec<NetworkId>, Vec<Endpoint>),
         is_full: bool,
     ) -> Vec<Cause> {
-        let start = now();
+        let check @ Check { start, .. } = Check::start();
         if is_full || !self.full.is_empty() || self.due.is_none_or(|due| due <= start) {
             let (dir, (networks, endpoints)) = (source.dir.clone(), users());
             let read = move || {
@@ -58,13 +58,13 @@ impl Inspector {
                 all.filter(|(_, it)| it.is_full()).collect()
             };
             self.full = tasks::blocking(read).await;
-            self.due = next_check(start, true).max(Some(start + PERIOD));
+            self.due = check.next(true).max(Some(start + PERIOD));
         }
         let mut causes = Vec::from_iter(self.full.first().map(full_connections));
         if !is_full && self.neighbours_due.is_some_and(|due| start < due) {
             return causes;
         }
-        let (began, before) = (now(), causes.len());
+        let (check, before) = (Check::start(), causes.len());
         match limits::neighbour_tables() {
             Ok(tables) => causes.extend(tables.iter().filter_map(|it| self.overflow(it, start))),
             Err(error) => causes.push(Cause::new(
@@ -72,7 +72,7 @@ impl Inspector {
                 codes::neighbours_unreadable(error),
             )),
         }
-        self.neighbours_due = next_check(began, true).filter(|_| causes.len() == before);
+        self.neighbours_due = check.next(true).filter(|_| causes.len() == before);
         causes
     }
 

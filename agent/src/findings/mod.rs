@@ -24,6 +24,7 @@ mod losses;
 #[cfg(test)]
 mod manual;
 mod overlap;
+mod pause;
 mod records;
 mod services;
 mod silence;

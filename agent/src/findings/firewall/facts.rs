@@ -18,9 +18,10 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::super::facts::{Facts, is_silent, next_check};
+use super::super::facts::{Facts, is_silent};
 use super::super::now;
 use super::remedy::Files;
+use crate::findings::pause::Check;
 use crate::parts::DataPathParts;
 
 /// Limit on the other hosts for which the rules are followed. Those that do not answer come first.
@@ -146,7 +147,7 @@ impl Inspector {
         }
         let is_well = self.facts.obstacles.iter().all(|it| !it.is_certain);
         let unreported = (is_well && self.read.0.is_none()).then(|| now() + PERIOD);
-        self.due = next_check(start, is_well).max(unreported);
+        self.due = Check::of_programs(start).next(is_well).max(unreported);
     }
 
     async fn read_refused(&mut self, source: &DataPathParts, facts: &Facts, is_full: bool) {
