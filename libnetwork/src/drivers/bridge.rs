@@ -33,8 +33,6 @@ pub struct Bridge {
     /// Bridges that this process has set, by name.
     bridges: Arc<Mutex<BTreeMap<String, KnownBridge>>>,
     watch: Arc<AsyncMutex<Option<HostWatch>>>,
-    /// Gateways to whose containers no tracked flow of a published port leads. A search for such flows takes long on a busy host.
-    without_flows: Arc<Mutex<BTreeSet<IpNet>>>,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +48,6 @@ impl KnownBridge {
         &mut self,
         mut bridge: HostBridge,
         unreserved: &BTreeSet<ForwardedPort>,
-        without_flows: &mut BTreeSet<IpNet>,
     ) -> Result<RefusedPorts, AttachError> {
         let (mut host, mut refused) = (Namespace::host()?, Vec::new());
         self.reserved.retain(|port, _| bridge.ports.contains(port));
@@ -70,16 +67,7 @@ impl KnownBridge {
         bridge.ports.retain(|port| reserved.contains_key(port));
         host.set_bridge(&bridge)?;
         if self.rules.as_ref() != Some(&bridge) {
-            let may_have_flows = !bridge.gateways.iter().all(|it| without_flows.contains(it));
-            let overlaps = |one: &IpNet| {
-                bridge
-                    .gateways
-                    .iter()
-                    .any(|it| it.contains(one) || one.contains(it))
-            };
-            without_flows.retain(|it| !overlaps(it));
-            host.update_bridge_rules(&bridge, may_have_flows)?;
-            without_flows.extend(bridge.gateways.iter().filter(|_| bridge.ports.is_empty()));
+            host.set_bridge_rules(&bridge)?;
             let ports = host.ports(&bridge.name)?;
             host.configure_ports(&ports, bridge.is_isolating)?;
             self.rules = Some(bridge);
@@ -119,11 +107,11 @@ impl Driver for Bridge {
             is_isolating: !network.icc,
             ports: ports.clone(),
         };
-        let (driver, unreserved) = (self.clone(), unreserved.clone());
+        let (bridges, unreserved) = (Arc::clone(&self.bridges), unreserved.clone());
         blocking(move || {
-            let mut bridges = driver.bridges.lock();
+            let mut bridges = bridges.lock();
             let known = bridges.entry(bridge.name.clone()).or_default();
-            known.set(bridge, &unreserved, &mut driver.without_flows.lock())
+            known.set(bridge, &unreserved)
         })
         .await
     }

@@ -45,17 +45,7 @@ impl Namespace {
 
     /// Creates or replaces the rules of a bridge, unless they are complete.
     pub fn set_bridge_rules(&mut self, bridge: &HostBridge) -> Result<(), KernelError> {
-        self.update_bridge_rules(bridge, true)
-    }
-
-    /// Does the same. Unless the bridge `may_have_flows` to earlier ports, it searches the tracked connections only for its present ones.
-    #[doc(hidden)]
-    pub fn update_bridge_rules(
-        &mut self,
-        bridge: &HostBridge,
-        may_have_flows: bool,
-    ) -> Result<(), KernelError> {
-        let set = firewall::bridge::set(bridge, may_have_flows);
+        let set = firewall::bridge::set(bridge);
         set.map_err(|error| kernel_error(format!("set the rules of {}", bridge.name), error))
     }
 

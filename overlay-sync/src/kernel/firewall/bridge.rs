@@ -30,16 +30,11 @@ pub struct HostBridge {
     pub ports: BTreeSet<ForwardedPort>,
 }
 
-/// Creates or replaces the rules of a bridge, unless they are complete. Tracked flows follow its published ports, if it `may_have_flows`.
-pub(in crate::kernel) fn set(
-    bridge: &HostBridge,
-    may_have_flows: bool,
-) -> Result<(), RequestError> {
+/// Creates or replaces the rules of a bridge, unless they are complete. Tracked flows follow its published ports.
+pub(in crate::kernel) fn set(bridge: &HostBridge) -> Result<(), RequestError> {
     table_of(bridge).set()?;
     let ports: Vec<ForwardedPort> = translated(bridge).copied().collect();
-    if may_have_flows || !ports.is_empty() {
-        flows::follow(&ports, &bridge.gateways)?;
-    }
+    flows::follow(&ports, &bridge.gateways)?;
     host::reconcile()
 }
 
