@@ -475,7 +475,7 @@ impl Reader {
             self.leftovers_due = check.next_by(LEFTOVERS_FACTOR);
         }
         let start = check.start;
-facts.changed_externally.clear();
+        facts.changed_externally.clear();
         for report in &facts.networks {
             let drift = &report.counts.drift;
             let count = drift.fdb + drift.neighbours + drift.devices + drift.learned;
