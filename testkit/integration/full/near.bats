@@ -28,7 +28,7 @@ sites() {
 
 # Succeeds if host 1 uses exactly some containers, for the VIP and for the port: uses NAMES
 uses() {
-    on 1 networkdb service inspect web | awk '/used by this host/ { print $2 }' | diff - <(tr , '\n' <<<"$1") &&
+    on 1 networkdb service inspect web | awk '/used by this host/ { print $2 }' | sort | diff - <(tr , '\n' <<<"$1") &&
         served_by "$1" "$VIP" 80 inside client && served_by "$1" "${ADDRESS[1]}" 8080 on 1
 }
 
