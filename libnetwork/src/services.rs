@@ -303,6 +303,14 @@ impl ServiceDefinition {
     }
 }
 
+/// Parses `rr` or `sh`.
+#[doc(hidden)]
+#[deprecated(note = "parse a `Selection`")]
+pub fn parse_scheduler(text: &str) -> Result<Scheduler, String> {
+    let (scheduler, _) = text.parse::<Selection>()?.split();
+    scheduler.ok_or_else(|| format!("{:?} is neither rr nor sh", excerpt(text)))
+}
+
 pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(EXCERPT_MAX).collect()
 }
