@@ -15,6 +15,7 @@ use super::clocks::{Clocks, WallClock};
 use super::cluster::roster::{Roster, Scope};
 use super::deadlines::{Deadline, Deadlines};
 use super::io::{JoinToken, Output, Timer, TimerKind};
+use super::lag::Lag;
 use crate::config::CheckedConfig;
 use crate::id::{NetworkId, NodeId, NodeTag, Stamp};
 use crate::record::{AttachmentRecord, NodeRecord};
@@ -76,6 +77,8 @@ pub(crate) struct ExchangeEnd {
     pub is_ok: bool,
     /// It brought records that this node did not have.
     pub is_news: bool,
+    /// The other node had the statement and the attachments of this one before.
+    pub is_informed: bool,
     /// The address, if this node itself has answered there.
     pub own_addr: Option<SocketAddr>,
     /// The other node has no room for this one.
@@ -102,6 +105,7 @@ pub(crate) struct Io {
     pub rng: StdRng,
     pub stats: Stats,
     pub(super) deadlines: Deadlines,
+    pub(super) lag: Lag,
     outputs: VecDeque<Output>,
     events: Vec<Event>,
     message_bytes_max: usize,
@@ -124,6 +128,7 @@ impl Io {
             rng,
             stats: Stats::default(),
             deadlines: Deadlines::default(),
+            lag: Lag::default(),
             outputs: VecDeque::new(),
             events: Vec::new(),
             message_bytes_max: config.datagram_bytes_max - DATAGRAM_OVERHEAD - 1,

@@ -44,6 +44,8 @@ pub(crate) enum Deadline {
     Questions,
     /// End entries whose time to live is over.
     LifetimeEnd,
+    /// Show that this node runs.
+    Heartbeat,
 }
 
 /// All deadlines, and the alarms that the driver holds.
@@ -128,6 +130,7 @@ impl Engine {
 
     /// Handles the deadlines that are due. Those that are set meanwhile wait for the next alarm, so other inputs get a turn.
     pub(super) fn alarm_fired(&mut self, alarm: Instant, now: Instant) {
+        self.io.lag.measure(alarm, now);
         let last = self.io.deadlines.sequence;
         while let Some((deadline, due)) = self.io.deadlines.pop_due(now, last) {
             self.route_deadline(deadline, due, now);
@@ -157,6 +160,7 @@ impl Engine {
                 let (sessions, view, io) = self.sessions(now);
                 sessions.question_round(view, io);
             }
+            Deadline::Heartbeat => cluster.schedule_heartbeat(now, io),
             Deadline::LifetimeEnd => self.end_lifetimes(now),
         }
     }

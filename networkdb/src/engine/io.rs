@@ -213,8 +213,6 @@ pub(crate) enum TimerKind {
     Rejoin,
     /// Probe members that failed.
     Reconnect,
-    /// Show that this node runs.
-    Heartbeat,
     /// Remove dead records that have expired.
     Expire,
 }

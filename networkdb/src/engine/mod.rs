@@ -17,7 +17,7 @@
 //! `Event`s that a part emits to the others. It decides nothing: this file routes inputs and events, and
 //! `apply.rs` routes records. `confirm.rs` removes tombstones that all nodes hold, and `consent.rs` asks all nodes about an
 //! entry, which concerns all parts. Below the parts are plain types and services: `io` (inputs and outputs), `clocks`,
-//! `deadlines`, `retention`, and `membership`, the adapter around the failure detector.
+//! `deadlines`, `lag`, `retention`, and `membership`, the adapter around the failure detector.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -39,6 +39,7 @@ mod consent;
 mod context;
 mod deadlines;
 mod io;
+mod lag;
 mod membership;
 mod messages;
 mod requests;
@@ -157,7 +158,7 @@ impl Engine {
         engine.cluster.remember(last.members, &mut engine.io);
         engine.sessions.schedule_digest_round(&mut engine.io);
         engine.schedule_expiry();
-        engine.cluster.schedule_heartbeat(&mut engine.io);
+        engine.cluster.schedule_heartbeat(now, &mut engine.io);
         engine.finish(now);
         engine
     }
@@ -211,7 +212,6 @@ impl Engine {
             TimerKind::ProbeSuspect(timer) => cluster.probe_suspect(timer, now, io),
             TimerKind::Rejoin => cluster.rejoin(io),
             TimerKind::Reconnect => cluster.reconnect(now, io),
-            TimerKind::Heartbeat => cluster.schedule_heartbeat(io),
             TimerKind::ClusterDigest => cluster.compare(io),
             TimerKind::Flush => self.broadcast.timer_fired(),
             TimerKind::DigestRound => {

@@ -157,12 +157,16 @@ impl Requests {
         self.rules.push((network.clone(), table.clone(), rule));
     }
 
-    /// Returns the time until a request is repeated: 25 to 200 ms, and longer on slow networks.
-    fn next_repetition(&mut self, number: u64, now: Instant) -> Option<Duration> {
+    /// Returns the time until a request is repeated: 25 to 200 ms, and longer on slow networks or while replies are `queued`.
+    fn next_repetition(&mut self, number: u64, queued: Duration, now: Instant) -> Option<Duration> {
         let request = self.open.get_mut(&number)?;
         let pause = self.config.probe_timeout / 10 * 2_u32.pow(request.repetitions);
         request.repetitions = (request.repetitions + 1).min(DOUBLINGS);
-        Some(pause.min(request.until.saturating_duration_since(now)))
+        Some(
+            pause
+                .max(queued)
+                .min(request.until.saturating_duration_since(now)),
+        )
     }
 
     /// Takes note of nodes that have held up an entry.
@@ -281,12 +285,14 @@ impl Engine {
         let Some(missing) = self.continue_store_request(number, now) else {
             return;
         };
+        let mut queued = Duration::ZERO;
         if let Some(message) = self.store_request(number, now) {
+            queued = self.io.queue_time(missing.len());
             for addr in missing.values() {
                 self.io.send_gossip(*addr, &message);
             }
         }
-        if let Some(after) = self.requests.next_repetition(number, now) {
+        if let Some(after) = self.requests.next_repetition(number, queued, now) {
             self.io.set_deadline(after, Deadline::Request(number), now);
         }
     }

@@ -117,6 +117,15 @@ impl Engine {
         self.cluster.health_score()
     }
 
+    /// Returns the factor by which this node has slowed down, because it gets too little CPU time. It is 1 in a small cluster.
+    #[cfg(feature = "node")]
+    pub(crate) fn slowdown(&self) -> u32 {
+        match self.io.roster.is_large() {
+            true => self.cluster.slowdown(&self.io),
+            false => 1,
+        }
+    }
+
     /// Returns the digest of all members, node records and attachments.
     #[must_use]
     pub fn cluster_digest(&self) -> Digest {

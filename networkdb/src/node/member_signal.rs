@@ -16,7 +16,7 @@ pub(super) struct MemberSignal {
 
 impl NetworkDb {
     /// Returns a signal for changes of [`NetworkDb::members`]: of a state, an address or an epoch, and for a round trip that becomes known
-    /// or unknown. It is closed when the node stops.
+    /// or unknown. Of the first round trips to the members, only ten count. It is closed when the node stops.
     pub async fn member_changes(&self) -> Result<watch::Receiver<()>, Closed> {
         self.request(Command::MemberChanges).await
     }

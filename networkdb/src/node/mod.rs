@@ -453,6 +453,14 @@ impl NetworkDb {
         self.roster.count_members()
     }
 
+    /// Returns the factor, up to 9, by which periodic work should slow down, because this node gets too little CPU time. It is 1 among
+    /// up to ten members.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn slowdown(&self) -> u32 {
+        self.engine.slowdown()
+    }
+
     /// Lists the live nodes attached to a network, sorted by id. Empty if the network is unknown.
     #[must_use]
     pub fn peers(&self, network: &NetworkId) -> Vec<Peer> {

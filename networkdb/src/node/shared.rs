@@ -5,7 +5,7 @@
 //! less than sending the write to the driver and waiting for the answer. Otherwise the write is queued as a command, so
 //! that writes keep their order.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, TryLockError};
 use std::time::Instant;
 
@@ -24,6 +24,8 @@ pub(crate) struct SharedEngine {
     direct_writes: AtomicBool,
     /// Signals that a direct write left outputs.
     outputs_ready: Notify,
+    /// The last result of `Engine::slowdown`, for readers that must not wait for the lock.
+    slowdown: AtomicU32,
 }
 
 impl SharedEngine {
@@ -32,6 +34,7 @@ impl SharedEngine {
             engine: Mutex::new(engine),
             direct_writes: AtomicBool::new(true),
             outputs_ready: Notify::new(),
+            slowdown: AtomicU32::new(1),
         }
     }
 
@@ -45,6 +48,14 @@ impl SharedEngine {
     pub(crate) fn set_direct_writes(&self, is_allowed: bool) {
         let _engine = self.lock();
         self.direct_writes.store(is_allowed, Ordering::Relaxed);
+    }
+
+    pub(crate) fn slowdown(&self) -> u32 {
+        self.slowdown.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_slowdown(&self, factor: u32) {
+        self.slowdown.store(factor, Ordering::Relaxed);
     }
 
     /// Waits until a direct write has left outputs.

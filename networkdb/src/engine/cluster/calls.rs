@@ -47,6 +47,9 @@ const RECENT: Duration = Duration::from_secs(1);
 /// Lateness of a timer that a busy but healthy machine does not reach.
 const LATE: Duration = Duration::from_millis(200);
 
+/// Number of new members from which this node repeats its attachments, if they are half of all.
+const MANY_ADMITTED: usize = 10;
+
 /// Reason for a call.
 #[derive(Clone, Debug)]
 pub(super) enum Reason {
@@ -109,6 +112,8 @@ pub(super) struct Calls {
     heard: BTreeMap<NodeTag, Instant>,
     /// Joins whose exchange has ended, but whose nodes have not all answered.
     joins: Vec<JoinToken>,
+    /// Number of nodes that have become members since no newcomer was being called.
+    admitted: usize,
     /// Address from which a call of this node has arrived at the node that answered last.
     seen_at: Option<IpAddr>,
 }
@@ -191,6 +196,12 @@ impl ClusterState {
         let timeout = shortest.max(self.wait_for(tag, reason.wait()));
         let packets = u32::try_from(2 * timeout.as_nanos() / shortest.as_nanos());
         let packets = packets.map_or(PACKETS_MAX, |packets| packets.min(PACKETS_MAX));
+        // A new node calls all members, and all of them call it.
+        let answers = match matches!(reason.wait(), Wait::FirstCall) {
+            true => io.roster.count_members().max(self.calls.by_subject.len()),
+            false => 1,
+        };
+        let timeout = timeout + io.queue_time(answers);
         let running = Running {
             tag,
             to,
@@ -276,7 +287,7 @@ impl ClusterState {
             Reason::Measure(_) => self.round_trips.set_cut(call.tag),
             Reason::Fetch => {}
         }
-        self.finish_joins(io);
+        self.finish_joins(now, io);
     }
 
     /// Answers a call.
@@ -357,7 +368,7 @@ impl ClusterState {
             let measured = now.saturating_duration_since(*sent);
             self.round_trips.called(call.tag, measured);
         }
-        self.finish_joins(io);
+        self.finish_joins(now, io);
     }
 
     /// Lets a node become a member, because it has answered at its address.
@@ -392,6 +403,7 @@ impl ClusterState {
         self.calls.heard(id.tag(), now);
         io.emit(Event::Relay(record));
         if !was_up {
+            self.calls.admitted += 1;
             self.round_trips.remove(id.tag());
             let node = id.clone();
             io.emit(Event::Output(Output::MemberUp { node, addr }));
@@ -415,14 +427,20 @@ impl ClusterState {
     }
 
     /// Reports joins as soon as all nodes that they have brought have answered, or were silent.
-    pub(super) fn end_joins(&mut self, joins: Vec<JoinToken>, io: &mut Io) {
+    pub(super) fn end_joins(&mut self, joins: Vec<JoinToken>, now: Instant, io: &mut Io) {
         self.calls.joins.extend(joins);
-        self.finish_joins(io);
+        self.finish_joins(now, io);
     }
 
-    fn finish_joins(&mut self, io: &mut Io) {
-        if self.calls.joins.is_empty() || self.calls.is_admitting() {
+    fn finish_joins(&mut self, now: Instant, io: &mut Io) {
+        if self.calls.is_admitting() {
             return;
+        }
+        // Each of them would otherwise need an exchange to get the attachments of this node.
+        if std::mem::take(&mut self.calls.admitted)
+            >= MANY_ADMITTED.max(io.roster.count_members() / 2)
+        {
+            self.announce_attachments(now, io);
         }
         for join in std::mem::take(&mut self.calls.joins) {
             let result = Ok(());

@@ -100,8 +100,11 @@ impl ClusterState {
             io.set_timer(after, TimerKind::ClusterDigest);
         }
         if end.is_ok && !end.joins.is_empty() {
-            self.announce(now, io);
-            self.end_joins(end.joins, io);
+            // A program may join through many members, and each announcement goes to all.
+            if !end.is_informed || !io.roster.is_large() {
+                self.announce(now, io);
+            }
+            self.end_joins(end.joins, now, io);
         }
     }
 

@@ -5,7 +5,7 @@
 //! of starvation that does not look like the failure of another node.
 //!
 //! * A timer that is late by more than [`LATE`] raises the score, up to [`SCORE_MAX`]. One that is on time lowers it.
-//! * Timeouts are (score + 1) times as long.
+//! * Timeouts are (score + 1) times as long. In a large cluster, the lag (`lag.rs`) lengthens them sooner.
 //! * A late timer is not handled but set again for a probe's timeout. So the answers that arrived while the node did not
 //!   run are read before it judges other nodes by their absence.
 //! * A suspect is probed once more before it is declared down. A node that ran late may have missed that the suspect
@@ -32,6 +32,9 @@ use crate::engine::membership::{Member, SwimSlot, SwimTimer};
 
 /// Lateness that a busy but healthy machine does not reach.
 const LATE: Duration = Duration::from_millis(200);
+
+/// Lag that slows the failure detector as one point of the score does.
+const LAG_STEP: Duration = Duration::from_millis(40);
 
 /// The highest score; Lifeguard's default.
 const SCORE_MAX: u32 = 8;
@@ -60,18 +63,30 @@ impl ClusterState {
         self.health.score
     }
 
+    /// Returns the factor by which the timeouts of the failure detector are longer.
+    pub(crate) fn slowdown(&self, io: &Io) -> u32 {
+        let steps = u32::try_from(io.lag().as_nanos() / LAG_STEP.as_nanos()).unwrap_or(SCORE_MAX);
+        self.health.score.max(steps.min(SCORE_MAX)) + 1
+    }
+
     /// Records that this node runs. Returns true if it was paused before.
     pub(crate) fn note_input(&mut self, now: Instant) -> bool {
         let last = self.health.last_input.replace(now);
         let pause = last.map_or(Duration::ZERO, |last| now.saturating_duration_since(last));
-        pause > self.config.probe_period * 3
+        let shortest = self.config.probe_period * 3;
+        // Among many members, the others wait longer before they declare a node down.
+        pause > shortest
+            && pause
+                > shortest
+                    + self
+                        .membership
+                        .suspicion()
+                        .saturating_sub(self.config.suspicion)
     }
 
-    /// Schedules the next input of a node that has nothing else to do.
-    pub(crate) fn schedule_heartbeat(&self, io: &mut Io) {
-        // Among many members, the probes are inputs already.
-        let periods = if io.roster.is_large() { 8 } else { 1 };
-        io.set_timer(self.config.probe_period * periods, TimerKind::Heartbeat);
+    /// Schedules the next input of a node that has nothing else to do. A probe at the usual time moves it before it is due.
+    pub(crate) fn schedule_heartbeat(&self, now: Instant, io: &mut Io) {
+        io.set_deadline(self.config.probe_period * 9 / 8, Deadline::Heartbeat, now);
     }
 
     /// Returns the time after which a member that has failed is normally declared down.
@@ -90,7 +105,7 @@ impl ClusterState {
         now: Instant,
         io: &mut Io,
     ) {
-        let after = after.max(self.far_wait(&timer)) * (self.health.score + 1);
+        let after = after.max(self.far_wait(&timer)) * self.slowdown(io);
         if let Some(suspect) = timer.suspect()
             && self.config.is_enabled(Rule::LateTimers)
         {
@@ -123,6 +138,9 @@ impl ClusterState {
             Some(slot) => {
                 self.health.timers.insert(slot, timer);
                 io.set_deadline(after, Deadline::Swim(slot), now);
+                if slot == SwimSlot::Probe {
+                    self.schedule_heartbeat(now, io);
+                }
             }
             None => io.set_timer(after, TimerKind::Swim(timer, now + after)),
         }
@@ -132,7 +150,8 @@ impl ClusterState {
     pub(crate) fn probe_suspect(&mut self, timer: SwimTimer, now: Instant, io: &mut Io) {
         if let Some(suspect) = timer.suspect() {
             self.detector(io, |detector| detector.call(suspect));
-            self.schedule_detector(self.answer_timeout(suspect), timer, now, io);
+            let timeout = self.answer_timeout(suspect) + io.queue_time(1);
+            self.schedule_detector(timeout, timer, now, io);
         }
     }
 
@@ -140,7 +159,7 @@ impl ClusterState {
         let is_recent = |at| now.saturating_duration_since(at) < BOOT_ID_PERIOD;
         // Each member would have to challenge the new id, which an outage or an overload must not cause.
         let is_explained =
-            self.doubts_own_link(now, io) || self.health.score > 0 && io.roster.is_large();
+            self.doubts_own_link(now, io) || self.slowdown(io) > 1 && io.roster.is_large();
         let is_due = !self.health.renewed.is_some_and(is_recent) && !is_explained;
         if self.round_trips.begin() >= UNANSWERED_MAX && is_due {
             self.health.renewed = Some(now);

@@ -29,8 +29,8 @@ pub(super) struct Isolation {
 
 impl ClusterState {
     /// Records a packet of a member.
-    pub(super) fn note_contact(&mut self, now: Instant) {
-        if self.silence(now).is_some() {
+    pub(super) fn note_contact(&mut self, now: Instant, io: &Io) {
+        if self.silence(now, io).is_some() {
             self.isolation.ended = Some(now);
         }
         self.isolation.heard = Some(now);
@@ -39,16 +39,17 @@ impl ClusterState {
     /// Returns true if missing answers are probably the fault of this node's link.
     pub(super) fn doubts_own_link(&self, now: Instant, io: &Io) -> bool {
         // The suspicions from the end of the silence have reached no member.
-        let grace = self.membership.suspicion() * (self.health_score() + 2);
+        let grace = self.membership.suspicion() * (self.slowdown(io) + 1);
         let is_recent = |end| now.saturating_duration_since(end) < grace;
         io.roster.is_large()
-            && (self.silence(now).is_some_and(|it| it < PATIENCE)
+            && (self.silence(now, io).is_some_and(|it| it < PATIENCE)
                 || self.isolation.ended.is_some_and(is_recent))
     }
 
     /// Returns the time since the last contact, if this node is isolated.
-    fn silence(&self, now: Instant) -> Option<Duration> {
+    fn silence(&self, now: Instant, io: &Io) -> Option<Duration> {
         let silence = now.saturating_duration_since(self.isolation.heard?);
-        (silence >= self.config.probe_period * SILENT_PERIODS).then_some(silence)
+        (silence >= self.config.probe_period * SILENT_PERIODS * self.slowdown(io))
+            .then_some(silence)
     }
 }

@@ -57,9 +57,9 @@ pub struct MemberStatus {
 pub(crate) struct MemberSummary {
     node_changes: u64,
     detector_inputs: u64,
-    /// Sums of the tags of the suspects, and of the nodes with a round trip.
+    /// Sum of the tags of the suspects.
     suspects: u64,
-    measured: u64,
+    measured: (usize, u64),
 }
 
 /// Differences of the members' wall clocks from this node's, in milliseconds.
@@ -98,7 +98,7 @@ impl ClusterState {
         }
         let suspects = self.membership.suspects().into_iter();
         summary.suspects = suspects.fold(0, |sum, (member, _)| sum ^ member.tag.0);
-        summary.measured = self.round_trips.measured().fold(0, |sum, tag| sum ^ tag.0);
+        summary.measured = self.round_trips.summary();
         *summary
             != MemberSummary {
                 detector_inputs: summary.detector_inputs,

@@ -228,7 +228,7 @@ impl ClusterState {
             return;
         }
         self.calls.heard(sender.tag, now);
-        self.note_contact(now);
+        self.note_contact(now, io);
         self.stopped.remove(&sender.tag);
         if !self.believes(sender, turn, io) {
             return;
@@ -423,11 +423,14 @@ impl ClusterState {
         }
         let keep = self.config.reap_interval;
         let is_stranger = known.is_none() && self.retention.is_last_part(record.residual, keep);
+        let is_verified = known.as_ref().is_some_and(|known| known.signed == *signed);
         let is_renamed = known.is_some_and(|known| known.signed.node != signed.node);
         if is_stranger || is_renamed {
             return false;
         }
-        if !is_requested && !self.checks.allow(now) || !signed.is_valid(&self.config.cluster) {
+        if !is_verified
+            && (!is_requested && !self.checks.allow(now) || !signed.is_valid(&self.config.cluster))
+        {
             io.stats.refused_signature += 1;
             return false;
         }

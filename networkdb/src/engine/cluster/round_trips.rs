@@ -178,15 +178,19 @@ impl RoundTrips {
         way.smoothed.or(of_calls)
     }
 
-    /// Returns the nodes that have a [smoothed](Self::smoothed) round trip.
+    /// Returns a value that changes when a node loses or regains its [smoothed](Self::smoothed) round trip, and when one of the first
+    /// ten gets one. The probes need minutes to measure all of a large cluster, and that is no news.
     #[cfg(feature = "node")]
-    pub(super) fn measured(&self) -> impl Iterator<Item = NodeTag> {
-        let is_measured =
-            |way: &&Way| !way.is_cut && (way.smoothed.is_some() || way.has_answered_repeat);
-        self.ways
+    pub(super) fn summary(&self) -> (usize, u64) {
+        const FIRST: usize = 10;
+        let measured = self
+            .ways
             .iter()
-            .filter(move |(_, way)| is_measured(way))
-            .map(|(tag, _)| *tag)
+            .filter(|(_, way)| way.smoothed.is_some() || way.has_answered_repeat);
+        let (count, cut) = measured.fold((0, 0), |(count, cut), (tag, way)| {
+            (count + 1, if way.is_cut { cut ^ tag.0 } else { cut })
+        });
+        (FIRST.min(count), cut)
     }
 
     /// Returns the shortest of the last round trips of a member. Unlike their average, it ignores a moment of load.

@@ -87,7 +87,7 @@ impl ClusterState {
         }
         self.suspicions.update(self.membership.suspects(), now);
         // A node that runs late gives suspects more time to refute.
-        let patience = PATIENCE * (self.health_score() + 1);
+        let patience = PATIENCE * self.slowdown(io);
         let due = self.suspicions.0.iter().filter(|(member, held)| {
             now.saturating_duration_since(held.since) > self.suspicion_of(**member) * patience
         });

@@ -15,6 +15,7 @@ use super::{PROTOCOL_BROKEN, Purpose, Sessions, View};
 use crate::engine::cluster::{LastFrame, Requested};
 use crate::engine::context::{ExchangeEnd, Io};
 use crate::engine::io::{JoinToken, OWN_ADDRESS, Output, StreamId};
+use crate::engine::lag::Deferral;
 use crate::id::NodeId;
 use crate::record::{AttachmentRecord, Digest, NodeRecord};
 use crate::wire::{Message, PushPull, Refusal};
@@ -67,6 +68,7 @@ impl Exchange {
         ExchangeEnd {
             is_ok,
             is_news: self.is_news,
+            is_informed: self.is_informed,
             own_addr: self.is_own.then_some(peer),
             refusal: self.refusal,
             joins,
@@ -75,8 +77,28 @@ impl Exchange {
 }
 
 impl Sessions {
-    /// Compares another node's digest of the cluster state with ours, and opens an exchange if they differ.
+    /// Handles a digest of the cluster state that this node has not asked for.
     pub(crate) fn receive_cluster_digest(
+        &mut self,
+        node: &NodeId,
+        digest: Digest,
+        view: View<'_>,
+        io: &mut Io,
+    ) {
+        if digest != view.cluster.digest()
+            && self
+                .cluster_repair
+                .defers(self.config.digest_period, view.now, io)
+        {
+            io.stats.digests_different += 1;
+            return;
+        }
+        self.cluster_repair = Deferral::default();
+        self.compare_cluster(node, digest, view, io);
+    }
+
+    /// Compares another node's digest of the cluster state with ours, and opens an exchange if they differ.
+    pub(super) fn compare_cluster(
         &mut self,
         node: &NodeId,
         digest: Digest,

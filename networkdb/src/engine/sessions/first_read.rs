@@ -11,17 +11,17 @@
 //! a longer time if a member is far. A member that answers none is asked over streams. It may run an earlier version, or receive
 //! no datagrams.
 //!
-//! While many nodes join, their digests of the cluster are rarely equal. Questions of each to each would then take the CPU time
-//! that they need to agree. So after three for each member, a search asks about the cluster only a hundred times per second.
+//! `questions.rs` limits their rate.
 //!
 //! Implements `docs/internals/protocol.md`, section "First read".
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::digests::send_digests;
 use super::progress::Progress;
+use super::questions::DOUBLINGS;
 use super::stream::Stream;
 use super::{Purpose, Sessions, View};
 use crate::config::Rule;
@@ -37,17 +37,8 @@ use crate::wire::{Digests, DigestsKind};
 const LEFT_TO_JOINER: Duration = Duration::from_millis(50);
 /// Shortest time until a question is repeated.
 const REPEAT_MIN: Duration = Duration::from_millis(10);
-/// Number of times that the time until the next repetition doubles.
-const DOUBLINGS: u32 = 3;
-/// Unanswered questions after which a member is asked over streams.
-const SILENT_AFTER: u32 = 5;
 /// Part of the wait for a far member's answer after which a question is first repeated. Those before the streams outlast it.
 const FIRST_REPEAT_PART: u32 = 16;
-/// Interval between questions about the cluster, on average, when the quick ones are used up.
-const PACE: Duration = Duration::from_millis(10);
-/// Quick questions for each member, and the least number of members that this counts.
-const QUICK: (u32, usize) = (3, 64);
-
 /// A search for the records that the peers had when it began.
 #[derive(Debug)]
 pub(super) struct FirstRead {
@@ -77,8 +68,8 @@ impl FirstRead {
     }
 
     /// Returns true if the search has to be given up.
-    fn is_late(&self, view: View<'_>) -> bool {
-        let far = || Wait::FirstRead.at(view.cluster.longest_round_trip());
+    fn is_late(&self, view: View<'_>, io: &Io) -> bool {
+        let far = || Wait::FirstRead.at(view.cluster.longest_round_trip() + io.queue_time(1));
         view.now >= self.until && view.now >= self.begins + far()
     }
 
@@ -115,59 +106,6 @@ impl FirstRead {
         let is_missing = |node| self.needs(network, node, view);
         // A node that becomes a member now may be attached, too.
         !view.cluster.is_calling_newcomers() && !nodes.any(is_missing)
-    }
-}
-
-/// A member that was asked and has not shown yet that nothing is missing.
-#[derive(Debug)]
-struct Asked {
-    /// Round of the last question.
-    round: u64,
-    /// Time of the next question, unless something changes before.
-    again: Instant,
-    questions: u32,
-    /// It has answered none of them.
-    is_silent: bool,
-}
-
-/// The questions that this node has sent.
-#[derive(Debug, Default)]
-pub(super) struct Questions {
-    /// Number of the last round.
-    pub round: u64,
-    /// Time of the next round, `None` if no search is running.
-    due: Option<Instant>,
-    asked: BTreeMap<NodeTag, Asked>,
-    /// Time until which the questions about the cluster would have lasted at [`PACE`], since the last search began.
-    paced_until: Option<Instant>,
-}
-
-impl Questions {
-    /// Returns true if more questions about the cluster have been sent than pace and quick ones allow.
-    fn is_too_fast(&self, members: usize, now: Instant) -> bool {
-        let members = u32::try_from(members.max(QUICK.1)).expect("the members are limited");
-        let limit = now + PACE * QUICK.0 * members;
-        self.paced_until.is_some_and(|until| until >= limit)
-    }
-
-    /// Records a question to a member, or returns `None` if the last one, of round `since` or later, is too recent. Returns
-    /// true if the member seems to answer no questions.
-    fn ask(&mut self, tag: NodeTag, since: u64, pause: Duration, now: Instant) -> Option<bool> {
-        let round = self.round;
-        let asked = self.asked.entry(tag).or_insert(Asked {
-            round: 0,
-            again: now,
-            questions: 0,
-            is_silent: true,
-        });
-        if asked.round >= since && now < asked.again {
-            return None;
-        }
-        let doublings = asked.questions.min(DOUBLINGS);
-        asked.round = round;
-        asked.again = now + pause * 2_u32.pow(doublings);
-        asked.questions += 1;
-        Some(asked.is_silent && asked.questions > SILENT_AFTER)
     }
 }
 
@@ -259,26 +197,39 @@ impl Sessions {
         self.report_slow(now, io);
         let members = other_members(io);
         self.end_first_reads(&members, view, io);
-        let open = self.open_questions(&members, view);
+        let mut open = self.open_questions(&members, view);
         let needed: BTreeSet<NodeTag> = open.iter().map(|(node, ..)| node.tag()).collect();
         self.questions.asked.retain(|tag, _| needed.contains(tag));
         self.questions.round += u64::from(!open.is_empty());
         let pause = self.config.digest_delay.max(REPEAT_MIN);
         let is_too_fast = self.questions.is_too_fast(members.len(), now);
+        // After a pause of a machine, all its nodes read again.
+        let divisor = match self.repeated_reads().next() {
+            Some(_) => view.cluster.slowdown(io).max(4),
+            None => 1,
+        };
+        let mut window = self.questions.window(divisor, now, io);
+        let queued = io.queue_time(open.len().min(window));
+        if window < open.len() {
+            open.sort_by_cached_key(|(node, ..)| self.questions.last_round(node.tag()));
+        }
         for (node, addr, networks, since) in open {
             let needs_cluster = self.needs_cluster_of(&node, view);
-            if needs_cluster && is_too_fast {
+            if window == 0 || needs_cluster && is_too_fast {
                 continue;
             }
             let far = view.cluster.wait_for(node.tag(), Wait::Answer) / FIRST_REPEAT_PART;
-            match self.questions.ask(node.tag(), since, pause.max(far), now) {
+            match self
+                .questions
+                .ask(node.tag(), since, (pause.max(far), queued), now)
+            {
                 None => continue,
                 Some(false) => {}
                 Some(true) => self.ask_over_stream(&node, addr, &networks, view, io),
             }
+            window -= 1;
             if needs_cluster {
-                let until = self.questions.paced_until.map_or(now, |it| it.max(now));
-                self.questions.paced_until = Some(until + PACE);
+                self.questions.pace(now, io);
             }
             let question = Digests {
                 node: io.me.clone(),
@@ -296,7 +247,7 @@ impl Sessions {
     fn end_first_reads(&mut self, members: &[(NodeId, SocketAddr)], view: View<'_>, io: &mut Io) {
         let ended = self.first_reads().filter_map(|(network, read)| {
             let is_complete = read.is_complete(network, members, view);
-            (is_complete || read.is_late(view)).then(|| (network.clone(), is_complete))
+            (is_complete || read.is_late(view, io)).then(|| (network.clone(), is_complete))
         });
         let ended: Vec<(NetworkId, bool)> = ended.collect();
         for (network, is_complete) in ended {
@@ -402,7 +353,9 @@ impl Sessions {
         let pause = self.config.digest_delay.max(REPEAT_MIN) * 2_u32.pow(doublings);
         let again = self.questions.asked.values().map(|asked| asked.again);
         let next = ends.into_iter().chain(again).filter(|at| *at > now).min();
-        let after = next.map_or(pause, |next| pause.min(next - now));
+        let after = next
+            .map_or(pause, |next| pause.min(next - now))
+            .max(io.lag());
         self.schedule_questions(after, now, io);
     }
 
@@ -455,7 +408,7 @@ impl Sessions {
             if digest == view.cluster.digest() {
                 self.note_informed(tag, number);
             }
-            self.receive_cluster_digest(node, digest, view, io);
+            self.compare_cluster(node, digest, view, io);
         }
         for (network, digest) in &answer.networks {
             if let Some(read) = self.first_read(network).filter(|_| answer.is_ready)
@@ -473,13 +426,32 @@ impl Sessions {
             .first_reads()
             .any(|(network, read)| read.needs(network, node, view));
         if !needs_more {
-            self.questions.asked.remove(&tag);
+            if self.questions.asked.remove(&tag).is_some() && io.is_lagging() {
+                // These advance, and a new search would ask all members once more.
+                let until = view.now + self.config.join_network_timeout;
+                self.repeated_reads().for_each(|it| it.until = until);
+            }
         } else if let Some(asked) = self.questions.asked.get_mut(&tag) {
             asked.is_silent = false;
+            if asked.soonest < asked.again && !io.is_lagging() {
+                asked.again = asked.soonest;
+                let after = asked.again.saturating_duration_since(view.now);
+                self.schedule_questions(after, view.now, io);
+            }
         }
         if self.questions.asked.is_empty() {
             self.schedule_questions(Duration::ZERO, view.now, io);
         }
+    }
+
+    /// Returns the searches in networks that this run has read before. They only make the node ready again.
+    fn repeated_reads(&mut self) -> impl Iterator<Item = &mut FirstRead> {
+        let read = self
+            .networks
+            .values_mut()
+            .filter(|it| it.first_synced.is_some() || it.is_read_complete);
+        read.filter(|it| it.next_ready_read.is_some())
+            .filter_map(|it| it.first_read.as_mut())
     }
 
     /// Returns true if this node is receiving a network that it has just joined.

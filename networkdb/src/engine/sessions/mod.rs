@@ -24,6 +24,7 @@ use super::deadlines::Deadline;
 use super::io::{Output, StreamId};
 use super::tables::Tables;
 use crate::config::{CheckedConfig, Rule};
+use crate::engine::lag::Deferral;
 use crate::histogram::Histogram;
 use crate::id::{NetworkId, NodeTag};
 use crate::wire::{self, Message};
@@ -34,6 +35,7 @@ mod feed;
 mod first_read;
 mod inspect;
 mod progress;
+mod questions;
 mod ranges;
 mod ready;
 mod relay;
@@ -45,7 +47,7 @@ mod sync;
 pub(crate) use sync::Received;
 
 use feed::Feeds;
-use first_read::Questions;
+use questions::Questions;
 use relay::Relays;
 use schedule::{NetworkSync, cancel_digests};
 use stream::{FRAMES_IN_FLIGHT, Purpose, Stream, Streams};
@@ -63,6 +65,7 @@ pub(crate) struct Sessions {
     feeds: BTreeMap<NetworkId, Feeds>,
     relays: Relays,
     questions: Questions,
+    cluster_repair: Deferral,
     convergence: Histogram,
 }
 
@@ -84,6 +87,7 @@ impl Sessions {
             feeds: BTreeMap::new(),
             relays: Relays::default(),
             questions: Questions::default(),
+            cluster_repair: Deferral::default(),
             convergence: Histogram::default(),
         }
     }

@@ -23,6 +23,7 @@ use crate::engine::cluster::roster::Scope;
 use crate::engine::cluster::trees::Trees;
 use crate::engine::context::Io;
 use crate::engine::deadlines::Deadline;
+use crate::engine::lag::Deferral;
 use crate::histogram::Histogram;
 use crate::id::{NetworkId, NodeId, TableName};
 use crate::record::{Digest, short_hash};
@@ -70,6 +71,7 @@ pub(super) struct NetworkSync {
     unconfirmed_since: Option<Instant>,
     /// Since when a peer is known to have other records.
     different_since: Option<Instant>,
+    repair: Deferral,
     pub progress: Progress,
     /// This run found the attachment in its state.
     is_resumed: bool,
@@ -126,14 +128,14 @@ impl Sessions {
         sync.unconfirmed_since.get_or_insert(now);
         if !sync.is_digest_timer_set {
             sync.is_digest_timer_set = true;
-            let after = self.config.digest_delay;
+            let after = self.config.digest_delay.max(io.spread_time());
             io.set_deadline(after, Deadline::Digest(network.clone()), now);
         }
     }
 
     /// Sends the digest of a network if it has not changed for a moment.
     pub(crate) fn digest_timer(&mut self, network: &NetworkId, view: View<'_>, io: &mut Io) {
-        let delay = self.config.digest_delay;
+        let delay = self.config.digest_delay.max(io.spread_time());
         if self.is_receiving(network) {
             io.set_deadline(delay, Deadline::Digest(network.clone()), view.now);
             return;
@@ -174,7 +176,8 @@ impl Sessions {
         {
             io.send_gossip_to(peer.tag, peer.addr, &message);
         }
-        let next = TREE_REPEATS.get(sync.repeats);
+        // Under load, the regular rounds take the place of the repetitions.
+        let next = TREE_REPEATS.get(sync.repeats).filter(|_| !io.is_lagging());
         sync.is_repeat_timer_set = next.is_some();
         sync.repeats += 1;
         if let Some(divisor) = next {
@@ -225,13 +228,16 @@ impl Sessions {
             return;
         };
         if view.tables.digest(network) == Some(digest) {
-            sync.left_to_feeds = None;
+            (sync.left_to_feeds, sync.repair) = Default::default();
             io.stats.digests_equal += 1;
             self.confirm(network, false, view.now);
             return;
         }
         io.stats.digests_different += 1;
         sync.different_since.get_or_insert(view.now);
+        if sync.repair.defers(self.config.digest_period, view.now, io) {
+            return;
+        }
         let addr = io.roster.addr(node);
         if let Some(addr) = addr.filter(|_| view.cluster.is_attached(network, node))
             && !view.tables.is_short(network, view.now)

@@ -104,6 +104,9 @@ pub struct Sim {
     interceptor: Option<Interceptor>,
     rng: StdRng,
     steps: u64,
+    /// CPU time of each event, and the time at which the core that all nodes share is free.
+    event_cost: Duration,
+    busy_until: Instant,
     /// First violation of an invariant by an engine.
     violation: Option<String>,
     /// If set, collects all sent datagrams: sender, receiver, unencrypted payload.
@@ -138,6 +141,8 @@ impl Sim {
             recorder: None,
             interceptor: None,
             steps: 0,
+            event_cost: Duration::ZERO,
+            busy_until: now,
             violation: None,
             sent: None,
             received: None,
@@ -401,6 +406,11 @@ impl Sim {
         self.network.conditions = conditions;
     }
 
+    /// Puts all nodes on one core, which needs some time for each event. The other events wait, timers included.
+    pub fn share_core(&mut self, event_cost: Duration) {
+        self.event_cost = event_cost;
+    }
+
     /// Returns the virtual time since the start.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
@@ -451,8 +461,12 @@ impl Sim {
 
     /// Handles the next event, unless it is later than `until`. Returns its node.
     fn step(&mut self, until: Instant) -> Option<usize> {
+        if self.busy_until > until {
+            return None;
+        }
         let next = self.queue.pop(until)?;
-        self.now = next.at;
+        self.now = next.at.max(self.busy_until);
+        self.busy_until = self.now + self.event_cost;
         self.steps += 1;
         if self.nodes[next.node].run == next.run {
             self.handle_event(next.node, next.event);

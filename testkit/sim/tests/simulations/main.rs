@@ -10,6 +10,7 @@ mod fuzz_corpus;
 mod hostile;
 mod hours;
 mod outage;
+mod overload;
 mod program;
 mod rounds;
 mod rules;

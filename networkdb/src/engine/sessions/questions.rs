@@ -1,0 +1,113 @@
+//! Decides when a first read (`first_read.rs`) may ask a member again.
+//!
+//! A question is repeated at growing intervals, and not while its answer may wait in a queue.
+//!
+//! While many nodes join, their digests of the cluster are rarely equal. Questions of each to each would then take the CPU time
+//! that they need to agree. So after three for each member, a search asks about the cluster only a hundred times per second. A node
+//! that lags asks less often, and waits for few answers at a time, because all others may be asking too.
+//!
+//! Implements `docs/internals/protocol.md`, sections "First read" and "Overload".
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use crate::engine::context::Io;
+use crate::id::NodeTag;
+
+/// Number of times that the time until the next repetition doubles.
+pub(super) const DOUBLINGS: u32 = 3;
+/// Unanswered questions after which a member is asked over streams.
+const SILENT_AFTER: u32 = 5;
+/// Interval between questions about the cluster, on average, when the quick ones are used up.
+const PACE: Duration = Duration::from_millis(10);
+/// Quick questions for each member, and the least number of members that this counts.
+const QUICK: (u32, usize) = (3, 64);
+
+/// Number of answers that a node waits for while it lags.
+const WINDOW: usize = 32;
+
+/// A member that was asked and has not shown yet that nothing is missing.
+#[derive(Debug)]
+pub(super) struct Asked {
+    /// Round of the last question.
+    round: u64,
+    /// Time of the next question, unless something changes before.
+    pub again: Instant,
+    /// The same if the answer does not wait in a queue.
+    pub soonest: Instant,
+    questions: u32,
+    /// It has answered none of them.
+    pub is_silent: bool,
+}
+
+/// The questions that this node has sent.
+#[derive(Debug, Default)]
+pub(super) struct Questions {
+    /// Number of the last round.
+    pub round: u64,
+    /// Time of the next round, `None` if no search is running.
+    pub due: Option<Instant>,
+    pub asked: BTreeMap<NodeTag, Asked>,
+    /// Time until which the questions about the cluster would have lasted at [`PACE`], since the last search began.
+    pub paced_until: Option<Instant>,
+}
+
+impl Questions {
+    /// Returns true if more questions about the cluster have been sent than pace and quick ones allow.
+    pub(super) fn is_too_fast(&self, members: usize, now: Instant) -> bool {
+        let members = u32::try_from(members.max(QUICK.1)).expect("the members are limited");
+        let limit = now + PACE * QUICK.0 * members;
+        self.paced_until.is_some_and(|until| until >= limit)
+    }
+
+    /// Counts a question about the cluster.
+    pub(super) fn pace(&mut self, now: Instant, io: &Io) {
+        let until = self.paced_until.map_or(now, |it| it.max(now));
+        self.paced_until = Some(until + PACE.max(io.lag() / 16));
+    }
+
+    /// Returns the number of questions that may be sent now. The window of a node that lags is divided by `divisor`.
+    pub(super) fn window(&self, divisor: u32, now: Instant, io: &Io) -> usize {
+        let awaited = self
+            .asked
+            .values()
+            .filter(|it| it.is_silent && now < it.again);
+        match io.is_lagging() {
+            true => (WINDOW / divisor as usize).saturating_sub(awaited.count()),
+            false => usize::MAX,
+        }
+    }
+
+    /// Returns the round of the last question to a member, or 0.
+    pub(super) fn last_round(&self, tag: NodeTag) -> u64 {
+        self.asked.get(&tag).map_or(0, |it| it.round)
+    }
+
+    /// Records a question to a member, or returns `None` if the last one, of round `since` or later, is too recent. Returns
+    /// true if the member seems to answer no questions.
+    pub(super) fn ask(
+        &mut self,
+        tag: NodeTag,
+        since: u64,
+        (pause, queued): (Duration, Duration),
+        now: Instant,
+    ) -> Option<bool> {
+        let round = self.round;
+        let asked = self.asked.entry(tag).or_insert(Asked {
+            round: 0,
+            again: now,
+            soonest: now,
+            questions: 0,
+            is_silent: true,
+        });
+        if asked.round >= since && now < asked.again {
+            return None;
+        }
+        let doublings = asked.questions.min(DOUBLINGS);
+        asked.round = round;
+        asked.soonest = now + pause * 2_u32.pow(doublings);
+        asked.again = asked.soonest.max(now + queued);
+        asked.questions += 1;
+        Some(asked.is_silent && asked.questions > SILENT_AFTER)
+    }
+}
