@@ -41,14 +41,18 @@ pub fn until_calm_beat(db: &NetworkDb, period: Duration) -> Duration {
     until_beat(db.unix_time(), period * host_factor(db.member_count()))
 }
 
-/// Returns the pause after a pass over all hosts, or over all their records, that a change has caused. The changes during it share
-/// the next pass. It grows like the cost of a pass, so the work for each second does not. Ten hosts have none.
+/// Returns the time for which changes are collected for one pass over all hosts. It grows like the cost of a pass, so the work for
+/// each second does not. It is long enough for the records of one join. Ten hosts have none.
 #[doc(hidden)]
 #[must_use]
 pub fn merge_time(hosts: usize) -> Duration {
     const EACH: Duration = Duration::from_millis(10);
     const LONGEST: Duration = Duration::from_secs(2);
-    LONGEST.min(EACH * u32::try_from(hosts.saturating_sub(FEW_HOSTS)).unwrap_or(u32::MAX))
+    const SHORTEST: Duration = Duration::from_millis(500);
+    match hosts > FEW_HOSTS {
+        true => (EACH * u32::try_from(hosts).unwrap_or(u32::MAX)).clamp(SHORTEST, LONGEST),
+        false => Duration::ZERO,
+    }
 }
 
 /// Returns the time until the wall clock, which shows `unix`, reaches a multiple of `period` that is not very near.

@@ -268,7 +268,7 @@ impl Prober {
                 tunnel.register(&self.epoll);
             }
         }
-        Ok(now + PERIOD)
+        Ok(now + PERIOD * self.db.slowdown())
     }
 
     /// Returns the probes that can be sent, by network. The others wait a moment, because the records of a host reach the database

@@ -249,7 +249,7 @@ impl TableWatcher {
         }
         self.publish_missing_configs(now).await;
         if now >= self.hidden_due {
-            self.hidden_due = now + HIDDEN_PERIOD;
+            self.hidden_due = now + HIDDEN_PERIOD * self.db.slowdown();
             for network in &networks {
                 self.refresh_hidden(network, reconciler);
             }

@@ -96,10 +96,10 @@ impl Namespace {
     }
 }
 
-/// Creates the bridge and adds its addresses.
+/// Creates the bridge and adds its addresses. It sets nothing again, because each notification makes all watchers read the routes.
 fn set_link(socket: &mut Socket, bridge: &HostBridge) -> Result<(), RequestError> {
-    let index = match links::get_named(socket, &bridge.name)? {
-        Some(Link { index, .. }) => index,
+    let link: Link = match links::get_named(socket, &bridge.name)? {
+        Some(link) => link,
         None => {
             let first = bridge
                 .gateways
@@ -107,13 +107,19 @@ fn set_link(socket: &mut Socket, bridge: &HostBridge) -> Result<(), RequestError
                 .map(|net| Mac::of_endpoint(net.addr()));
             socket.request(links::create_host_bridge(&bridge.name, first))?;
             let created = links::get_named(socket, &bridge.name)?;
-            created
-                .ok_or_else(|| RequestError::custom("the bridge was removed"))?
-                .index
+            created.ok_or_else(|| RequestError::custom("the bridge was removed"))?
         }
     };
-    socket.request(links::set_up(index, vec![host::mark()]))?;
-    for net in &bridge.gateways {
+    let index = link.index;
+    if !link.is_up || !host::is_own_bridge(&link) {
+        socket.request(links::set_up(index, vec![host::mark()]))?;
+    }
+    let held = addresses::list(socket, Some(index))?;
+    for net in bridge
+        .gateways
+        .iter()
+        .filter(|it| !held.contains(&(index, **it)))
+    {
         socket.request(addresses::add_address(index, *net))?;
     }
     // Packets that the host sends to a published port of its own 127.0.0.1 leave through the bridge.

@@ -115,6 +115,11 @@ impl Budget {
         self.beat - self.peers.values().map(last).min().unwrap_or(self.beat)
     }
 
+    /// Counts beats without turns.
+    pub(super) fn skip(&mut self, beats: u32) {
+        self.beat += u64::from(beats);
+    }
+
     /// Returns the turns of the next beat. `rests` returns true if a host has a resting tunnel that works, or one that is faulty.
     pub(super) fn beat(&mut self, rests: impl Fn(IpAddr, bool) -> bool) -> Vec<Turn> {
         self.beat += 1;

@@ -33,6 +33,8 @@ pub(crate) struct ProbeTable {
     active: BTreeSet<IpAddr>,
     /// No probes can be sent.
     pub(super) is_paused: bool,
+    /// Factor of the timeouts of new probes.
+    pub(super) slowdown: u32,
     /// States that turns have found, if a tunnel had another one before, or let larger packets pass.
     pub(super) news: Vec<(IpAddr, TunnelState)>,
     /// Hosts whose results have changed.
@@ -70,7 +72,7 @@ struct Host {
     /// State and largest size before the present turn; none if it was woken for another reason.
     before_turn: Option<(TunnelState, u32)>,
     in_flight: Option<InFlight>,
-    /// The last lost probe. A reply to it only lengthens the timeout.
+    /// The last lost probe. A reply to it lengthens the timeout, and shows that its size passes.
     expired: Option<InFlight>,
     timeout: Duration,
     round_trip: Option<Duration>,
@@ -92,6 +94,7 @@ struct InFlight {
     number: u64,
     bytes: u32,
     sent: Instant,
+    lost_at: Instant,
 }
 
 impl ProbeTable {
@@ -101,6 +104,7 @@ impl ProbeTable {
             hosts: BTreeMap::new(),
             active: BTreeSet::new(),
             is_paused: false,
+            slowdown: 1,
             news: Vec::new(),
             changed: BTreeSet::new(),
             silenced: 0,
@@ -119,12 +123,14 @@ impl ProbeTable {
         }
         let mut before = std::mem::take(&mut self.hosts);
         for host in hosts {
-            let known = before.remove(&host).unwrap_or_else(|| Host::new(now));
+            let known = before.remove(&host).unwrap_or_else(|| {
+                self.changed.insert(host);
+                Host::new(now)
+            });
             self.hosts.insert(host, known);
         }
         let active = self.hosts.iter().filter(|(_, it)| it.deadline().is_some());
         self.active = active.map(|(ip, _)| *ip).collect();
-        self.changed = self.hosts.keys().copied().collect();
     }
 
     pub(crate) fn contains(&self, host: IpAddr) -> bool {
@@ -180,6 +186,7 @@ impl ProbeTable {
                 number,
                 bytes,
                 sent: now,
+                lost_at: now + host.timeout * self.slowdown,
             });
             host.sent += u64::from(bytes == SMALL_BYTES);
             Some(DueProbe {
@@ -200,8 +207,16 @@ impl ProbeTable {
         if let Some(probe) = recent.find(|probe| probe.number == number) {
             let took = now.saturating_duration_since(probe.sent);
             host.timeout = (took * 2).clamp(REPLY_TIMEOUT, REPLY_TIMEOUT_MAX);
+            if let Some(next) = &mut host.in_flight {
+                next.lost_at = next.sent + host.timeout * self.slowdown;
+            }
         }
         let Some(probe) = host.in_flight.take_if(|probe| probe.number == number) else {
+            let is_late_trial = |it: &mut InFlight| it.number == number && it.bytes > SMALL_BYTES;
+            if let Some(probe) = host.expired.take_if(is_late_trial) {
+                host.record_size(probe.bytes, self.mtu);
+                self.changed.insert(ip);
+            }
             return false;
         };
         host.mtu = Some(mtu);
@@ -287,7 +302,7 @@ impl Host {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let timeout = self.in_flight.map(|probe| probe.sent + self.timeout);
+        let timeout = self.in_flight.map(|probe| probe.lost_at);
         timeout.or(self.next)
     }
 
@@ -329,18 +344,22 @@ impl Host {
         }
     }
 
-    fn record_passed(&mut self, probe: InFlight, mtu: u32, now: Instant) {
-        if probe.bytes == self.trial_bytes {
+    fn record_size(&mut self, bytes: u32, mtu: u32) {
+        if bytes == self.trial_bytes {
             self.trial_losses = 0;
         }
+        self.largest_passed = self.largest_passed.max(bytes);
+        if bytes >= mtu || self.smallest_lost.is_some_and(|lost| lost <= bytes) {
+            self.smallest_lost = None;
+        }
+    }
+
+    fn record_passed(&mut self, probe: InFlight, mtu: u32, now: Instant) {
+        self.record_size(probe.bytes, mtu);
         if probe.bytes == SMALL_BYTES {
             let measured = now.saturating_duration_since(probe.sent);
             let known = self.round_trip.unwrap_or(measured);
             self.round_trip = Some((known * OLD_RTT_WEIGHT + measured) / (OLD_RTT_WEIGHT + 1));
-        }
-        self.largest_passed = self.largest_passed.max(probe.bytes);
-        if probe.bytes >= mtu || self.smallest_lost.is_some_and(|lost| lost <= probe.bytes) {
-            self.smallest_lost = None;
         }
         self.size = Size::Large;
         let pause = match self.trial_losses {
@@ -352,7 +371,7 @@ impl Host {
 
     /// Records the outstanding probe as lost if its timeout is over, and repeats it at once.
     fn expire_probe(&mut self, mtu: u32, now: Instant) {
-        let is_late = |probe: &mut InFlight| now >= probe.sent + self.timeout;
+        let is_late = |probe: &mut InFlight| now >= probe.lost_at;
         let Some(probe) = self.in_flight.take_if(is_late) else {
             return;
         };
@@ -480,6 +499,26 @@ mod tests {
             }
         }
         assert_eq!(sizes, [1_450; 4]);
+        assert_eq!(table.resting(HOST), Some(TunnelState::Passing));
+    }
+
+    #[test]
+    fn size_whose_replies_come_late_passes() {
+        let (mut table, start) = table(1_450);
+        let mut late = None;
+        for step in 0..200 {
+            let now = start + SEARCH_INTERVAL * step;
+            for probe in table.start_due(now, 1, || step.into()) {
+                if probe.bytes > SMALL_BYTES {
+                    late = Some(probe.number);
+                    continue;
+                }
+                for number in late.take().into_iter().chain([probe.number]) {
+                    table.record_reply(HOST, number, 1_450, now);
+                }
+            }
+            assert_eq!(table.report(HOST).unwrap().mtu_lost, None);
+        }
         assert_eq!(table.resting(HOST), Some(TunnelState::Passing));
     }
 

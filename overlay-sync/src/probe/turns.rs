@@ -34,6 +34,10 @@ pub(crate) struct Probes {
     next_beat: Option<Instant>,
     /// Number of bursts. Each begins with another network, so that all are served under overload.
     bursts: usize,
+    /// Factor of the intervals and timeouts, while this host gets too little CPU time.
+    pub(crate) slowdown: u32,
+    /// Number of beats that are left out before the next one.
+    skipped: u32,
 }
 
 impl Probes {
@@ -44,6 +48,8 @@ impl Probes {
             budget: Budget::new(seed),
             next_beat: None,
             bursts: 0,
+            slowdown: 1,
+            skipped: 0,
         }
     }
 
@@ -139,6 +145,7 @@ impl Probes {
         due.rotate_left(first);
         let (mut started, mut news) = (Vec::new(), Vec::new());
         for (network, table) in due {
+            table.slowdown = self.slowdown;
             let probes = table.start_due(now, most - started.len(), &mut number);
             started.extend(probes.into_iter().map(|probe| (network.clone(), probe)));
             news.append(&mut table.news);
@@ -177,7 +184,9 @@ impl Probes {
         if !self.is_beat_due(now) {
             return;
         }
-        self.next_beat = Some(now + INTERVAL);
+        self.next_beat = Some(now + INTERVAL * self.slowdown);
+        self.budget
+            .skip(std::mem::replace(&mut self.skipped, self.slowdown - 1));
         for turn in self.budget.beat(any_rests(&self.tables)) {
             let size = match turn.count % 2 {
                 0 => Size::Small,

@@ -40,7 +40,7 @@ pub(in crate::kernel) fn mark() -> LinkAttribute {
 }
 
 /// Returns true if a bridge has our mark.
-pub(super) fn is_own_bridge(bridge: &links::Link) -> bool {
+pub(in crate::kernel) fn is_own_bridge(bridge: &links::Link) -> bool {
     bridge.has_alias_text(MARK)
 }
 

@@ -358,7 +358,7 @@ impl Watch {
     /// Returns true if nothing has changed that the kernel does not report.
     fn is_intact(&self) -> bool {
         match &self.unreported {
-            Some(unreported) => self.is_mounted() && unreported.settings.wrong().is_empty(),
+            Some(unreported) => self.is_mounted() && unreported.settings.seem_right(),
             None => {
                 let names = self.links.values().map(|link| link.name.as_str());
                 let mut uplinks = names.filter(|name| UplinkNumber::of_name(name).is_some());

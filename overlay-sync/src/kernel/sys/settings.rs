@@ -67,6 +67,10 @@ const IFLA_INET6_CONF: u16 = 2;
 /// Position of the setting `disable_ipv6` (`DEVCONF_DISABLE_IPV6`).
 const DISABLE_IPV6: usize = 26;
 
+/// The kernel takes its lock of all links (RTNL) to read this setting, and the reader spins while any namespace holds that lock. It
+/// concerns only new links, and each full sync checks it.
+const NEEDS_LOCK: &str = "ipv6/conf/default/addr_gen_mode";
+
 /// Open settings of one namespace.
 #[derive(Debug)]
 pub(crate) struct Settings(Vec<Setting>);
@@ -101,6 +105,15 @@ impl Settings {
     /// Returns the wrong settings that this process can restore.
     pub(crate) fn wrong(&self) -> BTreeSet<&'static str> {
         self.find_wrong(true)
+    }
+
+    /// Returns true if none of those is wrong that are cheap to read.
+    pub(crate) fn seem_right(&self) -> bool {
+        let mut polled = self
+            .0
+            .iter()
+            .filter(|it| it.is_writable && it.key != NEEDS_LOCK);
+        polled.all(Setting::is_right)
     }
 
     /// Returns the wrong settings that this process cannot change, for example because `/proc/sys` is read-only.
