@@ -23,7 +23,7 @@ const OFFSET_BITS_MAX: u8 = 24;
 /// Smallest block, in addresses.
 const BLOCK_MIN: u32 = 8;
 /// Largest block, in addresses.
-const BLOCK_MAX: u32 = 64;
+pub(crate) const BLOCK_MAX: u32 = 64;
 
 /// Limit on the text that an error quotes, in characters.
 const QUOTED_MAX: usize = 64;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select_all};
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use networkdb::internal::node::NodeStatus;
 use networkdb::{Closed, Mirror, Raw, WriteError};
 use overlay_sync::kernel::wireguard::WireGuardError;
@@ -60,6 +60,8 @@ pub(super) struct Task {
     configured: Option<Configured>,
     /// The MTU that the node has got.
     mtu: Option<u32>,
+    /// This run has begun within [`NEW_TIME`].
+    is_starting: bool,
 }
 
 /// The sources of the device's configuration.
@@ -124,37 +126,19 @@ impl Task {
             networks: Networks::default(),
             configured: None,
             mtu: None,
+            is_starting: true,
         }
     }
 
     /// Runs until the node stops.
     pub(super) async fn run(mut self) -> Result<(), Closed> {
-        let (mut signals, shared) = (self.signals().await?, Arc::clone(&self.membership.0));
+        let mut signals = self.signals().await?;
         self.networks = self.membership.known_networks();
         loop {
             let pause = self.round().await?;
-            let merged = sleep(merge_time(self.membership.map().entries.len()));
-            let hosts = async {
-                merged.await;
-                let tables = select_all(signals.tables.iter_mut().map(|it| Box::pin(it.changed())));
-                tokio::select! {
-                    biased;
-                    changed = signals.members.changed() => changed.map_err(|_| Closed),
-                    (changed, ..) = tables => changed,
-                }
-            };
-            let values = select_all(signals.values.iter_mut().map(|it| it.next()));
-            tokio::select! {
-                biased;
-                Some(ended) = self.running.next() => self.finish(ended).await?,
-                changed = hosts => changed?,
-                changed = signals.networks.changed() => {
-                    changed?;
-                    self.networks = self.membership.known_networks();
-                }
-                _ = values => {}
-                () = shared.wake.notified() => {}
-                () = sleep(pause) => {}
+            self.wait(&mut signals, pause).await?;
+            while let Some(Some(ended)) = self.running.next().now_or_never() {
+                self.finish(ended).await?;
             }
             // The next round covers all these changes.
             signals.members.mark_unchanged();
@@ -162,6 +146,52 @@ impl Task {
                 table.changed().now_or_never().transpose()?;
             }
         }
+    }
+
+    /// Waits until a round is due. Changes of other hosts are collected first, but only briefly by a host that has just started.
+    async fn wait(&mut self, signals: &mut Signals, pause: Duration) -> Result<(), Closed> {
+        let shared = Arc::clone(&self.membership.0);
+        let merge = merge_time(self.membership.map().entries.len());
+        // A host that lacks CPU time rests after each round. Its steps continue.
+        let rest = merge * (shared.node.slowdown() - 1) / 2;
+        if !self.is_starting && !rest.is_zero() {
+            let ended: Vec<Ended> = self
+                .running
+                .by_ref()
+                .chain(stream::pending())
+                .take_until(sleep(rest))
+                .collect()
+                .await;
+            for it in ended {
+                self.finish(it).await?;
+                shared.wake.notify_one();
+            }
+        }
+        let is_starting = self.is_starting;
+        let hosts = async {
+            let tables = select_all(signals.tables.iter_mut().map(|it| Box::pin(it.changed())));
+            tokio::select! {
+                biased;
+                changed = signals.members.changed() => changed.map_err(|_| Closed)?,
+                (changed, ..) = tables => changed?,
+            }
+            sleep(if is_starting { merge / 4 } else { merge }).await;
+            Ok(())
+        };
+        let values = select_all(signals.values.iter_mut().map(|it| it.next()));
+        tokio::select! {
+            biased;
+            Some(ended) = self.running.next() => self.finish(ended).await?,
+            changed = hosts => changed?,
+            changed = signals.networks.changed() => {
+                changed?;
+                self.networks = self.membership.known_networks();
+            }
+            _ = values => {}
+            () = shared.wake.notified() => {}
+            () = sleep(pause) => {}
+        }
+        Ok(())
     }
 
     async fn signals(&mut self) -> Result<Signals, Closed> {
@@ -203,6 +233,7 @@ impl Task {
             .as_ref()
             .is_some_and(|it| set_site(&membership, it));
         let status = db.status().await?;
+        self.is_starting = status.uptime <= NEW_TIME;
         let map = membership
             .update_map(Precision::Smoothed, status.uptime)
             .await?;
@@ -240,7 +271,7 @@ impl Task {
         }
         let beat = match self.is_calm(&map, status.uptime) {
             true => PERIOD * CALM_BEATS,
-            false => PERIOD,
+            false => PERIOD.max(merge_time(map.entries.len())),
         };
         let due = self
             .schedule

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use super::disk::{self, Disk};
 use super::{Place, table};
-use crate::addresses::{Block, Subnets};
+use crate::addresses::{BLOCK_MAX, Block, Subnets};
 use crate::allocation::{Allocation, History, Reach};
 use crate::cluster::{COPY_TABLE, NETWORKS, SERVICES, cluster, each_record, hosts, table_name};
 use crate::definitions::NetworkDefinition;
@@ -241,10 +241,13 @@ pub(super) fn consent_rule(db: &NetworkDb) -> ConsentRule {
         let offset = request.block.offsets().start;
         let has_endpoint = disk::has_endpoint(&store, &me, &network, offset);
         let endpoints = has_endpoint.then_some((offset, true)).into_iter().collect();
-        let prefix = format!("{network}/");
+        let prefixes = prefixes_near(&network, request.block);
         let is_near =
             |key: &Key| Lease::place_in(key).is_some_and(|(_, it)| it.overlaps(request.block));
-        let others = new.others_with(&prefix).filter(|(key, ..)| is_near(key));
+        let others = prefixes
+            .iter()
+            .flat_map(|it| new.others_with(it))
+            .filter(|(key, ..)| is_near(key));
         let leases = others.filter_map(|(key, _, version)| lease_in(&network, &key, &version));
         let leases: Vec<Lease> = leases.collect();
         let vips =
@@ -259,6 +262,19 @@ pub(super) fn consent_rule(db: &NetworkDb) -> ConsentRule {
             Err(reason) => Decision::Reject(reason),
         }
     })
+}
+
+/// Returns prefixes of the keys of all leases that can overlap a block. No key has two of them.
+fn prefixes_near(network: &NetworkId, block: Block) -> Vec<String> {
+    let offsets = block.offsets();
+    let starts = offsets.start.saturating_sub(BLOCK_MAX - 1)..offsets.end;
+    match starts.start < 100 {
+        // The first digits of these are those of many larger offsets.
+        true => starts.map(|it| format!("{network}/{it}/")).collect(),
+        false => (starts.start / 10..starts.end.div_ceil(10))
+            .map(|tens| format!("{network}/{tens}"))
+            .collect(),
+    }
 }
 
 /// Returns the definition of a network, `None` if it has none. The copy of an attached host counts, because the host restores
@@ -325,4 +341,30 @@ fn walk_peers(
             each(key, record, owner);
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::internal::NodeTag;
+
+    use super::*;
+
+    #[test]
+    fn each_overlapping_lease_has_exactly_one_of_the_prefixes() {
+        let (network, host) = (
+            "net".parse().unwrap(),
+            NodeId::new("a".parse().unwrap(), NodeTag(1)),
+        );
+        let blocks = |starts: std::ops::Range<u32>| {
+            starts.flat_map(|it| [1, BLOCK_MAX].map(|length| Block::new(it, length).unwrap()))
+        };
+        for block in blocks(0..200).chain(blocks(930..1_070)).step_by(3) {
+            let prefixes = prefixes_near(&network, block);
+            for other in blocks(0..1_200).filter(|it| it.overlaps(block)) {
+                let key = Lease::key(&network, other, &host).unwrap();
+                let found = prefixes.iter().filter(|it| key.as_str().starts_with(*it));
+                assert_eq!(found.count(), 1, "{key} for {block:?}");
+            }
+        }
+    }
 }

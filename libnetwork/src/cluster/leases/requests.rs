@@ -166,7 +166,9 @@ impl Host {
             lock = self.requests.lock() => lock,
             () = &mut deadline => return Ok(None),
         };
-        let (reach, mut tried) = (reach(&self.db).await?, BTreeSet::new());
+        let (mut reach, mut tried) = (reach(&self.db).await?, BTreeSet::new());
+        // A host that lacks CPU time would not get all answers in time, and each attempt is work for all hosts.
+        reach.are_all_up &= self.db.slowdown() == 1;
         let mut rejected = BTreeSet::new();
         while rejected.len() < REJECTED_MAX && !deadline.is_elapsed() {
             let known = self.known_for(place, endpoint);

@@ -36,6 +36,9 @@ const ENDPOINTS_PER_SKIP: usize = 50;
 /// Among many hosts, it skips so many more. Only time and the records of failed hosts change nothing in its [`Inputs`].
 const HOST_SKIPS: usize = 11;
 
+/// A round reads the leases of all hosts, so it skips at least one for every so many of them.
+const HOSTS_PER_SKIP: usize = 5;
+
 /// Task that looks after the leases of this host.
 #[derive(Debug)]
 pub(super) struct Upkeep {
@@ -124,7 +127,7 @@ impl Upkeep {
         self.checked = None;
         self.skips = networks.saturating_sub(NETWORKS_PER_SKIP) / NETWORKS_PER_SKIP;
         if host_factor(self.host.db.member_count()) > 1 {
-            self.skips += HOST_SKIPS;
+            self.skips += HOST_SKIPS.max(self.host.db.member_count() / HOSTS_PER_SKIP);
         }
         // An error in one network does not stop the work in the others, unless their leases may have ended.
         let mut done = self.host.resume().await;

@@ -133,7 +133,7 @@ impl Joining {
         asked
             .iter()
             .for_each(|(at, pace)| plan.add(Step::Join(*at, *pace)));
-        self.search.call_hosts(own, facts.map, plan);
+        self.search.call_hosts(own, facts, plan);
         let blocked = self.search.report_blocked(facts.map, plan);
         plan.faults
             .extend(nat::missing_paths(own, facts.map.neighbours(), |it| {

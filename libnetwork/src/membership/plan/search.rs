@@ -2,11 +2,13 @@
 //!
 //! It sends join requests to each address and name that it was given, until a live member has answered there. For each host that it misses,
 //! it also tries all addresses that this has, had or was seen at, and its own earlier ones. Other live members make no difference.
+//! In a large cluster these addresses take turns, because all hosts may be searching.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use overlay_sync::pace::host_factor;
 use overlay_sync::relay;
 
 use super::{Facts, Plan, Step};
@@ -29,6 +31,9 @@ pub(super) const CALM: Pace = Pace {
 
 /// Number of addresses from which the eager pace slows down.
 const EAGER_MAX: usize = 16;
+
+/// Time after a start in which the first probe of a member is answered. Until then, a host among many does not miss the live ones.
+const FIRST_PROBE_TIME: Duration = Duration::from_secs(10);
 
 /// Time for which a member must answer over TCP and not through WireGuard before that is a fault. A device needs 20 s to replace a session
 /// that its peer has lost. A host that was never a member has none.
@@ -103,9 +108,10 @@ impl Search {
         let (mut likely, mut unlikely) = (facts.addresses_of(facts.seeds), Vec::new());
         let contacts = facts.addresses_of(facts.contacts).into_iter();
         likely.extend(contacts.filter(|it| misses_hosts(facts) || !self.refused.contains(it)));
+        let given = likely.clone();
         likely.extend(map.lives().down().filter_map(|it| it.1));
         likely.extend(self.answered.keys());
-        for (peer, site) in missing(map) {
+        for (peer, site) in missing(facts) {
             let sites = map
                 .neighbours()
                 .iter()
@@ -124,7 +130,8 @@ impl Search {
             let is_found = live.contains(self.answered.get(at).map_or(at, |it| &it.member));
             !is_own && !is_found && !relay::is_reserved(at.ip()) && own.has_version_of(at.ip())
         };
-        let likely: BTreeSet<SocketAddr> = likely.into_iter().filter(is_wanted).collect();
+        let mut likely = in_turn(likely.into_iter().filter(is_wanted).collect(), facts);
+        likely.extend(given.into_iter().filter(is_wanted));
         // Another pace makes all of them due, so it changes in large steps.
         let turns =
             u32::try_from(likely.len().div_ceil(EAGER_MAX).next_power_of_two()).unwrap_or(u32::MAX);
@@ -135,15 +142,16 @@ impl Search {
             },
             false => CALM,
         };
-        let unlikely = unlikely.into_iter().filter(is_wanted).map(|it| (it, CALM));
+        let unlikely = in_turn(unlikely.into_iter().filter(is_wanted).collect(), facts);
+        let unlikely = unlikely.into_iter().map(|it| (it, CALM));
         unlikely
             .chain(likely.into_iter().map(|it| (it, pace)))
             .collect()
     }
 
     /// Has the database call the hosts that have a path now, but are no members. It may have called them before they had one.
-    pub(super) fn call_hosts(&self, own: &Site, map: &HostMap, plan: &mut Plan) {
-        let live = live_addresses(map);
+    pub(super) fn call_hosts(&self, own: &Site, facts: &Facts<'_>, plan: &mut Plan) {
+        let (map, live) = (facts.map, live_addresses(facts.map));
         let down = map.neighbours().iter().filter(|it| !it.is_up);
         let down = down.filter_map(|it| {
             Some(SocketAddr::new(
@@ -162,7 +170,7 @@ impl Search {
         };
         let answered = self.answered.values().map(|it| it.member);
         let answered = answered.filter(|it| !live.contains(it) && (has_path(it) || is_direct(it)));
-        for address in down.filter(has_path).chain(answered) {
+        for address in in_turn(down.filter(has_path).chain(answered).collect(), facts) {
             plan.add(Step::Call(address, Duration::ZERO, EAGER));
         }
     }
@@ -202,7 +210,7 @@ pub(super) fn look_up(facts: &Facts<'_>, plan: &mut Plan) {
     let is_eager = misses_hosts(facts) || !facts.has_tables;
     let is_repeated = is_eager || facts.standing.is_some() || !facts.contacts.is_empty();
     let given = facts.seeds.iter().chain(facts.contacts).cloned();
-    let all = given.chain(missing(facts.map).filter_map(|(_, it)| it.named_address()));
+    let all = given.chain(missing(facts).filter_map(|(_, it)| it.named_address()));
     let due: BTreeSet<String> = all
         .filter(|it| !facts.names.contains_key(it) || is_repeated && is_name(it))
         .collect();
@@ -248,8 +256,32 @@ fn live_addresses(map: &HostMap) -> BTreeSet<SocketAddr> {
         .collect()
 }
 
-fn missing(map: &HostMap) -> impl Iterator<Item = (&Neighbour, &Site)> {
-    let is_alone = map.is_alone();
+fn is_large(map: &HostMap) -> bool {
+    host_factor(map.entries.len()) > 1
+}
+
+/// Returns those of some addresses whose turn it is. The turns differ between the hosts.
+fn in_turn(all: BTreeSet<SocketAddr>, facts: &Facts<'_>) -> BTreeSet<SocketAddr> {
+    if !is_large(facts.map) || all.len() <= EAGER_MAX {
+        return all;
+    }
+    let turn = facts
+        .map
+        .me
+        .tag()
+        .0
+        .wrapping_add(facts.status.uptime.as_secs() / EAGER.longest.as_secs());
+    let turn =
+        usize::try_from(turn % all.len().div_ceil(EAGER_MAX) as u64).expect("less than a length");
+    all.into_iter()
+        .skip(turn * EAGER_MAX)
+        .take(EAGER_MAX)
+        .collect()
+}
+
+fn missing<'a>(facts: &Facts<'a>) -> impl Iterator<Item = (&'a Neighbour, &'a Site)> {
+    let map = facts.map;
+    let is_alone = map.is_alone() && (!is_large(map) || facts.status.uptime >= FIRST_PROBE_TIME);
     let missing = map
         .neighbours()
         .iter()
