@@ -16,6 +16,9 @@ use lab::skip;
 /// User and group `nobody`.
 const NOBODY: u32 = 65_534;
 
+/// Number of commands that the demo shows, up to the request to the service.
+const COMMANDS_BEFORE_ANSWER: usize = 8;
+
 /// Returns the number of processes that run a program.
 fn count(program: &Path) -> Result<usize> {
     let mut count = 0;
@@ -82,7 +85,14 @@ fn demo_connects_containers_for_an_ordinary_user_and_leaves_nothing() -> Result<
         // Nothing listens there.
         command.envs(["http_proxy", "ALL_PROXY"].map(|name| (name, "http://127.0.0.1:9")));
         let mut demo = Process::start_command(command)?;
+        // Each command has a deadline of its own.
+        for command in 1..=COMMANDS_BEFORE_ANSWER {
+            demo.line("host", command)?;
+        }
         demo.line("Hello from web", 1)?;
+        for command in ["node ls", "ps", "check", "status"] {
+            demo.line(&format!("host3$ networkdb {command}"), 1)?;
+        }
         let took = demo.line("That took ", 1)?;
         note(&format!("demo: {took}"));
         let (_, port) = took.split_once("http://localhost:").context("a URL")?;
