@@ -196,7 +196,7 @@ async fn supervise(shim: Shim, db: NetworkDb, sender: watch::Sender<Health>) {
         health.latency = probed.as_ref().ok().copied();
         // If this process runs late too, another shim would be no faster.
         if health.latency.is_some_and(|it| it >= LATE)
-            && db.status().await.is_ok_and(|it| it.health_score > 0)
+            && (db.slowdown() > 1 || db.status().await.is_ok_and(|it| it.health_score > 0))
         {
             continue;
         }

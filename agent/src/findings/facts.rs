@@ -232,6 +232,10 @@ impl Reader {
         self.db.depart().await;
     }
 
+    pub(super) fn slowdown(&self) -> u32 {
+        self.db.slowdown()
+    }
+
     pub(super) fn watch_hosts(&self) -> HostWatch {
         self.membership.watch()
     }

@@ -69,6 +69,10 @@ use libnetwork::membership::address::AddressState;
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
 
+/// Number of hosts for each of which that interval counts, and the longest interval.
+const HOSTS_PER_PERIOD: usize = 50;
+const PAUSE_MAX: Duration = Duration::from_secs(20);
+
 /// Capacity of the queue of requests. When it is full, clients wait.
 const REQUESTS_MAX: usize = 16;
 
@@ -136,6 +140,8 @@ struct Watcher {
     host: Option<Parts>,
     /// Time until the next reading.
     pause: Duration,
+    /// The pause is longer because all is well.
+    is_calm: bool,
     heap: Heap,
     limits: limits::Inspector,
     losses: Losses,
@@ -150,6 +156,7 @@ impl Watcher {
             tracker,
             host: None,
             pause: PERIOD,
+            is_calm: false,
             heap: Heap::default(),
             limits: limits::Inspector::default(),
             losses: Losses::default(),
@@ -183,8 +190,8 @@ impl Watcher {
                 causes.extend(self.limits.causes(source, users, is_full).await);
             }
         }
-        self.starvation
-            .explain(facts.node.health_score, now(), &mut causes);
+        let score = facts.node.health_score.max(self.reader.slowdown() - 1);
+        self.starvation.explain(score, now(), &mut causes);
         let causes = starvation::with_patience(causes, facts.members.len());
         let (noted, mut causes): (Vec<_>, Vec<_>) =
             causes.into_iter().partition(|it| it.coded.code.is_note());
@@ -202,7 +209,12 @@ impl Watcher {
         let factor = |it: &DataPathFacts| {
             calm_factor(it.networks.len()).max(host_factor(facts.others().count() + 1))
         };
-        self.pause = PERIOD * networks.map_or(1, factor);
+        // A reading passes over all hosts, and a fault concerns all of them at the same time.
+        let shortest =
+            u32::try_from(facts.members.len().div_ceil(HOSTS_PER_PERIOD)).unwrap_or(u32::MAX);
+        self.is_calm = networks.is_some_and(|it| factor(it) > 1);
+        self.pause = (PERIOD * networks.map_or(1, factor).max(shortest) * self.reader.slowdown())
+            .min(PAUSE_MAX);
         self.tracker
             .update(causes, now(), &named)
             .into_iter()
@@ -236,18 +248,18 @@ impl Watcher {
         };
         loop {
             let request = tokio::select! { _ = tick.tick() => None,
-                () = hosts.changed_in(trouble), if self.pause > PERIOD => None,
+                () = hosts.changed_in(trouble), if self.is_calm => None,
                 request = requests.recv() => match request {
                     Some(request) => Some(request),
                     None => return,
                 },
             };
             let is_full = request.as_ref().is_some_and(|request| request.is_full);
-            let is_slow = self.pause > PERIOD;
+            let was_calm = self.is_calm;
             let Ok(status) = self.evaluate(is_full).await else {
                 return;
             };
-            if request.is_none() || self.pause == PERIOD && is_slow {
+            if request.is_none() || was_calm && !self.is_calm {
                 tick.reset_after(self.pause - PERIOD + until_tick(PERIOD));
             }
             latest.send_replace(self.tracker.findings());

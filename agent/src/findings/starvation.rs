@@ -14,10 +14,11 @@ const SCORE_MIN: u32 = 2;
 const RECOVERY: Duration = Duration::from_secs(10);
 
 /// The codes that follow from a missing answer, and the end of those that follow from a missing record.
-const UNANSWERED: [&str; 8] = [
+const UNANSWERED: [&str; 9] = [
     "containers_unreachable",
     "gossip_port_blocked",
     "host_outside_tunnel",
+    "large_packets_lost",
     "member_unreachable",
     "nat_closed_for_tunnels",
     "tunnel_blocked",

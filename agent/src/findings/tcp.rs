@@ -114,7 +114,7 @@ impl TcpProbes {
             self.calling.insert(addr);
             let member = others.iter().find(|it| it.addr == Some(addr));
             let (db, round_trip) = (self.db.clone(), member.and_then(|it| it.round_trip));
-            let limit = TIMEOUT + 2 * round_trip.unwrap_or_default();
+            let limit = TIMEOUT * db.slowdown() + 2 * round_trip.unwrap_or_default();
             let missed = member.filter(|it| super::facts::is_silent(it) && !is_inner(addr.ip()));
             let missed = missed.map(|it| it.id.tag());
             self.running.spawn(async move {

@@ -7,14 +7,16 @@ mod common;
 mod merge;
 mod peers;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent::api::cluster::Cluster;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use libnetwork::cluster;
 use libnetwork::hosts::Host;
 use networkdb::internal::node::{Closed, MemberStatus};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use self::merge::Answer;
@@ -30,6 +32,11 @@ const UNLIKELY_MAX: Duration = Duration::from_millis(500);
 
 /// Round trips that a host gets in addition: three for the request, and the rest for packets that TCP repeats.
 const ROUND_TRIPS: u32 = 12;
+
+/// Number of hosts that make their long checks at the same time, because many may share a machine. One that takes longer than a turn
+/// no longer counts, so silent hosts delay the others little.
+const CHECKS_MAX: usize = 16;
+const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// Asks all hosts for their reports. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -60,10 +67,18 @@ impl Survey {
             definitions.hosts().await?,
             definitions.membership.refresh().await?,
         );
+        let turns = Semaphore::new(CHECKS_MAX);
         let answers = join_all(hosts.iter().map(async |host| {
             let entry = map.get(&host.id);
             let member = entry.and_then(|it| it.member.as_ref());
-            let answered = self.report_of(host, member, depth).await;
+            let mut report = pin!(self.report_of(host, member, depth));
+            let turn = OptionFuture::from(depth.is_full.then(|| turns.acquire())).await;
+            let early = timeout(TURN_MAX, &mut report).await;
+            drop(turn);
+            let answered = match early {
+                Ok(answered) => answered,
+                Err(_) => report.await,
+            };
             let measured = answered.as_ref().ok().and_then(|it| it.1);
             Answer {
                 host: host.into(),

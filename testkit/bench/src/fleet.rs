@@ -9,7 +9,7 @@ use std::thread::scope;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::e2e::process::until;
+use lab::e2e::process::{note, until};
 use lab::hosts::Hosts;
 use lab::overlay::Container;
 
@@ -84,7 +84,11 @@ impl Fleet {
     /// Lets a host join, unless it is the first, and attaches its container.
     fn add(&self, host: usize) -> Result<()> {
         // On a busy machine, the members may not answer in time.
-        let repeat = |args: &[&str]| until(args[0], LIMIT, || Ok(self.run(host, args).is_ok()));
+        let attempt = |args: &[&str]| {
+            self.run(host, args)
+                .inspect_err(|error| note(&format!("repeating {error}")))
+        };
+        let repeat = |args: &[&str]| until(args[0], LIMIT, || Ok(attempt(args).is_ok()));
         if host > 1 {
             repeat(&Vec::from_iter(self.join.iter().map(String::as_str)))?;
         }
