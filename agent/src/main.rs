@@ -94,6 +94,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         }
         Some(Command::Up(args)) => return block_on(host::up(&args)),
         Some(Command::Down) => return host::down(),
+        Some(Command::Config(args)) => block_on(host::config(&args))?,
         Some(Command::Token { force }) => return block_on(host::token(force)),
         Some(Command::Add(args)) => return block_on(host::add(&args)),
         Some(Command::Leave(args)) => return block_on(leave::run(&args)),

@@ -117,6 +117,50 @@ fn invalid_config_value_is_reported_with_its_key() {
 }
 
 #[test]
+fn config_writes_only_valid_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = r#"{"loglevel": "debug", "bind-port": "7947"}"#;
+    let path = write(dir.path(), "agent.json", text, 0o640);
+    let config = |words: &str| {
+        run(&[
+            vec!["config", "--config", &path],
+            words.split(' ').collect(),
+        ]
+        .concat())
+    };
+    config("check").failed_with(1, &["`loglevel`", "line 1"]);
+    assert!(
+        config("unset loglevel")
+            .stdout
+            .starts_with("loglevel: debug -> (not set)\n")
+    );
+    assert_eq!(
+        config("set log-level WARN cluster=007 join=[::1]:1,b").code,
+        Some(0)
+    );
+    let valid = fs::read_to_string(&path).unwrap();
+    for (words, reason) in [
+        ("set loglevel debug", "similar one is log-level"),
+        ("set bind-port 70000", "70000"),
+        ("set preset", "needs a value"),
+        ("set bind-addr 0.0.0.0", "no gossip keys"),
+        ("set key-file /nonexistent", "No such file"),
+        ("set join host:port", "no valid port"),
+        ("get preset", "not set"),
+    ] {
+        config(words).failed_with(1, &[reason]);
+    }
+    assert_eq!(fs::read_to_string(&path).unwrap(), valid);
+    assert_eq!(
+        fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+        0o640
+    );
+    let values =
+        ["log-level", "cluster", "bind-port", "join"].map(|it| config(&format!("get {it}")).stdout);
+    assert_eq!(values.concat(), "warn\n007\n7947\n[\"[::1]:1\",\"b\"]\n");
+}
+
+#[test]
 fn missing_file_is_reported_by_name() {
     for flag in ["--config", "--key-file"] {
         let outcome = run(&["agent", flag, "/nonexistent/file"]);

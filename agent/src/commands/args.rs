@@ -20,7 +20,7 @@ pub(crate) use self::containers::{
     AttachArgs, CniArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RemoveEngineArgs,
     RunArgs,
 };
-pub(crate) use self::host::{AddArgs, KeyAction, KeyArgs, UpArgs};
+pub(crate) use self::host::{AddArgs, ConfigAction, ConfigArgs, KeyAction, KeyArgs, UpArgs};
 pub(crate) use self::networks::{
     ApplyArgs, CreateNetworkArgs, ExposeArgs, NetworkAction, NetworkArgs, OutputFormat,
     UnexposeArgs, UpdateNetworkArgs,
@@ -70,6 +70,10 @@ pub(crate) enum Command {
     ///
     /// The host stays a member: `networkdb up` or a reboot starts the agent again. `networkdb leave` leaves the cluster for good.
     Down,
+    /// Show, change and validate the settings of this host
+    ///
+    /// Exit codes: 0 done; 1 invalid or not set, nothing has changed; 2 wrong usage.
+    Config(ConfigArgs),
     /// Print the command that adds another host to the cluster
     ///
     /// Its token has the gossip key: who has it can read and change all data of the cluster.

@@ -32,11 +32,12 @@ use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use self::settings::Settings;
+pub(crate) use self::settings::check_settings;
 use crate::datapath::RunningDataPath;
 use crate::discovery::Discovery;
 use crate::engines::docker::Docker;
 use crate::engines::plugged::Plugged;
-use crate::findings::{Losses, Monitor};
+use crate::findings::{ConfigFile, Losses, Monitor};
 use crate::parts::{DataPathParts, Parts, Started};
 use crate::process::log::Log;
 use crate::process::signals::{SignalAction, Signals};
@@ -111,6 +112,7 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
 
 async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let loading = systemd::Loading::begin();
+    let file = ConfigFile::new(flags, check_settings);
     let mut settings = Settings::read(flags)?;
     let log = Log::start(settings.log_level, settings.log_format);
     let info = AgentInfo::new(settings.shown.clone(), log.recent());
@@ -144,9 +146,8 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
         started: receiver,
     };
     let hosts = membership::start(parts.clone(), address.handle(settings.relay, seeds));
-    data_path
-        .iter()
-        .for_each(|it| it.follow(&parts.definitions));
+    let follow = |it: &RunningDataPath| it.follow(&parts.definitions);
+    data_path.iter().for_each(follow);
     let for_containers = |it: &mut RunningDataPath| (it.parts.path.clone(), it.take_shim());
     let path = data_path.as_mut().map(for_containers);
     let (mut running, (attached, is_attached)) = (JoinSet::new(), oneshot::channel());
@@ -159,7 +160,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     running.spawn(named("encryption", encryption));
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
-    let monitor = Monitor::start(&parts, join, address.state(), losses.unwrap_or_default());
+    let monitor = Monitor::start(&parts, join, address.state(), losses, file);
     let rpc = Rpc::new(&parts, &monitor);
     running.spawn(named("host-requests", rpc.clone().serve()));
     let extras = routes::all(&info, &monitor, &parts, &Survey::new(&rpc));

@@ -3,15 +3,17 @@
 //! Flags override the config file. Each call reads the files again, so a reload follows the same path as a start.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use networkdb::internal::Config;
 use networkdb::internal::node::NodeConfig;
 use networkdb::{Keyring, NetworkId};
 
 use crate::datapath::DataPathSettings;
+use crate::names::shown;
 use crate::private_file::read_secret;
 use crate::routes::info::PublicSettings;
 use crate::routes::server::{ServerSettings, SocketSettings};
@@ -54,7 +56,10 @@ impl Settings {
     /// Reads the files that the flags name and applies defaults.
     pub(super) fn read(flags: &AgentArgs) -> Result<Self> {
         let file = flags.config.as_deref().map(read_config).transpose()?;
-        let args = flags.clone().or(file.unwrap_or_default());
+        Self::of(flags.clone().or(file.unwrap_or_default()))
+    }
+
+    fn of(args: AgentArgs) -> Result<Self> {
         let keyring = args.key_file.as_deref().map(read_keys).transpose()?;
         let insecure_gossip = args.insecure_gossip.unwrap_or(false);
         let bind_ip = bind_ip(args.bind_addr, keyring.is_some(), insecure_gossip)?;
@@ -104,6 +109,40 @@ impl Settings {
             log_format: args.log_format.unwrap_or_default(),
         })
     }
+}
+
+/// Returns the error with which an agent would refuse its flags and files. Starts nothing.
+pub(crate) fn check_settings(flags: &AgentArgs) -> Result<()> {
+    let file = flags.config.as_deref().map(read_config).transpose()?;
+    let args = flags.clone().or(file.unwrap_or_else(|| flags.clone()));
+    for member in &args.join {
+        let port = member
+            .rsplit_once(':')
+            .filter(|(host, _)| host.ends_with(']') || !host.contains(':'));
+        ensure!(
+            port.is_none_or(|it| it.1.trim().parse::<u16>().is_ok()),
+            "join: {} has no valid port",
+            shown(member)
+        );
+    }
+    let secrets = [
+        &args.key_file,
+        &args.diagnostic_token_file,
+        &args.diagnostic_read_token_file,
+        &args.diagnostic_tls_cert,
+        &args.diagnostic_tls_key,
+        &args.diagnostic_tls_client_ca,
+    ];
+    // A pipe has its content only once, and that is for the agent.
+    if secrets
+        .into_iter()
+        .flatten()
+        .any(|it| it.metadata().is_ok_and(|it| it.file_type().is_fifo()))
+    {
+        return DataPathSettings::read(&args).map(drop);
+    }
+    Settings::of(args)?.node.protocol.check()?;
+    Ok(())
 }
 
 /// Selects the listen address for gossip. Returns an error if unencrypted gossip would accidentally leave the host.

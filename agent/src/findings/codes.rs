@@ -115,6 +115,9 @@ libnetwork::codes! {
         "this node runs late (score {score} of 8): its timers are delayed, as when it gets too little CPU time",
         "check the load and the limits of its cgroup, run: top -b -n 1 | head -n 15";
     state_not_stored(error: Text) in "disk": "the state of this node is not stored: {error}", "make room, run: df -h";
+    settings_invalid(error: Text, file: Word) in "disk" after 2:
+        "the agent of this host would not start again, because its settings are invalid: {error}",
+        "correct the file, then run: networkdb config check --config {file}";
     tables_lost(dir: Text) in "disk" after 5:
         "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no member has sent them",
         "start another member or restore a backup; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";

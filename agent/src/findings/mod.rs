@@ -10,6 +10,7 @@ mod checksums;
 mod cluster;
 pub(crate) mod codes;
 mod compat;
+mod config_file;
 mod datapath;
 mod definitions;
 mod differences;
@@ -53,6 +54,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
+pub(crate) use self::config_file::ConfigFile;
 use self::facts::{DataPathFacts, Facts, Reader, is_silent};
 pub(crate) use self::located::Located;
 #[cfg(test)]
@@ -145,6 +147,7 @@ struct Watcher {
     heap: Heap,
     limits: limits::Inspector,
     losses: Losses,
+    config: Option<ConfigFile>,
     starvation: Starvation,
 }
 
@@ -160,6 +163,7 @@ impl Watcher {
             heap: Heap::default(),
             limits: limits::Inspector::default(),
             losses: Losses::default(),
+            config: None,
             starvation: Starvation::default(),
         }
     }
@@ -171,6 +175,9 @@ impl Watcher {
             tokio::task::spawn_blocking(diagnostic::release_memory);
         }
         let mut causes = causes(&facts);
+        if let Some(config) = &mut self.config {
+            causes.extend(config.cause(is_full).await);
+        }
         let faults = self.host.iter().flat_map(Parts::faults);
         let (notes, faults): (Vec<_>, _) = faults.partition(|it| it.cause().code.is_note());
         if let Some(host) = &self.host {
@@ -277,7 +284,8 @@ impl Monitor {
         host: &Parts,
         join: Vec<String>,
         address: watch::Receiver<AddressState>,
-        losses: Losses,
+        losses: Option<Losses>,
+        config: Option<ConfigFile>,
     ) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
         let (sender, latest) = watch::channel(Vec::new());
@@ -290,7 +298,8 @@ impl Monitor {
         reader.keys = Some(host.keys.clone());
         let watcher = Watcher {
             host: Some(host.clone()),
-            losses,
+            losses: losses.unwrap_or_default(),
+            config,
             ..Watcher::new(reader.with_address(address))
         };
         let task = tasks::spawn("findings", watcher.run(received, sender)).abort_handle();

@@ -16,11 +16,11 @@ use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::memory::MemoryMax;
-use super::values::TimeSpan;
+use super::values::{TimeSpan, lenient};
 use libnetwork::membership::address::Wanted;
 
 /// Flags of `networkdb agent`. All except `config` are also keys of its config file.
-#[derive(Clone, Debug, Default, clap::Args, Deserialize)]
+#[derive(Clone, Debug, Default, clap::Args, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct AgentArgs {
     /// JSON config file with flag names as keys, for example {"network-diagnostic-port": 2000}. Flags override the file
@@ -44,6 +44,7 @@ pub(crate) struct AgentArgs {
     pub(crate) bind_addr: Option<IpAddr>,
     /// UDP and TCP port for gossip; 0 selects a free port [default: 7946]
     #[arg(long, value_name = "PORT")]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) bind_port: Option<u16>,
     /// Address or DNS name at which other nodes reach this node, or the interface or subnet that has it. With --state-dir the node keeps its
     /// address while the host has it, and follows a change [default: the listen address; for 0.0.0.0 that of the default route]
@@ -63,13 +64,16 @@ pub(crate) struct AgentArgs {
     pub(crate) key_file: Option<PathBuf>,
     /// Allow unencrypted gossip on addresses other than loopback
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) insecure_gossip: Option<bool>,
     /// Let the other hosts remove this one after ten minutes down, as for autoscaling. It joins again if it was only cut off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) ephemeral: Option<bool>,
     /// Protocol timing: a crashed node is detected within 4 s (default) or 2 s (fast), or later for slow links (wan)
     /// [default: default]
     #[arg(long)]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) preset: Option<Preset>,
     /// Memory that the tables may use: bytes, a size such as 512M or 1.5G, or a share of the machine's memory or the cgroup's
     /// limit with %. Writes that exceed it are refused. Should be equal on all nodes [default: 25%]
@@ -84,6 +88,7 @@ pub(crate) struct AgentArgs {
     pub(crate) diagnostic_socket: Option<PathBuf>,
     /// Port of the diagnostic server; 0 selects a free port [default: none, only the Unix socket]
     #[arg(long, value_name = "PORT")]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) network_diagnostic_port: Option<u16>,
     /// File of bearer tokens, one per line; each diagnostic request must present one
     #[arg(long, value_name = "FILE")]
@@ -107,42 +112,53 @@ pub(crate) struct AgentArgs {
     /// Clients that may change data at the diagnostic port without a token or client certificate: root on loopback, which includes
     /// containers with the host's network (root), or no one, which leaves the Unix socket (socket) [default: root]
     #[arg(long, value_name = "WHO")]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
     /// Reject diagnostic requests that change data
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) diagnostic_read_only: Option<bool>,
     /// Allow a diagnostic server without tokens and client certificates on addresses other than loopback
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) diagnostic_insecure: Option<bool>,
     /// Program the VXLAN data path of the attached networks into the kernel: devices, forwarding rows, neighbours. Needs root
     /// [default: off]
     #[arg(long)]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) data_path: Option<Switch>,
     /// Tunnel endpoint address (VTEP) of this host [default: the advertised address]
     #[arg(long, value_name = "IP")]
     pub(crate) data_path_addr: Option<IpAddr>,
     /// UDP port for VXLAN; must be the same on all hosts [default: 4789]
     #[arg(long, value_name = "PORT")]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) data_path_port: Option<NonZeroU16>,
     /// UDP port of WireGuard, which carries the encrypted networks; may differ between hosts [default: 4788]
     #[arg(long, value_name = "PORT")]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) wireguard_port: Option<NonZeroU16>,
     /// Make every new network of the cluster encrypted, as soon as all members can encrypt; false ends that [default: no change]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) encrypted: Option<bool>,
     /// With false, this host neither relays the traffic of others nor uses a relay. True also lets the reachable hosts of a cluster
     /// from an earlier release use relays
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) relay: Option<bool>,
     /// Translate VIPs at connect time and receive TCP with BPF. Backends then see the address of the client, and a new firewall rule
     /// does not cut open connections [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) fast_path: Option<bool>,
     /// With false, a networkdb. label that a container has from its image has no effect [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) image_labels: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) data_path_probe: Option<Switch>,
     /// Longest time to wait for the records of other hosts after a start, in seconds or as in 1m30s; until then nothing is
     /// removed from the kernel [default: 60]
@@ -153,12 +169,14 @@ pub(crate) struct AgentArgs {
     pub(crate) data_path_dir: Option<PathBuf>,
     /// Load balancer for services; auto selects IPVS if available, else nftables [default: auto]
     #[arg(long)]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) load_balancer: Option<LoadBalancer>,
     /// Longest time to keep connections to an endpoint that is no longer ready, in seconds or as in 1m30s [default: no limit]
     #[arg(long, value_name = "DURATION")]
     pub(crate) drain_time: Option<TimeSpan>,
     /// Create devices compatible with SYSTEM (MAC learning, miss notifications)
     #[arg(long, value_name = "SYSTEM")]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) compat: Option<Compat>,
     /// Layouts of networks by network id; only in the config file, for example {"overlay-networks": {"NID": {"segments":
     /// [{"vni": 4097, "subnets": ["10.0.1.0/24"]}]}}}
@@ -166,9 +184,11 @@ pub(crate) struct AgentArgs {
     pub(crate) overlay_networks: BTreeMap<NetworkId, NetworkConfig>,
     /// Minimum level of log lines [default: info]
     #[arg(long)]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) log_level: Option<LogLevel>,
     /// Format of log lines [default: text]
     #[arg(long)]
+    #[serde(deserialize_with = "lenient")]
     pub(crate) log_format: Option<LogFormat>,
 }
 

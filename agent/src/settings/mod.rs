@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
 use networkdb::internal::input::{SmallFile, one_line, shorten};
+use serde_json::{Value, json};
 
 use self::args::AgentArgs;
 
@@ -23,7 +24,7 @@ pub(crate) fn read_config(path: &Path) -> Result<AgentArgs> {
 }
 
 /// Parses the text of a config file; an error names key, line and column.
-fn parse_config(text: &str) -> Result<AgentArgs> {
+pub(crate) fn parse_config(text: &str) -> Result<AgentArgs> {
     // Serde would accept a list as the fields in order.
     if !text.trim_start().starts_with('{') {
         bail!("line 1 must start an object with flag names as keys, in JSON without comments");
@@ -35,7 +36,17 @@ fn parse_config(text: &str) -> Result<AgentArgs> {
             &error.inner().to_string(),
             REASON_BYTES_MAX
         )));
+        let line = text
+            .lines()
+            .nth(error.inner().line().saturating_sub(1))
+            .unwrap_or_default();
+        let rest = line
+            .get(error.inner().column().saturating_sub(1)..)
+            .unwrap_or_default();
         match key.as_str() {
+            _ if error.inner().is_syntax() && rest.starts_with(['#', '/']) => {
+                reason.context("JSON has no comments")
+            }
             // There is no key to name; the reason contains the line.
             "." | "?" => reason,
             key => reason.context(format!("key \"{key}\"")),
@@ -43,6 +54,19 @@ fn parse_config(text: &str) -> Result<AgentArgs> {
     })?;
     json.end()?;
     Ok(args)
+}
+
+/// Returns a setting in the spelling that every release reads.
+pub(crate) fn canonical(key: &str, value: &Value) -> Result<Value> {
+    let args: AgentArgs =
+        serde_json::from_str(&json!({key: value}).to_string()).map_err(|error| {
+            let text = error.to_string();
+            let reason = text
+                .rsplit_once(" at line ")
+                .map_or(text.as_str(), |it| it.0);
+            anyhow!("{key}: {}", one_line(&shorten(reason, REASON_BYTES_MAX)))
+        })?;
+    Ok(serde_json::to_value(args)?[key].take())
 }
 
 /// Returns the host name of the kernel.
@@ -57,6 +81,24 @@ pub(crate) fn system_hostname() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn values_may_have_quotes_and_capitals() {
+        for (key, written, read) in [
+            ("log-level", json!("INFO"), Some(json!("info"))),
+            ("bind-port", json!("7947"), Some(json!(7947))),
+            ("bind-port", json!(7947.0), Some(json!(7947))),
+            ("fast-path", json!("False"), Some(json!(false))),
+            ("data-path", json!(true), Some(json!("on"))),
+            ("cluster", json!("Yes"), Some(json!("Yes"))),
+            ("bind-port", json!("7.947"), None),
+            ("bind-port", json!(""), None),
+            ("data-path-port", json!("0"), None),
+            ("fast-path", json!("null"), None),
+        ] {
+            assert_eq!(canonical(key, &written).ok(), read, "{key}: {written}");
+        }
+    }
 
     #[test]
     fn config_errors_contain_key_and_line() {
@@ -78,6 +120,7 @@ mod tests {
         let large = format!("{:#}", parse_config(&large).unwrap_err());
         assert!(large.len() < 2_000 && large.contains("line 1"), "{large}");
         assert!(error("[]").contains("line 1 must start an object"));
+        assert!(error("{\n // why\n}").contains("JSON has no comments"));
         assert!(error("{} x").contains("trailing characters"));
         assert!(error("{\"bind-port\": }").contains("line 1"));
         assert!(error(r#"{"network": ""}"#).contains("network id is empty"));

@@ -1,11 +1,12 @@
-//! Sizes and durations as people type them. Flags and the config file share these parsers.
+//! Sizes, durations and other values as people type them. Flags and the config file share these parsers.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use serde::de::{self, Visitor};
+use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
 
 /// Longest duration. No clock overflows with it.
 const TIME_MAX: Duration = Duration::from_secs(u32::MAX as u64);
@@ -71,6 +72,34 @@ pub(crate) fn like_flag<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display>
 ) -> Result<T, D::Error> {
     let text = deserializer.deserialize_any(NumberOrText(expected))?;
     text.parse().map_err(de::Error::custom)
+}
+
+/// Reads a number, a switch or a keyword, also in quotes and in any case. An error is about the value as it was written.
+pub(crate) fn lenient<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    T::deserialize(&value).or_else(|error| {
+        let mut others = spellings(&value).into_iter();
+        others
+            .find_map(|it| T::deserialize(&it).ok())
+            .ok_or_else(|| de::Error::custom(error))
+    })
+}
+
+/// Returns the values that mean the same as one.
+fn spellings(value: &Value) -> Vec<Value> {
+    let text = value
+        .as_str()
+        .map_or_else(|| value.to_string(), |it| it.trim().to_ascii_lowercase());
+    match text.as_str() {
+        "true" | "yes" | "on" => vec![true.into(), "on".into()],
+        "false" | "no" | "off" => vec![false.into(), "off".into()],
+        text => {
+            let number = text.strip_suffix(".0").unwrap_or(text).parse::<u64>();
+            vec![number.map_or_else(|_| text.into(), Value::from)]
+        }
+    }
 }
 
 /// Returns true for digits with at most one point between them.

@@ -78,6 +78,40 @@ pub(crate) struct AddArgs {
 }
 
 #[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ConfigArgs {
+    #[command(subcommand)]
+    pub(crate) action: ConfigAction,
+    /// Use this file, and leave the agent alone [default: /var/lib/networkdb/agent.json]
+    #[arg(long, value_name = "FILE", global = true)]
+    pub(crate) config: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum ConfigAction {
+    /// Print a setting of the file, or all as JSON
+    Get {
+        /// A flag of `networkdb agent`, without its dashes
+        key: Option<String>,
+    },
+    /// Change settings, and apply them to a running agent
+    ///
+    /// The agent restarts, except for log-level. Containers keep their connections. If it does not start, the settings are restored.
+    Set {
+        /// A key and its value, or any number of KEY=VALUE. A list or an object is given as JSON
+        #[arg(value_name = "KEY VALUE", required = true)]
+        settings: Vec<String>,
+    },
+    /// Remove settings, so that their defaults apply. Works like `set`
+    Unset {
+        /// A key of the file, also a mistyped one
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<String>,
+    },
+    /// Validate the file, and the keys, tokens and certificates that it names
+    Check,
+}
+
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct KeyArgs {
     #[command(subcommand)]
     pub(crate) action: KeyAction,

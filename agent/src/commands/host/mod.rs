@@ -4,6 +4,7 @@
 
 mod add;
 mod address;
+mod config;
 mod encryption;
 mod home;
 mod joining;
@@ -25,6 +26,7 @@ use networkdb::internal::input::shell_word;
 use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
+pub(crate) use self::config::config;
 use self::home::Home;
 pub(crate) use self::service::allow_resolved;
 use self::token::JoinToken;
@@ -132,7 +134,7 @@ async fn current_token(home: &Home) -> Result<JoinToken> {
         members,
         others: of_version(!is_v6).collect(),
         further: contacts.further,
-        settings: home::shared(&home.read_config()?.unwrap_or_default()),
+        settings: config::canonical_all(home::shared(&home.read_config()?.unwrap_or_default()))?,
     })
 }
 

@@ -300,7 +300,7 @@ pub(super) fn remove_file(path: &Path) -> Result<()> {
 }
 
 /// Returns the process of the agent, `None` if none runs.
-fn agent_process(home: &Home) -> Result<Option<Pid>> {
+pub(super) fn agent_process(home: &Home) -> Result<Option<Pid>> {
     match UnixStream::connect(home.socket()) {
         Ok(stream) => Ok(Some(socket_peercred(&stream)?.pid)),
         Err(error) if is_absent(&error) => Ok(None),

@@ -322,7 +322,7 @@ pub(super) async fn start(
 }
 
 /// Starts the agent with its earlier settings and address. Returns the error of the new ones, with the result.
-async fn go_back(
+pub(super) async fn go_back(
     home: &Home,
     (earlier, last): (&Config, Stored),
     error: anyhow::Error,
@@ -346,7 +346,7 @@ async fn go_back(
     })
 }
 
-async fn start_agent(home: &Home) -> Result<()> {
+pub(super) async fn start_agent(home: &Home) -> Result<()> {
     wait_until_ready(home, &mut service::start(home)?).await
 }
 

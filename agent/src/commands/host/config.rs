@@ -1,0 +1,254 @@
+//! `networkdb config`: shows, changes and validates the config file.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use networkdb::internal::input::SmallFile;
+use rustix::process::{Signal, kill_process};
+use serde_json::Value;
+use tempfile::NamedTempFile;
+
+use super::home::{Config, Home};
+use super::{check_root, service, up};
+use crate::address::read_stored;
+use crate::commands::args::{ConfigAction, ConfigArgs};
+use crate::commands::report::print_json;
+use crate::daemon::check_settings;
+use crate::names::{line, shown};
+use crate::private_file::sync_parent;
+use crate::process::print_line;
+use crate::settings::args::AgentArgs;
+use crate::settings::{canonical, parse_config, read_config};
+
+/// Keys without which the agent of `networkdb up` would lose its identity or its cluster.
+const REQUIRED: [&str; 2] = ["state-dir", "key-file"];
+
+/// Runs the command.
+pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
+    let path = args
+        .config
+        .clone()
+        .unwrap_or_else(|| Home::default().config());
+    if args.config.is_none() && !path.exists() {
+        check_root()?;
+        bail!("this host has no settings yet: run `networkdb up`, or name a file with --config");
+    }
+    let (before, after) = match &args.action {
+        ConfigAction::Get { key } => return get(&path, key.as_deref()),
+        ConfigAction::Check => {
+            check_settings(&read_config(&path)?)
+                .with_context(|| format!("config file {}", path.display()))?;
+            print_line(&format!("{} is valid", path.display()));
+            return Ok(());
+        }
+        ConfigAction::Set { settings } => {
+            let before = read(&path)?;
+            let mut after = before.clone();
+            after.extend(parse_settings(settings)?);
+            (before, after)
+        }
+        ConfigAction::Unset { keys } => {
+            let before = read(&path)?;
+            keys.iter()
+                .filter(|it| !before.contains_key(*it))
+                .try_for_each(|it| check_key(it))?;
+            let mut after = before.clone();
+            after.retain(|key, _| !keys.contains(key));
+            (before, after)
+        }
+    };
+    change(args.config.as_deref(), &before, &after).await
+}
+
+/// Returns settings in the spelling that every release reads.
+pub(super) fn canonical_all(mut config: Config) -> Result<Config> {
+    for (key, value) in &mut config {
+        *value = canonical(key, value)?;
+    }
+    Ok(config)
+}
+
+fn get(path: &Path, key: Option<&str>) -> Result<()> {
+    read_config(path)?;
+    let mut config = read(path)?;
+    config.retain(|_, value| !value.is_null());
+    let config = canonical_all(config)?;
+    let Some(key) = key else {
+        return print_json(&config);
+    };
+    check_key(key)?;
+    ensure!(
+        config.contains_key(key),
+        "{key} is not set, so it has the default of `networkdb agent --help`"
+    );
+    print_line(&describe(config.get(key)));
+    Ok(())
+}
+
+/// Reads a file whose keys and values may be wrong, so that a command can correct them.
+fn read(path: &Path) -> Result<Config> {
+    let text = SmallFile::open(path).and_then(SmallFile::text);
+    match (
+        text.ok().and_then(|it| serde_json::from_str(&it).ok()),
+        read_config(path),
+    ) {
+        // Writing the file again would drop one of the two values.
+        (_, Err(error))
+            if error
+                .root_cause()
+                .to_string()
+                .starts_with("duplicate field") =>
+        {
+            Err(error)
+        }
+        (Some(config), _) => Ok(config),
+        (None, Err(error)) => Err(error),
+        (None, Ok(_)) => bail!("{} has changed while it was read", path.display()),
+    }
+}
+
+/// Refuses an unknown key, and names the most similar one.
+fn check_key(key: &str) -> Result<()> {
+    let all: Config = serde_json::from_value(serde_json::to_value(AgentArgs::default())?)?;
+    match all
+        .keys()
+        .min_by_key(|it| strsim::damerau_levenshtein(it, key))
+    {
+        Some(similar) if similar != key => bail!(
+            "there is no setting {}; the most similar one is {similar}",
+            shown(key)
+        ),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Reads `KEY VALUE` and `KEY=VALUE`.
+fn parse_settings(words: &[String]) -> Result<Config> {
+    let (mut words, mut settings) = (words.iter().map(String::as_str), Config::new());
+    while let Some(word) = words.next() {
+        let pair = word.split_once('=').or_else(|| Some((word, words.next()?)));
+        let (key, text) = pair.with_context(|| format!("{} needs a value", shown(word)))?;
+        check_key(key)?;
+        let value = match serde_json::from_str::<Value>(text) {
+            Ok(json) if json.is_array() || json.is_object() => json,
+            // `[fd00::1]:7947` is a text.
+            Err(error) if text.starts_with('{') || text.starts_with("[\"") => {
+                bail!("{key}: invalid JSON: {error}")
+            }
+            // The agent has another working directory.
+            Ok(_) | Err(_) if is_path(key) => {
+                serde_json::to_value(std::path::absolute(text).context(key.to_owned())?)?
+            }
+            Ok(_) | Err(_) => text.into(),
+        };
+        ensure!(
+            settings
+                .insert(key.to_owned(), canonical(key, &value)?)
+                .is_none(),
+            "{key} is given twice"
+        );
+    }
+    Ok(settings)
+}
+
+fn is_path(key: &str) -> bool {
+    let flags = <AgentArgs as clap::Args>::augment_args(clap::Command::new("agent"));
+    let mut flags = flags.get_arguments();
+    flags.any(|it| it.get_long() == Some(key) && it.get_value_hint() == clap::ValueHint::AnyPath)
+}
+
+fn describe(value: Option<&Value>) -> String {
+    match value {
+        None => "(not set)".to_owned(),
+        Some(Value::String(text)) => line(text),
+        Some(other) => line(&other.to_string()),
+    }
+}
+
+/// Validates and writes new settings, to a file or else for the agent of this host.
+async fn change(file: Option<&Path>, before: &Config, after: &Config) -> Result<()> {
+    let text = serde_json::to_string_pretty(after)? + "\n";
+    parse_config(&text)
+        .and_then(|it| check_settings(&it))
+        .context("nothing has changed")?;
+    let keys = before
+        .keys()
+        .chain(after.keys().filter(|it| !before.contains_key(*it)));
+    let changed: Vec<&str> = keys
+        .map(String::as_str)
+        .filter(|it| before.get(*it) != after.get(*it))
+        .collect();
+    let result = match file {
+        _ if changed.is_empty() => "nothing to change",
+        Some(path) => {
+            replace(path, &text).with_context(|| format!("cannot write {}", path.display()))?;
+            "The file is written."
+        }
+        None => apply(before, after, &changed).await?,
+    };
+    for key in changed {
+        print_line(&format!(
+            "{}: {} -> {}",
+            line(key),
+            describe(before.get(key)),
+            describe(after.get(key))
+        ));
+    }
+    print_line(result);
+    Ok(())
+}
+
+/// Replaces the content of a file at once. Its owner, its mode and the links to it stay.
+fn replace(path: &Path, text: &str) -> Result<()> {
+    let path = fs::canonicalize(path)?;
+    let (old, mut new) = (
+        path.metadata()?,
+        NamedTempFile::new_in(path.parent().context("it is no file")?)?,
+    );
+    fchown(&new, Some(old.uid()), Some(old.gid()))?;
+    new.as_file().set_permissions(old.permissions())?;
+    new.write_all(text.as_bytes())?;
+    new.as_file().sync_all()?;
+    new.persist(&path)?;
+    Ok(sync_parent(&path)?)
+}
+
+/// Gives new settings to the agent of this host, and returns a line about that.
+async fn apply(before: &Config, after: &Config, changed: &[&str]) -> Result<&'static str> {
+    check_root()?;
+    if let Some(key) = REQUIRED
+        .iter()
+        .find(|it| changed.contains(it) && before.contains_key(**it))
+    {
+        bail!(
+            "nothing has changed: another {key} could cut this host off. Run `networkdb down`, move the files, and edit agent.json"
+        );
+    }
+    let home = Home::default();
+    let Some(agent) = service::agent_process(&home)? else {
+        home.write_config(after)?;
+        return Ok("No agent runs. `networkdb up` starts it with these settings.");
+    };
+    // A restart would end what the operator wants to see in the log.
+    if changed == ["log-level"] {
+        home.write_config(after)?;
+        kill_process(agent, Signal::HUP)
+            .context("the file is written, but the agent has not read it")?;
+        return Ok("The agent reloads its settings.");
+    }
+    if agent.is_init() {
+        home.write_config(after)?;
+        return Ok("To apply the settings, restart this container.");
+    }
+    let address = read_stored(home.dir());
+    service::stop(&home)?;
+    let written = home.write_config(after);
+    match (written, up::start_agent(&home).await) {
+        (Ok(()), Ok(())) => Ok("The agent has restarted with these settings."),
+        (Err(error), _) => Err(error),
+        (Ok(()), Err(error)) => Err(up::go_back(&home, (before, address), error).await?),
+    }
+}
