@@ -43,14 +43,20 @@ define() {
     on 1 networkdb network inspect app | grep team=a
 }
 
-@test "a file with an error changes nothing" {
+@test "a file with an error fails the dry run, and changes nothing" {
     define
     local network service reason
     while IFS='|' read -r network service reason; do
-        run apply "{\"networks\": [{\"name\": \"new\"}${network:+, $network}], \"services\": [$service]}"
-        [[ $status == 1 && $output == *"$reason"* ]] || { echo "$network$service: $output" && false; }
+        for flag in --dry-run --; do
+            run apply "{\"networks\": [{\"name\": \"new\"}${network:+, $network}], \"services\": [$service]}" $flag
+            [[ $status == 1 && $output == *"$reason"* ]] || { echo "$flag $network$service: $output" && false; }
+        done
     done <<'EOF'
 {"name": "new"}||in the file twice
+{"name": "APP"}||only in case
+{"name": "NEW"}||only in case
+{"name": "x", "swarm": true}, {"name": "x-local"}||has the name x-local in Docker
+|{"name": "a", "network": "new", "ports": ["[fd00::1]:81:80"]}|lacks that IP version
 {"name": "host"}||reserved
 {"name": "x", "subnet": "10.9.0.0/24"}||unknown field `subnet`
 {"name": "x", "subnets": ["10.50.0.0/16"]}||overlaps the subnet 10.50.0.0/24 of network app
@@ -66,6 +72,41 @@ define() {
 |{"name": "web", "network": "app", "endpoint_mode": "dnsrr"}|another VIP or endpoint mode
 EOF
     diff "$BATS_TEST_TMPDIR/saved.json" <(on 1 networkdb export)
+}
+
+@test "a dry run of YAML prints the old and the new values" {
+    define
+    file='# Ours.
+networks:
+  - {name: batch, internal: true, mtu: 1300, multicast: true, labels: {version: 1.10}}
+services:
+  - name: web
+    network: app
+    ports:
+      - 127.0.0.1:8080:80'
+    diff - <(apply "$file" --dry-run) <<'EOF'
+network batch would be updated
+  mtu: (none) -> 1300
+  label version: (none) -> 1.10
+multicast and discovery of network batch would be updated
+  multicast: false -> true
+service web of network app would be updated
+  ports: 53:53/udp, 8080:80/tcp -> 127.0.0.1:8080:80/tcp
+  aliases: www -> (none)
+  check: http:80/health -> (none)
+EOF
+    diff "$BATS_TEST_TMPDIR/saved.json" <(on 1 networkdb export)
+    apply "$file"
+    [ "$(apply "$file")" = 'nothing to change' ]
+}
+
+@test "a dry run fails without a key for encryption, and without room for a VIP" {
+    start_agent 1
+    fails_with 'needs a gossip key' apply 'networks: [{name: a}, {name: b, encrypted: true}]' --dry-run --agent "$AGENT"
+    small="{networks: [{name: a, subnets: [10.9.0.0/28]}], services: [$(printf '{name: s%s, network: a},' {1..13})"
+    fails_with 'no address left' apply "$small {name: last, network: a}]}" --dry-run --agent "$AGENT"
+    apply "$small]}" --agent "$AGENT"
+    fails_with VIP on 1 networkdb service create --network a last --agent "$AGENT"
 }
 
 @test "ordinary spellings are accepted, and a name in another case is no other service" {

@@ -270,6 +270,13 @@ impl NetworkRequest {
         Call::new(Method::POST, &["definitions", "networks"]).with_body(self)
     }
 
+    /// Requests to check that the host and the encryption of its cluster allow this network.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn check(&self) -> Call<()> {
+        Call::new(Method::POST, &["definitions", "check-network"]).with_body(self)
+    }
+
     /// Requests the multicast and the discovery of some options.
     #[doc(hidden)]
     pub fn set_features(&mut self, options: &NetworkOptions) {

@@ -42,6 +42,7 @@ pub(crate) struct NetworkPath {
 pub(crate) fn endpoints(parts: &Parts) -> OpenApiRouter {
     let networks = OpenApiRouter::new()
         .routes(routes!(list_networks, create_network))
+        .routes(routes!(check_network))
         .routes(routes!(
             get_network,
             change_network,
@@ -100,8 +101,7 @@ async fn create_network(
     features
         .apply_features(&mut options)
         .map_err(Problem::shape)?;
-    let has_options =
-        !(options.ranges.is_empty() && options.gateways.is_empty() && options.reserved.is_empty());
+    let has_options = has_address_options(&options);
     if has_options {
         check_options(&parts.definitions, &new, &options).await?;
     }
@@ -160,6 +160,45 @@ async fn create_network(
             .extend(docker.await_swarm(&created.definition).await);
     }
     Ok((reply::<_, NetworkDetails>(created).0, Json(details)))
+}
+
+/// Checks that this host and the encryption of the cluster allow a new network with the driver `overlay`. Changes nothing.
+///
+/// It does not compare the network with the other networks of the cluster.
+#[utoipa::path(post, path = "/v1/definitions/check-network", tag = "definitions", operation_id = "checkNetworkDefinition",
+    request_body = NetworkRequest, responses(
+    (status = 204, description = "They allow it."),
+    (status = 409, description = "This host or its swarm has a network with the name, or the hosts cannot follow its address options or its encryption.", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "The body is too large.", body = Problem, content_type = "application/problem+json"),
+    (status = 415, description = "The body is not JSON.", body = Problem, content_type = "application/problem+json"),
+    (status = 422, description = "A setting is invalid.", body = Problem, content_type = "application/problem+json"),
+))]
+async fn check_network(
+    State(parts): State<Parts>,
+    JsonBody(request): JsonBody<NetworkRequest>,
+) -> Result<StatusCode, Problem> {
+    let (cluster, (new, options)) = (&parts.definitions, request.into_parts());
+    if has_address_options(&options) {
+        check_options(cluster, &new, &options).await?;
+    }
+    check_for_cluster(&parts, &new)?;
+    let encrypts = async {
+        match options.encrypted
+            || cluster
+                .await_encryption_default()
+                .await?
+                .ok_or(EncryptionError::Unknown)?
+        {
+            true => cluster.require_encryption().await,
+            false => Ok(()),
+        }
+    };
+    encrypts.await.map_err(encryption_problem)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn has_address_options(options: &NetworkOptions) -> bool {
+    !(options.ranges.is_empty() && options.gateways.is_empty() && options.reserved.is_empty())
 }
 
 /// Waits until Podman follows the cluster. It takes longer than a script needs for its next command.

@@ -170,9 +170,9 @@ pub(crate) struct NamedNetworksArgs {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ApplyArgs {
-    /// File in the format of `networkdb export`; - for standard input
+    /// File in the format of `networkdb export`, as JSON or YAML; - for standard input
     pub(crate) file: PathBuf,
-    /// Print what would change, and change nothing
+    /// Print what would change, with old and new values, and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]

@@ -14,8 +14,10 @@ use libnetwork::{Name, Subnets};
 use networkdb::internal::input::{SmallFile, decode, shorten};
 use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
-
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+
+use crate::settings::values::lenient;
 
 /// Limits on the size of a file, and on its networks.
 const BYTES_MAX: usize = 8 << 20;
@@ -42,20 +44,27 @@ pub(super) struct Network {
     pub(super) name: Name,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) subnets: Option<Subnets>,
+    #[serde(default, deserialize_with = "lenient")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vni: Option<Vni>,
+    #[serde(default, deserialize_with = "lenient")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) mtu: Option<u32>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "lenient")]
+    #[serde(skip_serializing_if = "is_default")]
     pub(super) internal: bool,
     /// If it is absent, a new network follows the cluster, and an existing one stays as it is.
+    #[serde(default, deserialize_with = "lenient")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) encrypted: Option<bool>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "lenient")]
+    #[serde(skip_serializing_if = "is_default")]
     pub(super) swarm: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "lenient")]
+    #[serde(skip_serializing_if = "is_default")]
     multicast: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "lenient")]
+    #[serde(skip_serializing_if = "is_default")]
     discovery: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     discovery_prefixes: Vec<String>,
@@ -75,7 +84,8 @@ pub(super) struct Network {
 pub(super) struct Service {
     pub(super) name: Name,
     pub(super) network: Name,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "lenient")]
+    #[serde(skip_serializing_if = "is_default")]
     pub(super) endpoint_mode: EndpointMode,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vip: Option<IpAddr>,
@@ -112,18 +122,59 @@ impl File {
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        if !text.trim_start().starts_with('{') {
-            return Err("expected a JSON object, as `networkdb export` prints it".to_owned());
-        }
-        let mut json = serde_json::Deserializer::from_str(text);
-        let short = |error: String| shorten(&error, ERROR_MAX).into_owned();
-        let file: Self =
-            serde_path_to_error::deserialize(&mut json).map_err(|it| short(it.to_string()))?;
-        json.end().map_err(|error| error.to_string())?;
+        // No string of JSON spans lines, so such a line is a comment.
+        let lines = text.lines().map(|it| {
+            if it.trim_start().starts_with("//") {
+                ""
+            } else {
+                it
+            }
+        });
+        let json = Vec::from_iter(lines).join("\n");
+        let text = if json.trim_start().starts_with('{') {
+            &json
+        } else {
+            text
+        };
+        let file = match text.trim_start().starts_with('{') {
+            // JSON with a trailing comma or with `#` comments is YAML.
+            true if serde_json::from_str::<IgnoredAny>(text).is_ok() => Self::from_json(text),
+            true | false => Self::from_yaml(text),
+        };
+        let file = file.map_err(|error| shorten(&error, ERROR_MAX).into_owned())?;
         match file.networks.len() > NETWORKS_MAX {
             true => Err(format!("a file has at most {NETWORKS_MAX} networks")),
             false => Ok(file),
         }
+    }
+
+    fn from_json(text: &str) -> Result<Self, String> {
+        let mut json = serde_json::Deserializer::from_str(text);
+        serde_path_to_error::deserialize(&mut json).map_err(|it| it.to_string())
+    }
+
+    fn from_yaml(text: &str) -> Result<Self, String> {
+        let is_comment = |line: &str| {
+            ["//", "/*"]
+                .iter()
+                .any(|it| line.trim_start().starts_with(it))
+        };
+        // YAML would take it for the start of the next key.
+        if let Some(at) = text.lines().position(is_comment) {
+            return Err(format!("line {}: a comment begins with #", at + 1));
+        }
+        let options = serde_saphyr::options! {
+            with_snippet: false,
+            reject_unsupported_tags: true,
+            // Many services may share one anchor. The other limits bound the result.
+            budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false },
+        };
+        let file: Option<Self> = serde_saphyr::from_str_with_options(text, options)
+            .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter))?;
+        file.ok_or_else(|| {
+            "it is empty; expected `networks` or `services`, as `networkdb export` prints them"
+                .to_owned()
+        })
     }
 }
 
@@ -245,5 +296,48 @@ impl Service {
         });
         let ports = services::Ports::new(each.flatten()).map_err(|it| it.to_string());
         error.map_or(ports, Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn yaml_keeps_texts_that_look_like_numbers_and_switches() {
+        let yaml = "# ours\nnetworks:\n- name: no\n  mtu: '1400'\n  internal: yes\n  labels: {version: 1.10, id: 007, on: off}\n\
+            services:\n- &ssh {name: ssh, network: no, ports: [22:22]}\n- <<: *ssh\n  name: 1e3\n";
+        let expected = json!({
+            "networks": [{"name": "no", "mtu": 1400, "internal": true, "labels": {"version": "1.10", "id": "007", "on": "off"}}],
+            "services": [{"name": "ssh", "network": "no", "ports": ["22:22"]}, {"name": "1e3", "network": "no", "ports": ["22:22"]}],
+        });
+        for text in [
+            yaml.to_owned(),
+            format!("// why\n{expected}"),
+            format!("{expected:#}").replace(",\n", ", # why\n"),
+        ] {
+            assert_eq!(json!(File::parse(&text).unwrap()), expected);
+        }
+    }
+
+    #[test]
+    fn no_part_of_a_file_is_dropped() {
+        for (text, reason) in [
+            ("# nothing\n", "empty"),
+            ("networks: []\nnetworks: []", "line 2"),
+            ("networks: []\n---\nservices: []", "document"),
+            ("networks:\n- name: a\n  subnet: x", "`subnet`"),
+            (
+                "{\n/* why */\n\"networks\": []}",
+                "line 2: a comment begins with #",
+            ),
+            ("{\"networks\": []} {\"services\": []}", "line 1"),
+            ("{\"networks\": [{\"name\": \"a\"}", "line 1"),
+        ] {
+            let error = File::parse(text).unwrap_err();
+            assert!(error.contains(reason), "{text}: {error}");
+        }
     }
 }

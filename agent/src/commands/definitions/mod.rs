@@ -1,19 +1,23 @@
 //! `networkdb export` and `networkdb apply`: the networks and services of a cluster as a file.
 
+mod changes;
 mod file;
 mod plan;
+mod refusals;
 
 use std::process::ExitCode;
 
 use agent::api::definitions::overlay;
+use agent::api::hosts::Hosts;
 use agent::api::networks::{NetworkDetails, NetworkList};
 use agent::api::services::{ServiceDetails, ServiceList};
 use anyhow::Result;
-use diagnostic::Client;
 use diagnostic::flags::ServerArgs;
+use diagnostic::{Client, ClientError};
 
 use self::file::{File, Network, Service};
 use self::plan::{Present, Step};
+use self::refusals::Forecast;
 use super::args::ApplyArgs;
 use super::report::{Refused, exit_code, print_json};
 use super::{closing, cluster};
@@ -98,12 +102,18 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
                 .extend(addresses.map(|it| (it, container.name.clone())));
         }
     }
-    let steps = plan::plan(&file, &present).map_err(|errors| {
+    present.hosts = agent::call(client, &Hosts::get()).await?.hosts;
+    let refuse = |errors: Vec<String>| {
         for error in errors.iter().take(ERRORS_MAX) {
             print_error(&format!("{path}: {}", line(error)));
         }
         Refused("nothing has changed".to_owned())
-    })?;
+    };
+    let steps = plan::plan(&file, &present).map_err(refuse)?;
+    let errors = refusals(client, &steps, &present, args.dry_run).await?;
+    if !errors.is_empty() {
+        return Err(refuse(errors).into());
+    }
     if steps.is_empty() {
         print_line("nothing to change");
     }
@@ -111,6 +121,9 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
         let (subject, done) = describe(step);
         if args.dry_run {
             print_line(&format!("{subject} would be {done}"));
+            changes::lines(step, &present)
+                .iter()
+                .for_each(|it| print_line(&line(it)));
             continue;
         }
         let warnings = perform(client, step).await.inspect_err(|_| {
@@ -124,6 +137,49 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns why the agent would refuse steps. Changes nothing.
+async fn refusals(
+    client: &Client,
+    steps: &[Step],
+    present: &Present,
+    is_dry_run: bool,
+) -> Result<Vec<String>> {
+    let (mut forecast, about) = (Forecast::new(present), |step, error| {
+        format!("{}: {error}", describe(step).0)
+    });
+    let errors = steps
+        .iter()
+        .filter_map(|step| Some(about(step, forecast.add(step).err()?)));
+    let errors: Vec<String> = errors.collect();
+    for step in steps.iter().filter(|_| errors.is_empty()) {
+        let checked = if let Step::CreateNetwork(new) = step {
+            agent::call(client, &new.check()).await
+        } else if let Step::Encrypt(name) = step {
+            agent::call(client, &NetworkDetails::encrypt(name.as_str(), true))
+                .await
+                .map(drop)
+        } else {
+            continue;
+        };
+        match checked {
+            // The real run reports missing rights with its first step.
+            Err(ClientError::Refused(problem)) if [403, 404].contains(&problem.status()) => {
+                if is_dry_run {
+                    print_error(
+                        "warning: some checks of networks are left out, because they need the rights of a change and an agent of this version",
+                    );
+                }
+                break;
+            }
+            Err(ClientError::Refused(problem)) => {
+                return Ok(vec![about(step, problem.to_string())]);
+            }
+            checked => checked?,
+        }
+    }
+    Ok(errors)
 }
 
 /// Returns what a step changes, and how.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use agent::api::definitions::{EndpointMode, NetworkSettings, overlay};
+use agent::api::hosts::Host;
 use agent::api::networks::{NetworkChange, NetworkDetails, NetworkRequest};
 use agent::api::services::{ServiceChange, ServiceDetails, ServiceRequest};
 use ipnet::IpNet;
@@ -20,6 +21,7 @@ use super::file::{File, Network, Service};
 pub(super) struct Present {
     pub(super) networks: Vec<NetworkDetails>,
     pub(super) services: Vec<ServiceDetails>,
+    pub(super) hosts: Vec<Host>,
     /// The names of the containers by their addresses, with the ids of their networks.
     pub(super) containers: BTreeMap<(String, IpAddr), String>,
 }
@@ -82,8 +84,15 @@ pub(super) fn plan(file: &File, present: &Present) -> Result<Vec<Step>, Vec<Stri
 }
 
 impl Present {
-    fn network(&self, name: &Name) -> Option<&NetworkDetails> {
+    pub(super) fn network(&self, name: &Name) -> Option<&NetworkDetails> {
         self.networks.iter().find(|it| it.definition.name == *name)
+    }
+
+    pub(super) fn service(&self, network: &Name, name: &Name) -> Option<&ServiceDetails> {
+        let id = &self.network(network)?.definition.id;
+        self.services
+            .iter()
+            .find(|it| it.definition.network == *id && it.definition.name == *name)
     }
 }
 
