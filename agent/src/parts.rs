@@ -8,7 +8,7 @@ use diagnostic::api::Problem;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::rotation::Keys;
 use libnetwork::cluster::{self, Definitions};
-use libnetwork::controller::Endpoint;
+use libnetwork::controller::{EXPOSED_NAME, Endpoint};
 use libnetwork::engine::Health;
 use libnetwork::services::image::ImageLabels;
 use libnetwork::{Controller, Fault};
@@ -180,8 +180,8 @@ impl Parts {
         networks.into_iter().find(is_wanted)
     }
 
-    /// Returns the containers that are attached, by the key of their records.
-    pub(crate) fn containers(&self) -> BTreeMap<Key, String> {
+    /// Returns the containers that are attached, by the key of their records. The endpoint of an exposed network has none.
+    pub(crate) fn containers(&self) -> BTreeMap<Key, Option<String>> {
         let endpoints = self
             .started
             .borrow()
@@ -191,9 +191,10 @@ impl Parts {
             .unwrap_or_default();
         let described = endpoints.into_iter().map(|endpoint| {
             let network = self.definition_name(&endpoint.network);
+            let is_host = endpoint.name.as_str() == EXPOSED_NAME && endpoint.engine().is_none();
             (
                 endpoint.id,
-                format!("{} in network {network}", endpoint.name),
+                (!is_host).then(|| format!("{} in network {network}", endpoint.name)),
             )
         });
         described.collect()

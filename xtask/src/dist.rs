@@ -227,6 +227,8 @@ fn fill(root: &Path, tree: &Path, binaries: &Path, manuals: &Path) -> io::Result
         let from = root.join("agent/debian").join(script);
         copy(&from, &format!("DEBIAN/{script}"), 0o755)?;
     }
+    let hooks = root.join("agent/package/hooks");
+    copy(&hooks, "usr/lib/networkdb/hooks", 0o755)?;
     for unit in fs::read_dir(root.join("agent/systemd"))? {
         let unit = unit?;
         let name = unit.file_name().to_string_lossy().into_owned();

@@ -91,7 +91,8 @@ pub(crate) enum Command {
     /// Take the node of this host out of the cluster for good, and end its agent; with --node remove a dead one
     ///
     /// Removes the entries of the node and the networks of its data path, and erases its state directory. The next start is a new
-    /// node. Refused while containers on this host use the networks. To restart or upgrade an agent, just stop it.
+    /// node. Refused while containers on this host use the networks. To restart or upgrade an agent, just stop it. A stopped
+    /// agent is started first, so that the other hosts learn of it.
     ///
     /// With --node the command removes another node, which has failed and will not return. Its addresses are free at once, and not
     /// only after a day. Refused while the node is up, or while its host still forwards packets.
@@ -220,10 +221,14 @@ pub(crate) struct LeaveArgs {
     /// Remove this dead host, by name, id or address, instead of this one; the same as `networkdb node rm`
     #[arg(long, value_name = "HOST")]
     pub(crate) node: Option<NodeName>,
-    /// Leave although containers on this host use the networks; they are cut off. With --node: remove the node although its host
-    /// still forwards packets
+    /// Leave although containers on this host use the networks; they are cut off. Also leave if the agent does not start.
+    /// With --node: remove the node although its host still forwards packets
     #[arg(long)]
     pub(crate) force: bool,
+    /// Let Docker keep the networks of its running containers, which work again when this host has joined again. Until then Docker
+    /// can be slow
+    #[arg(long, requires = "force", conflicts_with = "node")]
+    pub(crate) keep_networks: bool,
 }
 
 #[derive(Clone, Debug, clap::Args)]

@@ -10,6 +10,7 @@ use diagnostic::{Client, ClientError, ServerAddr};
 
 use super::host::check_root;
 use crate::commands::args::{CniArgs, EngineAction, RemoveEngineArgs};
+use crate::engines::docker::leftovers;
 use crate::engines::plugged::SOCKET;
 use crate::engines::podman::service::{is_own_host, program};
 use crate::engines::{cni, links};
@@ -25,11 +26,13 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
             server.client()?
         }
         EngineAction::Cni(_) => Client::new(ServerAddr::Unix(SOCKET.into())),
+        EngineAction::Clear => return clear().await,
     };
     let done = match action {
         EngineAction::Status(server) => status(&client, server.agent.is_none()).await,
         EngineAction::Remove(args) => remove(&client, args).await,
         EngineAction::Cni(args) => configure_cni(&client, args).await,
+        EngineAction::Clear => unreachable!("it needs no agent"),
     };
     match done.map_err(anyhow::Error::downcast::<ClientError>) {
         Ok(()) => Ok(ExitCode::SUCCESS),
@@ -40,6 +43,13 @@ pub(crate) async fn run(action: &EngineAction) -> Result<ExitCode> {
             Ok(ExitCode::from(EXIT_NO_ANSWER))
         }
     }
+}
+
+async fn clear() -> Result<ExitCode> {
+    check_root()?;
+    leftovers::clear().await?;
+    print_line("Docker has no networks of the cluster.");
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn status(client: &Client, is_local: bool) -> Result<()> {

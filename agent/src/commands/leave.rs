@@ -20,22 +20,19 @@ const EXIT_NO_ANSWER: u8 = 3;
 
 /// Runs the command.
 pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
+    if args.node.is_none() && args.server.agent.is_none() && host::can_leave() {
+        return host::leave(args).await;
+    }
     let client = args.server.client()?;
     let (request, done) = match &args.node {
         Some(node) => (
             api::remove_member(node, args.force),
             "the node is removed, and its addresses are free",
         ),
-        None => (
-            api::leave(args.force),
-            "the node has left the cluster for good, and its agent ends",
-        ),
+        None => (api::leave(args.force), host::LEFT),
     };
     match client.call(&request).await {
         Ok(()) => {
-            if args.node.is_none() && args.server.agent.is_none() {
-                host::remove()?;
-            }
             print_line(done);
             Ok(ExitCode::SUCCESS)
         }

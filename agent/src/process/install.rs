@@ -22,7 +22,8 @@ const PROGRAM: &str = "/usr/local/bin/networkdb";
 
 /// Returns true if this program has written the units.
 pub(crate) fn is_written() -> bool {
-    Path::new(DIR).join(AGENT_UNIT).exists()
+    // The removal of an earlier package has left links to /dev/null.
+    Path::new(DIR).join(AGENT_UNIT).is_file()
 }
 
 /// Returns the path of this program, or of the copy that its units run.

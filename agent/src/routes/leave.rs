@@ -184,7 +184,7 @@ fn removal_problem(error: RemovalError) -> Problem {
 }
 
 /// Lists the endpoints of containers on this host: `attached` by this agent, and those whose records others have written.
-fn containers(db: &NetworkDb, attached: BTreeMap<Key, String>) -> Vec<String> {
+fn containers(db: &NetworkDb, attached: BTreeMap<Key, Option<String>>) -> Vec<String> {
     let table = TableName::new(PEER_TABLE).expect("a short name");
     let mut found = Vec::new();
     for network in db.networks() {
@@ -196,7 +196,7 @@ fn containers(db: &NetworkDb, attached: BTreeMap<Key, String>) -> Vec<String> {
             }
         });
     }
-    found.extend(attached.into_values());
+    found.extend(attached.into_values().flatten());
     found.sort();
     found
 }

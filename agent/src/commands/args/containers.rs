@@ -92,6 +92,10 @@ pub(crate) enum EngineAction {
     ///
     /// Refused while containers of the engines use the networks. For CNI, removes the files that `engine cni` has written.
     Remove(RemoveEngineArgs),
+    /// Disconnect Docker's containers from the networks of the cluster, and remove those from Docker, while no agent runs
+    ///
+    /// Docker is slow while it has a network without its driver. `networkdb leave` and the removal of the package do this themselves.
+    Clear,
     /// Write the CNI configuration of a network to /etc/cni/net.d, for containerd and Podman 4
     ///
     /// Also links this program into /opt/cni/bin. The default network of a runtime changes only with --default.

@@ -8,6 +8,7 @@ mod config;
 mod encryption;
 mod home;
 mod joining;
+mod leave;
 mod prepared;
 mod service;
 mod token;
@@ -28,6 +29,7 @@ use rustix::process::geteuid;
 pub(crate) use self::add::add;
 pub(crate) use self::config::config;
 use self::home::Home;
+pub(crate) use self::leave::{LEFT, can_leave, leave};
 pub(crate) use self::service::allow_resolved;
 use self::token::JoinToken;
 pub(crate) use self::up::up;
@@ -65,7 +67,7 @@ pub(crate) async fn token(is_forced: bool) -> Result<ExitCode> {
 }
 
 /// Removes what `up` has written, after the node has left.
-pub(crate) fn remove() -> Result<()> {
+fn remove() -> Result<()> {
     let home = Home::default();
     if !home.config().exists() {
         return Ok(());

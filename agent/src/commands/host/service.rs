@@ -155,6 +155,9 @@ pub(super) fn start(home: &Home) -> Result<Started> {
             run("systemd-sysusers", &["--inline", USER.trim()])?;
             for (name, text) in units(&install_program()?) {
                 let path = Path::new(DIR).join(name);
+                if !path.is_file() {
+                    remove_file(&path)?;
+                }
                 let written = fs::write(&path, text)
                     .and_then(|()| File::open(&path)?.sync_all())
                     .and_then(|()| private_file::sync_parent(&path));
@@ -168,16 +171,36 @@ pub(super) fn start(home: &Home) -> Result<Started> {
                 **it == AGENT_UNIT || it.ends_with(".socket") && **it != RESOLVED_UNIT
             }),
         );
-        let cursor = journal_cursor();
-        let mut started = Started::Unit { cursor };
-        if let Err(error) = run("systemctl", &enable) {
-            // Without it, the last lines may be missing.
-            drop(run("journalctl", &["--sync"]));
-            started.check(home)?;
-            return Err(error);
-        }
-        return Ok(started);
+        return start_unit(home, &enable);
     }
+    spawn(home)
+}
+
+/// Starts the agent, and installs nothing.
+pub(super) fn start_once(home: &Home) -> Result<Started> {
+    match has_units() {
+        true => start_unit(home, &["start", AGENT_UNIT]),
+        false => spawn(home),
+    }
+}
+
+fn has_units() -> bool {
+    has_systemd() && (is_packaged() || is_written())
+}
+
+fn start_unit(home: &Home, args: &[&str]) -> Result<Started> {
+    let cursor = journal_cursor();
+    let mut started = Started::Unit { cursor };
+    if let Err(error) = run("systemctl", args) {
+        // Without it, the last lines may be missing.
+        drop(run("journalctl", &["--sync"]));
+        started.check(home)?;
+        return Err(error);
+    }
+    Ok(started)
+}
+
+fn spawn(home: &Home) -> Result<Started> {
     let log = home.log();
     // The log of the last run can show why it ended.
     match fs::rename(&log, log.with_extension("log.old")) {
@@ -221,7 +244,7 @@ pub(super) fn stop(home: &Home) -> Result<bool> {
 
 fn end_agent(home: &Home) -> Result<bool> {
     let agent = agent_process(home)?;
-    if has_systemd() && (is_packaged() || is_written()) {
+    if has_units() {
         run("systemctl", &["stop", AGENT_UNIT])?;
     }
     let Some(agent) = agent else {
@@ -261,9 +284,16 @@ fn ends_by(process: Pid, signal: Signal) -> bool {
 
 /// Removes the units, except those of a package.
 pub(super) fn remove() -> Result<()> {
-    if !has_systemd() || !is_written() {
+    if !has_units() {
         return Ok(());
     }
+    if is_written() {
+        remove_written()?;
+    }
+    run("systemctl", &["reset-failed", "networkdb*"])
+}
+
+fn remove_written() -> Result<()> {
     let mut names = UNITS.map(|(name, _)| name).to_vec();
     // An earlier version has written fewer.
     names.retain(|name| Path::new(DIR).join(name).exists());
@@ -279,7 +309,9 @@ pub(super) fn remove() -> Result<()> {
     for name in names {
         remove_file(&Path::new(DIR).join(name))?;
     }
-    run("userdel", &["networkdb"])?;
+    if !is_packaged() {
+        run("userdel", &["networkdb"])?;
+    }
     run("systemctl", &["daemon-reload"])
 }
 

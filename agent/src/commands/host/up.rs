@@ -433,7 +433,7 @@ pub(super) async fn connect_engines(home: &Home) -> Vec<String> {
 }
 
 /// Waits until the agent can attach containers.
-async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
+pub(super) async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
     let (mut start, mut ready) = (pin!(sleep(START_MAX)), pin!(sleep(READY_MAX)));
     loop {
         let Err(error) = home.client().call(&AttachedEndpoints::get()).await else {

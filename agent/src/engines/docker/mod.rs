@@ -11,6 +11,7 @@
 //! | `observer` | follows Docker's networks and containers |
 //! | `describe`, `options` | convert Docker's descriptions and options |
 //! | `images` | finds the labels that a container has from its image |
+//! | `leftovers` | takes our networks out of Docker without the agent |
 //! | `probe` | checks that the socket of a driver answers |
 //! | `process` | finds the daemon |
 //! | `swarm` | the plugin through which services of swarm use the networks |
@@ -24,6 +25,7 @@ mod describe;
 mod driver;
 mod images;
 mod ipam;
+pub(crate) mod leftovers;
 mod observer;
 mod options;
 mod plugin;

@@ -95,7 +95,7 @@ pub(super) async fn enable(api: &bollard::Docker) -> Result<(), EngineError> {
 }
 
 /// Removes the plugin, if Docker has it.
-pub(super) async fn remove(api: &bollard::Docker) -> Result<(), EngineError> {
+pub(in crate::engines::docker) async fn remove(api: &bollard::Docker) -> Result<(), EngineError> {
     let options = RemovePluginOptions { force: true };
     // bollard expects a body, which Docker does not send.
     let removed = api.remove_plugin(PLUGIN, Some(options)).await;

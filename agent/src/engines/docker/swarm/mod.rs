@@ -4,7 +4,7 @@
 //! it into Docker. Addresses come from the same IPAM driver as in local networks, which swarm does not see.
 
 pub(crate) mod forwarder;
-mod install;
+pub(super) mod install;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,0 +1,139 @@
+//! `networkdb leave` on a host that `networkdb up` has set up, whatever the state of its agent.
+
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
+
+use agent::api::hosts::Hosts;
+use anyhow::{Context as _, Result, ensure};
+use diagnostic::ClientError;
+use diagnostic::api::Node;
+use rustix::process::geteuid;
+use tokio::time::timeout;
+
+use super::home::{Home, is_observer};
+use super::joining::Wait;
+use super::{service, up};
+use crate::commands::args::LeaveArgs;
+use crate::commands::report::exit_code;
+use crate::engines::docker::leftovers::{self, Leftovers};
+use crate::names::argument;
+use crate::process::{print_error, print_line};
+use crate::settings::system_hostname;
+
+/// The line after a success.
+pub(crate) const LEFT: &str = "the node has left the cluster for good, and its agent ends";
+
+/// Longest wait for the agent to answer, and after its start for another member.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The files that a node erases when it leaves.
+const NODE_FILES: [&str; 4] = ["state.redb", "node.json", "node.json.v1", "key"];
+
+/// Returns true if [`leave`] applies.
+pub(crate) fn can_leave() -> bool {
+    geteuid().is_root() && Home::default().config().exists()
+}
+
+/// Runs the command.
+pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
+    let (home, clears_docker) = (Home::default(), !args.keep_networks && !is_observer());
+    let was_running = matches!(
+        timeout(WAIT_MAX, home.client().call(&Node::get())).await,
+        Ok(Ok(_))
+    );
+    let started = if was_running {
+        Ok(true)
+    } else {
+        start(&home).await
+    };
+    let is_announced = match started {
+        Ok(is_heard) => {
+            if let Err(error) = request(&home, args.force, clears_docker).await {
+                if !was_running {
+                    service::stop(&home)?;
+                }
+                return Ok(exit_code(&home.client(), Err(error.into())));
+            }
+            is_heard
+        }
+        Err(error) => {
+            service::stop(&home)?;
+            ensure!(
+                args.force,
+                "{error:#}. To leave without the agent, run: networkdb leave --force"
+            );
+            print_error(&format!("{error:#}"));
+            erase(&home)?;
+            false
+        }
+    };
+    let removed = super::remove();
+    if clears_docker && let Err(error) = leftovers::clear().await {
+        print_error(&format!(
+            "warning: {error:#}. When Docker answers, run: networkdb engine clear"
+        ));
+    }
+    removed?;
+    if !is_announced {
+        let name = argument(&system_hostname());
+        print_error(&format!(
+            "warning: no other host has learned of it; on one of them run: networkdb node rm {name}"
+        ));
+    }
+    print_line(LEFT);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Starts the agent, in place of one that hangs. Returns false if the cluster has other hosts, and none answers.
+async fn start(home: &Home) -> Result<bool> {
+    service::stop(home)?;
+    up::wait_until_ready(home, &mut service::start_once(home)?).await?;
+    let hosts = agent::call(&home.client(), &Hosts::get()).await?.hosts;
+    let wait = Wait {
+        was_inner: false,
+        ignored: Vec::new(),
+    };
+    Ok(hosts.len() < 2 || wait.for_member(home, WAIT_MAX).await)
+}
+
+/// Lets the agent leave. It can remove only the networks of Docker that have no containers.
+async fn request(home: &Home, is_forced: bool, clears_docker: bool) -> Result<(), ClientError> {
+    let leave = async |is_forced| home.client().call(&agent::api::leave(is_forced)).await;
+    // The last step of the command reports a Docker that does not answer.
+    if is_forced
+        && clears_docker
+        && let Ok(Some(found)) = Leftovers::find().await
+        && found.are_used()
+    {
+        // Any other refusal must leave the containers connected.
+        match leave(false).await {
+            Err(ClientError::Refused(problem)) if problem.code() == "in-use" => {
+                found.disconnect().await
+            }
+            done => return done,
+        }
+    }
+    leave(is_forced).await
+}
+
+/// Removes the data path and the state of an agent that does not start.
+fn erase(home: &Home) -> Result<()> {
+    let mut cleanup = Command::new("/proc/self/exe");
+    cleanup.args(["datapath", "cleanup"]).stdout(Stdio::null());
+    if let Some(dir) = home.settings().data_path_dir {
+        cleanup.arg("--data-path-dir").arg(dir);
+    }
+    if !is_observer()
+        && !cleanup
+            .status()
+            .context("cannot run this program again")?
+            .success()
+    {
+        print_error(
+            "warning: networks are left in the kernel; remove the cause, then run: networkdb datapath cleanup",
+        );
+    }
+    NODE_FILES
+        .iter()
+        .try_for_each(|it| service::remove_file(&home.dir().join(it)))
+}

@@ -1,0 +1,179 @@
+# Each way to take NetworkDB off a host with systemd and Docker, and changes of its settings. Host 2 stays in the cluster.
+
+load ../helpers
+load ../engine
+load ../system
+
+setup_file() {
+    export HOSTS PROGRAMS=$BATS_FILE_TMPDIR/programs DEB
+    mkdir "$PROGRAMS"
+    for program in networkdb ssd diagnosticClient; do
+        strip -o "$PROGRAMS/$program" "$(command -v "$program")"
+    done
+    DEB=$(package_of "$PROGRAMS" 1)
+}
+
+setup() {
+    testkit hosts up "$HOSTS" --hosts 2 >/dev/null
+    prepare_system 1
+    system_files 1 systemctl --root=. --quiet enable docker
+    boot 1
+    image | root docker import - box
+    on 2 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} 3>&-
+    on 2 networkdb network create app
+}
+
+teardown() {
+    remove_systems 1
+    rm -f "$BATS_FILE_TMPDIR"/system1.{pid,system}
+    testkit hosts down "$HOSTS"
+}
+
+# Runs a command that finds only the programs which are installed on host 1: root COMMAND...
+root() {
+    in_system 1 env PATH=/usr/local/bin:/usr/sbin:/usr/bin "$@" 3>&-
+}
+
+install_copy() {
+    root install /dev/stdin /usr/local/bin/networkdb <"$PROGRAMS/networkdb"
+}
+
+install_deb() {
+    root sh -c 'cat >/root/new.deb && dpkg --install /root/new.deb' <"$DEB"
+}
+
+# Joins host 1, and gives it the running container `web` and the stopped one `old`.
+join_with_containers() {
+    root sh -c "$(on 2 networkdb token)"
+    eventually root docker network inspect app
+    root docker run --name old --network app box hostname
+    root docker run -d --name web --network app --restart always --stop-signal KILL box sleep 1000
+    eventually finds_web
+}
+
+finds_web() {
+    on 2 networkdb run --network app --name client -- ping -c 1 -W 1 web
+}
+
+has_left() {
+    on 2 networkdb status --all | grep 'is the only host'
+}
+
+# Docker waits 15 s for a missing driver, and logs each attempt.
+docker_is_healthy() {
+    local start=${EPOCHREALTIME/./} removed
+    lacks_network app root
+    root docker rm -f web old
+    removed=${EPOCHREALTIME/./}
+    root systemctl restart docker
+    echo "# docker rm: $(((removed - start) / 1000)) ms, restart: $(((${EPOCHREALTIME/./} - removed) / 1000)) ms" >&3
+    prints_no 'Unable to (locate|connect to) plugin' root journalctl -u docker
+    prints_no . root systemctl --failed --no-legend
+    prints_no networkdb root nft list ruleset
+    on 2 networkdb network inspect app
+}
+
+@test "leave with an exposed network and a stopped agent" {
+    install_copy
+    join_with_containers
+    root networkdb expose app
+    root networkdb down
+    fails_with 'endpoint web in network app. Stop' root networkdb leave
+    run -3 root systemctl is-active networkdb
+    root docker stop web
+    root networkdb leave
+    eventually has_left
+    prints_no ndb- root ip link
+    docker_is_healthy
+}
+
+@test "leave --force with a running container" {
+    install_copy
+    join_with_containers
+    root networkdb leave --force
+    root docker exec web hostname
+    eventually has_left
+    docker_is_healthy
+}
+
+@test "leave --force with an agent that does not start" {
+    install_copy
+    join_with_containers
+    root sh -c 'networkdb down; echo damaged >/var/lib/networkdb/state.redb'
+    fails_with 'run: networkdb leave --force' root networkdb leave
+    run -0 root networkdb leave --force
+    eventually on 2 sh -c "$(sed -n 's/.*one of them run: //p' <<<"$output")"
+    eventually has_left
+    root test ! -e /var/lib/networkdb
+    docker_is_healthy
+}
+
+@test "leave while Docker is stopped names the command that clears it" {
+    install_copy
+    join_with_containers
+    fails_with 'stop the agent first' root networkdb engine clear
+    root sh -c 'docker stop web; systemctl stop docker.socket docker'
+    run -0 root networkdb leave
+    [[ $output == *'run: networkdb engine clear'* ]]
+    root sh -ec 'systemctl start docker; networkdb engine clear; journalctl --rotate; sleep 2; journalctl --vacuum-time=1s'
+    docker_is_healthy
+}
+
+@test "a removed package stays a member, and returns" {
+    install_deb
+    join_with_containers
+    root dpkg --remove networkdb
+    docker_is_healthy
+    install_deb
+    root networkdb up
+    eventually root docker network inspect app
+    eventually on 2 networkdb status --all
+}
+
+@test "a purged package leaves the cluster" {
+    install_deb
+    join_with_containers
+    root apt-get purge -y networkdb
+    eventually has_left
+    prints_no networkdb root ls /var/lib /usr/lib /run /run/docker/plugins
+    eventually prints_no '^(networkdb|for-purge|wireguard)' root ps -eo comm=
+    docker_is_healthy
+}
+
+@test "the package takes over from a copied program" {
+    install_copy
+    join_with_containers
+    root sh -c 'echo "# Mine." >>/etc/systemd/system/networkdb.service'
+    on 2 networkdb run --network app --name pings -- ping -w 300 -i 0.05 web >"$BATS_TEST_TMPDIR/pings" 3>&- &
+    eventually grep 'bytes from' "$BATS_TEST_TMPDIR/pings"
+    install_deb
+    no_ping_is_lost "$BATS_TEST_TMPDIR/pings"
+    [ "$(root readlink "/proc/$(root systemctl show -P MainPID networkdb)/exe")" = /usr/bin/networkdb ]
+    [ "$(root find /etc/systemd/system -type f -name 'networkdb*')" = /etc/systemd/system/networkdb.service.before-package ]
+    power_off 1
+    boot 1
+    eventually finds_web
+    root networkdb leave --force
+    docker_is_healthy
+    root networkdb up
+}
+
+@test "invalid settings fail the reload and are a finding, but do not fail the package" {
+    install_deb
+    join_with_containers
+    root networkdb config set preset WAN
+    root curl -s localhost:2000/config | grep '"preset": "wan"'
+    fails_with 'the agent runs again' root networkdb config set bind-addr 192.0.2.99
+    fails_with 'not set' root networkdb config get bind-addr
+    root sed -i '1a "loglevel": "DEBUG",' /var/lib/networkdb/agent.json
+    fails_with 'would not start again' on 2 networkdb status --all
+    fails_with 'Job for networkdb.service failed' root systemctl reload networkdb
+    root sed -i s/loglevel/log-level/ /var/lib/networkdb/agent.json
+    root systemctl reload networkdb
+    eventually root sh -c 'curl -s localhost:2000/config | grep "log-level.*debug"'
+    eventually root networkdb status
+    root networkdb config unset log-level
+    eventually root sh -c 'curl -s localhost:2000/config | grep "log-level.*info"'
+    root sed -i '1a ,' /var/lib/networkdb/agent.json
+    install_deb
+}
