@@ -51,7 +51,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::{CommandFactory as _, Parser};
+use clap::CommandFactory as _;
 use clap_complete::Shell;
 
 use crate::commands::args::{Args, Command, NodeAction};
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
     if let Some(code) = plugin::run() {
         return code;
     }
-    match dispatch(Args::parse()) {
+    match dispatch(Args::read()) {
         Ok(code) => code,
         Err(error) => {
             print_error(&format!("{error:#}"));

@@ -81,6 +81,25 @@ fn help_and_version_succeed() {
 }
 
 #[test]
+fn help_begins_with_the_common_commands_and_guesses_get_an_answer() {
+    let help = run(&["--help"]).stdout;
+    let parts = [
+        "Common commands:\n  up ",
+        "\n  leave ",
+        "\n  demo ",
+        "Options of the demo:",
+        "--nodes",
+    ];
+    assert!(
+        parts.map(|it| help.find(it).expect(it)).is_sorted(),
+        "{help}"
+    );
+    assert_eq!(run(&["version"]).stdout, run(&["--version"]).stdout);
+    run(&["uninstall"]).failed_with(2, &["networkdb leave"]);
+    run(&["stauts"]).failed_with(2, &["'status'"]);
+}
+
+#[test]
 fn version_names_the_commit_of_a_release_build() {
     let version = run(&["--version"]).stdout;
     let start = concat!("networkdb ", env!("CARGO_PKG_VERSION"), " (");

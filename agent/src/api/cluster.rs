@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Finding;
+use super::{Finding, Note};
 
 /// The whole cluster, as its hosts have just described it.
 #[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
@@ -26,6 +26,10 @@ pub struct Cluster {
     pub containers: Vec<ClusterContainer>,
     /// The findings of all hosts, the most important first. A common cause appears once. Empty if all is well.
     pub findings: Vec<ClusterFinding>,
+    /// Notes that follow from a comparison of the hosts; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub notes: Vec<Note>,
 }
 
 /// A host.

@@ -4,6 +4,7 @@ mod cluster;
 mod containers;
 mod host;
 mod networks;
+mod overview;
 mod services;
 pub(crate) mod tables;
 

@@ -10,6 +10,7 @@ use super::args::{CheckArgs, OutputFormat};
 use super::cluster::too_old;
 use super::report::print_json;
 use crate::names::line;
+use crate::process::sudo::for_reader;
 use crate::process::{print_error, print_line};
 
 const EXIT_USAGE: u8 = 2;
@@ -61,6 +62,7 @@ fn print_step(step: &CheckStep) {
     };
     print(&step.result.to_string(), &step.step.to_string(), &step.text);
     for (label, text) in [("host:", &step.host), ("remedy:", &step.remedy)] {
-        text.iter().for_each(|text| print("", label, text));
+        text.iter()
+            .for_each(|text| print("", label, &for_reader(text)));
     }
 }

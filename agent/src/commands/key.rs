@@ -8,6 +8,7 @@ use anyhow::Result;
 use super::args::{KeyAction, OutputFormat};
 use super::report::{exit_code, print_json, print_table};
 use crate::process::print_line;
+use crate::process::sudo::for_reader;
 
 /// Runs the command.
 pub(crate) async fn run(KeyAction::Rotate(args): &KeyAction) -> Result<ExitCode> {
@@ -44,9 +45,9 @@ fn print(rotation: &Rotation) {
         )
     });
     print_table(["NAME", "ADDRESS", "ID", "RESULT"], rows);
-    print_line(
+    print_line(&for_reader(
         "\nAll earlier tokens have ended. If a host with the new key is not yours, run: networkdb key rotate --remove ID",
-    );
+    ));
     if !rotation.left_out.is_empty() {
         print_line(
             "On each host that was left out, upgrade networkdb if it is old, and run the command that `networkdb token` prints here.",

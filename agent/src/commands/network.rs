@@ -68,7 +68,7 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     };
     let mut new = NetworkRequest::from(new);
     (new.ip_ranges, new.gateways) = (args.ip_ranges.clone(), args.gateways.clone());
-    (new.swarm, new.encrypted) = (args.swarm, args.encrypted);
+    (new.swarm, new.encrypted) = (args.swarm, args.encrypted == Some(true));
     let features = &args.features;
     if features.discovery == Some(false) && !features.prefixes.is_empty() {
         exit_with_usage("--discovery-prefix: it needs discovery".to_owned());
@@ -91,6 +91,12 @@ async fn create(client: &Client, args: &CreateNetworkArgs) -> Result<()> {
     };
     if let Some(reason) = network.lacks(&wanted) {
         return Err(Refused(reason).into());
+    }
+    if args.encrypted == Some(false) && network.encrypted {
+        print_error(&format!(
+            "warning: network {} is encrypted despite --encrypted=false, because it was already, or the cluster encrypts all new networks",
+            args.name
+        ));
     }
     if let (Some(swarm), Some(local)) = (&network.swarm_name, &network.local_name) {
         print_error(&format!(

@@ -14,6 +14,7 @@ use super::report::print_json;
 use crate::commands::args::{OutputFormat, StatusArgs};
 use crate::directory;
 use crate::names::line;
+use crate::process::sudo::for_reader;
 use crate::process::{print_error, print_line};
 
 /// Time after which an agent counts as one that does not answer.
@@ -29,9 +30,13 @@ const NAMED_MAX: usize = 5;
 pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     let client = args.server.client()?;
     let asked = async {
-        let status = client.call(&CodedStatus::get()).await?;
+        let mut status = client.call(&CodedStatus::get()).await?;
         let (is_well, mut lines, mut json) = match args.all {
-            true => of_cluster(&cluster::read(&client, true).await?),
+            true => {
+                let mut cluster = cluster::read(&client, true).await?;
+                status.notes.append(&mut cluster.notes);
+                of_cluster(&cluster)
+            }
             false => {
                 directory::load(&client).await;
                 (status.findings.is_empty(), lines(&status), json!(status))
@@ -58,7 +63,9 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     if args.json || args.output == OutputFormat::Json {
         print_json(&json)?;
     } else {
-        lines.iter().for_each(|text| print_line(&line(text)));
+        lines
+            .iter()
+            .for_each(|text| print_line(&for_reader(&line(text))));
     }
     Ok(ExitCode::from(u8::from(!is_well)))
 }

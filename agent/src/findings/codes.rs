@@ -26,7 +26,8 @@ libnetwork::codes! {
         "messages of {host} are refused: it has missed a rotation of the gossip key, and still accepts earlier tokens",
         "here run `networkdb token`, and on that host the command that it prints";
     not_joined(members: Text, request: Command) in "alone" after 10:
-        "this node is alone: no member answers at {members}", "for the reason, run: {request}";
+        "this node is alone: no member answers at {members}",
+        "if an agent runs there, open that port for TCP and UDP in its firewall and its security group; `networkdb status` there prints the commands. For the reason, run: {request}";
     members_behind_nat(own: Text) in "alone" after 10:
         "this node is alone: it reaches no member, and those behind a NAT have not called it",
         "if they can reach this host, on one of them run: networkdb up --peer {own}";
@@ -281,6 +282,9 @@ libnetwork::codes! {
         "free the port, or close it on all hosts, run: networkdb service update --network {network} --publish-rm {port} {target}";
     service_record_rejected(network: Id, record: Id, host: Id, reason: Text, request: Command) in "endpoint" after 5:
         "network {network}: record {record} of {host} is in no service: {reason}", DELETE;
+    volume_on_several_hosts(service: Id, hosts: Text) in "note":
+        "the Compose service {service} runs on {hosts}, and each of them has its own volume",
+        "if it is a database, stop all but one, and start the services that depend on it with --no-deps";
     tunnels_unchecked(count: Number) in "note":
         "{count} tunnels to other hosts have not been tested yet",
         "if this lasts, give the agent CAP_NET_RAW; to test a path now, run: networkdb check FROM TO";

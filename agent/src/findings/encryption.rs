@@ -18,7 +18,7 @@ const SESSION_TIME: Duration = Duration::from_secs(180);
 pub(super) fn device(path: &DataPathFacts) -> Option<Cause> {
     let error = path.wireguard.device.clone()?.err()?;
     let remedy = match &error {
-        WireGuardError::Missing => "install wireguard-go, or use a kernel with WireGuard (5.6 or later); on Debian, run: apt-get install -y wireguard-go".to_owned(),
+        WireGuardError::Missing => "install wireguard-go, or use a kernel with WireGuard (5.6 or later); on Debian, run: apt-get install -y wireguard-go && networkdb down && networkdb up".to_owned(),
         WireGuardError::PortInUse(port) => {
             let other = (1..*port).rev().find(|it| *it != path.port).unwrap_or(u16::MAX);
             format!("select a free one; for example, run: networkdb up --wireguard-port {other}")

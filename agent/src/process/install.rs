@@ -1,7 +1,7 @@
 //! The paths under which systemd finds this program and its units.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -19,6 +19,9 @@ const PROGRAMS: [&str; 3] = ["/usr/bin", "/usr/local/bin", "/usr/sbin"];
 
 /// Path of the program if it was started from another directory.
 const PROGRAM: &str = "/usr/local/bin/networkdb";
+
+/// Path at which every sudo finds it.
+const LINK: &str = "/usr/bin/networkdb";
 
 /// Returns true if this program has written the units.
 pub(crate) fn is_written() -> bool {
@@ -40,6 +43,24 @@ fn is_installed(program: &Path) -> bool {
     PROGRAMS
         .iter()
         .any(|dir| program.parent() == Some(dir.as_ref()))
+}
+
+/// Links a program in `/usr/local/bin` into `/usr/bin` if sudo does not search the former, as on RHEL.
+pub(crate) fn link_for_sudo(program: &Path) -> Result<()> {
+    // Without that file, the host has no sudo.
+    let rules = fs::read_to_string("/etc/sudoers").unwrap_or_default();
+    let path = rules
+        .lines()
+        .rfind(|it| it.starts_with("Defaults") && it.contains("secure_path"));
+    if program == Path::new(PROGRAM)
+        && path.is_some_and(|it| !it.contains("/usr/local/bin"))
+        && !Path::new(LINK).exists()
+    {
+        symlink(PROGRAM, LINK).with_context(|| {
+            format!("sudo finds this program only as {PROGRAM}: cannot create {LINK}")
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns the path under which systemd finds this program. Copies it there if necessary.

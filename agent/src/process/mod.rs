@@ -6,6 +6,7 @@ pub(crate) mod install;
 pub(crate) mod log;
 pub(crate) mod recent;
 pub(crate) mod signals;
+pub(crate) mod sudo;
 pub(crate) mod systemd;
 
 use std::io::Write as _;
@@ -40,9 +41,13 @@ pub(crate) fn print_error(line: &str) {
     // The agent advises users of curl. Where it demands its socket, sudo alone does not help.
     let line = match line.split_once("\n  sudo curl") {
         Some((reason, rest)) if !rest.starts_with(" --unix-socket") => {
-            &format!("{reason}; run the command with sudo")
+            let reason = reason.replace("this server controls the data path of its host, so ", "");
+            format!("{reason}; run the command with sudo")
         }
-        Some(_) | None => line,
+        None if line.ends_with("Bearer TOKEN\"") => {
+            format!("{line}; give --token-file, or on its host run the command with sudo")
+        }
+        Some(_) | None => sudo::for_reader(line),
     };
     // If stderr is closed, the exit code still reports the result.
     drop(writeln!(std::io::stderr(), "networkdb: {line}"));

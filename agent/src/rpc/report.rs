@@ -27,6 +27,8 @@ pub(crate) struct Report {
     /// Addresses that it holds for balancers, stopped containers and other programs, by network.
     pub(crate) reserved: BTreeMap<String, Vec<IpAddr>>,
     pub(crate) findings: Vec<Located>,
+    /// Its services of Compose that have a volume, each with the id of a network.
+    pub(crate) with_volumes: BTreeSet<(String, String)>,
     /// The implementation of its WireGuard device.
     pub(crate) wireguard: Option<String>,
     /// Limits of its fast path; `None` if that is off.
@@ -84,6 +86,10 @@ impl Rpc {
             wireguard: device.map(|it| it.to_string()),
             networks: networks.collect(),
             reserved,
+            with_volumes: parts
+                .docker()
+                .map(|it| it.services_with_volumes())
+                .unwrap_or_default(),
             findings: monitor.latest().into_iter().take(FINDINGS_MAX).collect(),
             took: now() - start,
             containers,

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent::api::Kind;
 use agent::api::cluster::{
     BrokenTunnel, Cluster, ClusterContainer, ClusterHost, ClusterNetwork, ClusterService, HostState,
 };
+use agent::api::{Kind, Note};
 use libnetwork::hosts::Host;
 use libnetwork::services::ports_text;
 use libnetwork::{Networks, ServiceDefinition};
@@ -115,7 +115,34 @@ pub(super) fn cluster(
         by,
     });
     cluster.findings = common::causes(all.collect(), &cluster.hosts);
+    cluster.notes = split_volumes(&answers, directory);
     cluster
+}
+
+/// Finds the services of Compose that have one name in a network, and a volume on each of several hosts.
+fn split_volumes(answers: &[Answer], directory: &Directory) -> Vec<Note> {
+    let mut hosts: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for answer in answers {
+        for service in answer.report.iter().flat_map(|it| &it.with_volumes) {
+            hosts
+                .entry(service)
+                .or_default()
+                .push(directory.host(&answer.host.node));
+        }
+    }
+    hosts.retain(|_, hosts| hosts.len() > 1);
+    let causes = hosts
+        .iter()
+        .map(|((service, _), hosts)| codes::volume_on_several_hosts(service, hosts.join(", ")));
+    let notes = BTreeSet::from_iter(causes).into_iter().map(|cause| {
+        let mut note = Note::default();
+        (note.code, note.text) = (
+            cause.code.name(),
+            format!("{}; {}", cause.text(), cause.remedy()),
+        );
+        note
+    });
+    notes.collect()
 }
 
 fn host(

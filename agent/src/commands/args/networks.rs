@@ -65,8 +65,8 @@ pub(crate) struct CreateNetworkArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) internal: bool,
     /// Encrypt its traffic between hosts [default: as `networkdb up --encrypted` has set]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false, hide_default_value = true, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
-    pub(crate) encrypted: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) encrypted: Option<bool>,
     #[command(flatten)]
     pub(crate) features: FeatureArgs,
     /// Services of Docker swarm can use it. In Docker it is then also NAME-local, which needs no manager; an existing network keeps

@@ -8,6 +8,7 @@ mod refusals;
 use std::process::ExitCode;
 
 use agent::api::definitions::overlay;
+use agent::api::encryption::Encryption;
 use agent::api::hosts::Hosts;
 use agent::api::networks::{NetworkDetails, NetworkList};
 use agent::api::services::{ServiceDetails, ServiceList};
@@ -114,6 +115,14 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
     if !errors.is_empty() {
         return Err(refuse(errors).into());
     }
+    let mut plain = file
+        .networks
+        .iter()
+        .filter(|it| it.encrypted == Some(false) && present.network(&it.name).is_none())
+        .peekable();
+    if plain.peek().is_some() && agent::call(client, &Encryption::get()).await?.new_networks {
+        plain.for_each(|it| print_error(&format!("warning: network {} will be encrypted, because the cluster encrypts all new networks", it.name)));
+    }
     if steps.is_empty() {
         print_line("nothing to change");
     }
@@ -165,7 +174,9 @@ async fn refusals(
         };
         match checked {
             // The real run reports missing rights with its first step.
-            Err(ClientError::Refused(problem)) if [403, 404].contains(&problem.status()) => {
+            Err(ClientError::Refused(problem))
+                if [403, 404].contains(&problem.status().as_u16()) =>
+            {
                 if is_dry_run {
                     print_error(
                         "warning: some checks of networks are left out, because they need the rights of a change and an agent of this version",

@@ -125,7 +125,7 @@ pub(super) fn not_joined(
         format!("no member has answered at {members}. If the members are behind a NAT, {call}")
     } else if findings.is_empty() {
         format!(
-            "no member has answered yet. The agent keeps trying; check that UDP and TCP reach {members}"
+            "no member has answered yet. The agent keeps trying; check that UDP and TCP reach {members}, through its firewall and its security group"
         )
     } else {
         "this host has not joined yet. The agent keeps trying".to_owned()

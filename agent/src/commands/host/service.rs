@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::Home;
 use crate::private_file;
-use crate::process::install::{AGENT_UNIT, DIR, install_program, is_written};
+use crate::process::install::{AGENT_UNIT, DIR, install_program, is_written, link_for_sudo};
 use crate::process::print_error;
 
 /// Exists while systemd runs.
@@ -153,7 +153,10 @@ pub(super) fn start(home: &Home) -> Result<Started> {
     if has_systemd() {
         if !is_packaged() {
             run("systemd-sysusers", &["--inline", USER.trim()])?;
-            for (name, text) in units(&install_program()?) {
+            let program = install_program()?;
+            link_for_sudo(&program)
+                .unwrap_or_else(|error| print_error(&format!("warning: {error:#}")));
+            for (name, text) in units(&program) {
                 let path = Path::new(DIR).join(name);
                 if !path.is_file() {
                     remove_file(&path)?;

@@ -7,8 +7,10 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use agent::api::encryption::Encryption;
 use agent::api::endpoints::AttachedEndpoints;
 use agent::api::engines::{EngineState, Engines};
+use agent::api::networks::NetworkList;
 use agent::api::{Finding, Kind, Status};
 use anyhow::{Context as _, Result, ensure};
 use diagnostic::ClientError;
@@ -29,6 +31,7 @@ use crate::address::{read_stored, write_stored};
 use crate::commands::args::UpArgs;
 use crate::commands::report::print_json;
 use crate::engines::{links, podman};
+use crate::process::sudo::for_reader;
 use crate::process::{print_error, print_line};
 use libnetwork::membership::address::Stored;
 
@@ -81,7 +84,10 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
             .push("No other peer has answered yet. The agent keeps trying.".to_owned());
     }
     if !args.is_json() {
-        report.lines.iter().for_each(|it| print_line(it));
+        report
+            .lines
+            .iter()
+            .for_each(|it| print_line(&for_reader(it)));
     }
     report
         .findings
@@ -241,6 +247,19 @@ async fn describe_fast_path(home: &Home, lines: &mut Vec<String>) -> Result<Fast
     };
     if report.on && report.problems.is_empty() {
         lines.push("The fast path is on.".to_owned());
+    }
+    if report.on {
+        let networks = agent::call(&home.client(), &NetworkList::get())
+            .await?
+            .networks;
+        if networks.iter().any(|it| it.encrypted)
+            || home.client().call(&Encryption::get()).await?.new_networks
+        {
+            lines.push(
+                "In encrypted networks it only translates VIPs, and does not speed up receiving."
+                    .to_owned(),
+            );
+        }
     }
     let problems = report.problems.iter();
     lines.extend(problems.map(|it| format!("The fast path is limited, because {it}.")));

@@ -274,6 +274,18 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
     (container, has_policy)
 }
 
+/// Returns `PROJECT/SERVICE` for a container of Compose that writes to a volume of its host.
+pub(super) fn service_with_volume(found: &ContainerInspectResponse) -> Option<String> {
+    let labels = found.config.as_ref()?.labels.as_ref()?;
+    let label = |name| labels.get(&format!("com.docker.compose.{name}"));
+    let mut mounts = found.mounts.iter().flatten();
+    mounts.find(|it| it.driver.as_deref() == Some("local") && it.rw == Some(true))?;
+    let name = format!("{}/{}", label("project")?, label("service")?);
+    label("oneoff")
+        .is_none_or(|it| it != "True")
+        .then_some(name)
+}
+
 /// Returns the service of swarm in the labels of a container.
 fn task(labels: &BTreeMap<String, String>) -> Option<Task> {
     let mut task = Task::default();

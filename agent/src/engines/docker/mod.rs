@@ -315,6 +315,22 @@ impl Docker {
         })
     }
 
+    /// Returns the running services of Compose that have a volume, each with the id of a network that it is in.
+    pub(crate) fn services_with_volumes(&self) -> BTreeSet<(String, String)> {
+        let endpoints = self.reconciler.endpoints();
+        let daemon = endpoints.first().and_then(|_| self.client.daemon().ok());
+        let services = daemon
+            .map(|it| it.services_with_volumes())
+            .unwrap_or_default();
+        let located = |it: &Endpoint| {
+            Some((
+                services.get(it.name.as_str())?.clone(),
+                it.network.to_string(),
+            ))
+        };
+        endpoints.iter().filter_map(located).collect()
+    }
+
     pub(crate) fn health(&self, container: &str) -> Option<libnetwork::engine::Health> {
         self.reconciler.health(container)
     }

@@ -109,6 +109,7 @@ struct Known {
     container: Option<Container>,
     has_policy: bool,
     stop_signal: Option<String>,
+    service_with_volume: Option<String>,
     /// Time of the last reason to inspect it, and of the last change of the description.
     changed: u64,
     described: u64,
@@ -264,6 +265,22 @@ impl Observer {
         }
     }
 
+    /// Returns the services of Compose that have a volume, by the names of their containers.
+    pub(super) fn services_with_volumes(&self) -> BTreeMap<String, String> {
+        let named = |it: &Known| {
+            Some((
+                it.container.as_ref()?.name.clone(),
+                it.service_with_volume.clone()?,
+            ))
+        };
+        self.state
+            .lock()
+            .containers
+            .values()
+            .filter_map(named)
+            .collect()
+    }
+
     /// Lists the networks again for the next snapshot.
     pub(super) fn networks_changed(&self) {
         let mut state = self.state.lock();
@@ -293,6 +310,7 @@ impl Observer {
             let found = self.api.inspect_container(&id, None).await;
             let config = found.as_ref().ok().and_then(|it| it.config.as_ref());
             let stop_signal = config.and_then(|it| it.stop_signal.clone());
+            let with_volume = found.as_ref().ok().and_then(describe::service_with_volume);
             let described = async {
                 let mut found = found?;
                 let inherited = self.images.separate(&mut found).await?;
@@ -309,6 +327,7 @@ impl Observer {
                 Ok((container, has_policy)) => {
                     (known.container, known.has_policy) = (Some(container), has_policy);
                     known.stop_signal = stop_signal;
+                    known.service_with_volume = with_volume;
                 }
                 Err(Error::DockerResponseServerError {
                     status_code: 404, ..

@@ -11,6 +11,7 @@ use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::firewall::{Obstacle, OtherRules, Refused, generation};
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::program;
+use overlay_sync::reconcile::report::State;
 use overlay_sync::record::Protocol;
 use overlay_sync::relay::is_inner;
 use rustix::process::geteuid;
@@ -202,7 +203,14 @@ fn needed_ports(own: SocketAddr, source: Option<&DataPathParts>, facts: &Facts) 
         // Tunnels on another address may have a network of their own.
         let members = members.iter().copied().filter(|_| local == own.ip());
         let path = facts.data_path.as_ref();
-        let has_plain = path.is_some_and(|it| it.networks.len() > it.encrypted.len());
+        let has_plain = path.is_some_and(|path| {
+            // A network without a layout has only tables.
+            let mut networks = path
+                .networks
+                .iter()
+                .filter(|it| it.state != State::Unconfigured);
+            networks.any(|it| !path.encrypted.contains(&it.network))
+        });
         let plain = (has_plain || !facts.tables.is_all_encrypted).then_some(source.port);
         let encrypted = path
             .and_then(|it| it.wireguard.device.as_ref())

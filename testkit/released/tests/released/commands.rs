@@ -82,7 +82,7 @@ fn read_help(program: &Path, words: &[&str], facts: &mut Facts) -> Result<()> {
             facts.extend(required(usage).map(|it| format!("{command} requires {it}")));
         } else if indent == 0 {
             section = text;
-        } else if section == "Commands:" && indent == 2 && head != "help" {
+        } else if section.to_lowercase().ends_with("commands:") && indent == 2 && head != "help" {
             read_help(program, &[words, &[head]].concat(), facts)?;
         } else if text.starts_with('-') && indent <= 6 {
             let parts = head.split([',', ' ']).filter(|part| !part.is_empty());

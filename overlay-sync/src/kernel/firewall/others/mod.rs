@@ -42,6 +42,8 @@ pub struct OtherRules {
     /// Our links that forward packets.
     links: Vec<OwnLink>,
     lacks_docker_nat: bool,
+    /// The port of VXLAN, if our rules exclude it from connection tracking.
+    untracked: Option<u16>,
     /// The changes since the rules were read, if the kernel reports them, and the sets whose elements were read with them.
     changes: Option<(Changes, BTreeSet<Set>)>,
 }
@@ -109,6 +111,9 @@ impl OtherRules {
             let mut objects = nft::list_all()?;
             all.changes = changes.zip(Some(nftables::read_sets(&mut objects)?));
             let mut tables = nftables::parse(&objects);
+            let mut chains = objects.iter().filter_map(|it| it["chain"]["name"].as_str());
+            all.untracked =
+                chains.find_map(|it| it.strip_prefix("tunnels-prerouting-")?.parse().ok());
             all.lacks_docker_nat = objects
                 .iter()
                 .any(|it| it["table"]["name"] == docker::TABLE)
@@ -175,6 +180,11 @@ impl OtherRules {
         }
         let packets = Routes::open().map(|mut routes| {
             let mut packets = routes.between_hosts(local, peers, ports);
+            for (_, packet) in &mut packets {
+                if packet.protocol == Protocol::Udp && packet.port == self.untracked {
+                    packet.state = &["untracked"];
+                }
+            }
             packets.extend(
                 self.links
                     .iter()

@@ -74,8 +74,11 @@ fn describe(program: &Path, command: &[&str], text: &mut String) -> Result<()> {
         writeln!(text, "{}", line.trim_end())?;
     }
     text.push_str("```\n\n");
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let names = listed.map_while(|line| line.split_whitespace().next());
+    let sections = help.split("\n\n").filter_map(|it| it.split_once(":\n"));
+    let lists = sections.filter(|(title, _)| title.to_lowercase().ends_with("commands"));
+    let names = lists
+        .flat_map(|it| it.1.lines())
+        .filter_map(|line| line.split_whitespace().next());
     for name in names.filter(|name| *name != "help") {
         describe(program, &[command, &[name]].concat(), text)?;
     }

@@ -1,0 +1,85 @@
+//! The list of the commands in `networkdb --help`, and the answers to commands that users guess.
+
+use std::env;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
+
+use clap::error::ErrorKind;
+use clap::{Command, CommandFactory as _, FromArgMatches as _};
+
+use super::Args;
+
+/// The groups, the common commands first. The remaining commands follow them.
+const GROUPS: [(&str, &[&str]); 4] = [
+    (
+        "Common",
+        &["up", "status", "network", "service", "ps", "check"],
+    ),
+    (
+        "Host",
+        &["node", "token", "add", "config", "key", "down", "leave"],
+    ),
+    (
+        "Container",
+        &["run", "attach", "detach", "expose", "unexpose", "engine"],
+    ),
+    ("Data", &["export", "apply", "table"]),
+];
+
+const UNINSTALL: &str = "there is no command `uninstall`. Run `sudo networkdb leave`, and then remove the package or this program";
+
+impl Args {
+    /// Parses the arguments of this process, or exits.
+    pub(crate) fn read() -> Self {
+        let (mut command, mut words) = (grouped(Self::command()), Vec::from_iter(env::args_os()));
+        match words.get(1).map(|it| it.to_str()) {
+            Some(Some("version")) => words[1] = "--version".into(),
+            Some(Some("uninstall")) => command
+                .error(ErrorKind::InvalidSubcommand, UNINSTALL)
+                .exit(),
+            None if has_agent_at_port_of_demo() => words.push("--help".into()),
+            Some(_) | None => {}
+        }
+        Self::from_arg_matches(&command.get_matches_from(words))
+            .unwrap_or_else(|error| error.exit())
+    }
+}
+
+fn has_agent_at_port_of_demo() -> bool {
+    Path::new("/var/lib/networkdb").exists()
+        && TcpListener::bind((Ipv4Addr::LOCALHOST, 2_000)).is_err()
+}
+
+/// Replaces clap's list of the commands.
+fn grouped(command: Command) -> Command {
+    let visible = command
+        .get_subcommands()
+        .filter(|it| !it.is_hide_set())
+        .map(Command::get_name);
+    let others: Vec<&str> = visible
+        .filter(|name| GROUPS.iter().all(|it| !it.1.contains(name)))
+        .collect();
+    let (header, literal) = (
+        command.get_styles().get_header(),
+        command.get_styles().get_literal(),
+    );
+    let mut list = String::new();
+    for (title, names) in GROUPS.into_iter().chain([("Other", &others[..])]) {
+        list += &format!("{header}{title} commands:{header:#}\n");
+        for name in names {
+            let about = command.find_subcommand(name).and_then(Command::get_about);
+            list += &format!(
+                "  {literal}{name:10}{literal:#}{}\n",
+                about.expect("each command has a description")
+            );
+        }
+        list.push('\n');
+    }
+    command
+        .override_usage("networkdb [COMMAND]")
+        .help_template(format!(
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{list}{{all-args}}"
+        ))
+        .mut_subcommands(|it| it.hide(true))
+        .mut_args(|it| it.help_heading("Options of the demo"))
+}
