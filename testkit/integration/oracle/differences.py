@@ -1,4 +1,4 @@
-"""The allowed differences from Docker's bridge. docs/docker.md has a row for each one."""
+"""The allowed differences from Docker's bridge. docs/reference/docker.md has a row for each one."""
 
 import ipaddress
 import re
