@@ -12,9 +12,9 @@ prepare_system() {
         echo $$ >"$0.pid"
         exec sleep infinity' "$dir" >"$dir.log" 2>&1 3>&- &
     eventually test -s "$dir.pid"
-    # Only services that a test enables start. Each host has an id of its own.
+    # Only services that a test enables start. Each host has an id of its own. A package would index all man pages of this machine.
     system_files "$1" sh -c '
-        rm -f etc/systemd/system/*.wants/* usr/sbin/policy-rc.d etc/machine-id var/lib/dbus/machine-id
+        rm -f etc/systemd/system/*.wants/* usr/sbin/policy-rc.d etc/machine-id var/lib/dbus/machine-id var/lib/man-db/auto-update
         : >etc/machine-id'
     start_name_server
     system_files "$1" sh -c "rm -f etc/resolv.conf; echo nameserver $NAME_SERVER >etc/resolv.conf"
@@ -108,7 +108,7 @@ remove_systems() {
 package_of() {
     # Other files run at the same time, so each builds in its own directory.
     CARGO_TARGET_DIR=$BATS_FILE_TMPDIR DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1 \
-        xtask dist --binaries "$1" --version "$2" | tail -n 1
+        xtask dist --format deb --binaries "$1" --version "$2" | tail -n 1
 }
 
 # Restarts a host. Its kernel loses what programs have added: reboot HOST

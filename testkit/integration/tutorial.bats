@@ -1,7 +1,7 @@
 # The commands of docs/tutorial.md, typed by an ordinary user on two hosts with systemd and Docker.
 #
 # Runs each command of the page's `console` blocks, and compares its output with the lines that follow it. The `sh` block builds the
-# program and pulls the image, so the hosts get both from this machine.
+# program and pulls the image, so the hosts get both from this machine. With TESTKIT_DIST, they install the packages of that folder.
 
 load helpers
 load engine
@@ -39,7 +39,11 @@ start_host() {
         usermod --append --groups docker reader
         echo 'reader ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/reader
         echo 192.0.2.1$1 host$1 >>/etc/hosts"
-    in_system "$1" install /dev/stdin /usr/local/bin/networkdb <"$BATS_TEST_TMPDIR/networkdb"
+    if [ -n "${TESTKIT_DIST:-}" ]; then
+        (cd "$TESTKIT_DIST" && tar -c install.sh SHA256SUMS ./*.deb) | in_system "$1" tar -xC /mnt
+    else
+        in_system "$1" install /dev/stdin /usr/bin/networkdb <"$BATS_TEST_TMPDIR/networkdb"
+    fi
     image | in_system "$1" docker import - busybox >/dev/null
 }
 
@@ -86,6 +90,10 @@ works_as_shown() {
 @test "the commands of the tutorial print what it shows" {
     dir=$BATS_TEST_TMPDIR
     split_page "$dir"
+    start=$SECONDS
+    for host in ${TESTKIT_DIST:+1 2}; do
+        in_system "$host" runuser -u reader sh /mnt/install.sh /mnt
+    done
     for file in "$dir"/*.command; do
         step=${file%.command} command=$(<"$file")
         echo "host$(<"$step.host")\$ $command"
@@ -97,6 +105,7 @@ works_as_shown() {
             works_as_shown "$step" "$command"
         fi
     done
+    echo "# the tutorial took $((SECONDS - start)) s" >&3
     # The last step removes everything.
     for host in 1 2; do
         prints_no networkdb in_system $host sh -c 'nft list ruleset; docker network ls; ls /var/lib /etc/systemd/system'

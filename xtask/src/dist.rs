@@ -1,13 +1,18 @@
-//! `cargo xtask dist`: builds the Debian package of this machine.
+//! `cargo xtask dist`: builds a deb, an rpm and a tar file for this machine, with their checksums and an install script.
 //!
+//! `--format deb|rpm|tar` selects some. Without it, one whose tool is missing is left out with a warning.
 //! `--target TRIPLE` builds for another target of the compiler. `amd64` and `arm64` are short for the static musl targets.
 //! `--binaries DIR` packages programs that exist, and `--version VERSION` sets another version. Both serve tests.
 
+mod formats;
+
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+use self::formats::{Content, Format};
 
 /// The programs.
 const PROGRAMS: [&str; 3] = ["networkdb", "ssd", "diagnosticClient"];
@@ -21,22 +26,24 @@ const PLAIN: [(&str, &str); 2] = [
 /// Architectures of Debian, with their name in the targets of the compiler.
 const ARCHITECTURES: [(&str, &str); 2] = [("amd64", "x86_64"), ("arm64", "aarch64")];
 
-const USAGE: &str = "usage: cargo xtask dist [--target TRIPLE]... [amd64] [arm64]";
+const USAGE: &str =
+    "usage: cargo xtask dist [--format deb|rpm|tar]... [--target TRIPLE]... [amd64] [arm64]";
 
 /// Packages to build.
 #[derive(Debug, Eq, PartialEq)]
 struct Options {
     /// Targets of the compiler. `None` is this machine.
     targets: Vec<Option<String>>,
+    formats: Vec<Format>,
     binaries: Option<PathBuf>,
     version: Option<String>,
 }
 
-/// Builds the packages that the arguments select, and returns their paths, or an error with the reason.
+/// Builds the packages that the arguments select, and returns the paths of those in the first format.
 pub(crate) fn run(args: &[String]) -> Result<Vec<PathBuf>, String> {
     let options = parse(args)?;
-    // Fails before the long build if the tool is missing.
-    output(Command::new("dpkg-deb").arg("--version"))?;
+    // Fails before the long build if a tool is missing.
+    let formats = Format::select(&options.formats)?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let root = root.parent().ok_or("no workspace")?;
     let target_dir = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
@@ -59,24 +66,38 @@ pub(crate) fn run(args: &[String]) -> Result<Vec<PathBuf>, String> {
         let tree = dir.join(architecture);
         remove_dir(&tree)?;
         fill(root, &tree, &binaries, &manuals).map_err(|error| format!("{error}"))?;
-        let mut versions = Command::new("readelf");
-        versions.args(["--version-info", "--wide"]);
-        let versions = output(versions.args(PROGRAMS.map(|name| binaries.join(name))))?;
-        let control = control(&version, architecture, &libraries(&versions));
-        fs::write(tree.join("DEBIAN/control"), control).map_err(|error| error.to_string())?;
-        let package = dir.join(format!("networkdb_{version}_{architecture}.deb"));
-        remove_packages(&dir, architecture).map_err(|error| error.to_string())?;
-        let mut pack = Command::new("dpkg-deb");
-        pack.args(["--root-owner-group", "--build"]);
-        output(pack.arg(&tree).arg(&package))?;
-        packages.push(package);
+        let mut gzip = Command::new("gzip");
+        output(gzip.arg("-9nr").arg(tree.join("usr/share/man")))?;
+        let content = Content {
+            root,
+            tree: &tree,
+            version: &version,
+            architecture,
+        };
+        content
+            .remove_packages(&dir)
+            .map_err(|error| error.to_string())?;
+        for format in &formats {
+            let package = content.pack(*format, &dir)?;
+            match *format == formats[0] {
+                true => packages.push(package),
+                false => report(&format!("also built {}", package.display())),
+            }
+        }
     }
+    formats::write_checksums(root, &dir)?;
     Ok(packages)
+}
+
+fn report(line: &str) {
+    // The packages do not depend on it.
+    drop(writeln!(io::stderr(), "dist: {line}"));
 }
 
 fn parse(args: &[String]) -> Result<Options, String> {
     let mut options = Options {
         targets: Vec::new(),
+        formats: Vec::new(),
         binaries: None,
         version: None,
     };
@@ -84,6 +105,7 @@ fn parse(args: &[String]) -> Result<Options, String> {
     while let Some(arg) = args.next() {
         let mut value = || args.next().ok_or(format!("{arg} needs a value"));
         match arg.as_str() {
+            "--format" => options.formats.push(Format::parse(value()?).ok_or(USAGE)?),
             "--binaries" => options.binaries = Some(value()?.into()),
             "--version" => options.version = Some(value()?.clone()),
             "--target" => options.targets.push(Some(value()?.clone())),
@@ -110,18 +132,6 @@ fn version(root: &Path) -> String {
     // An archive has no history.
     let commit = output(git.arg("--date=format-local:%Y%m%d%H%M%S")).unwrap_or_default();
     format!("{}{}", env!("CARGO_PKG_VERSION"), commit.trim())
-}
-
-/// Removes the packages of earlier builds, so that `networkdb_*.deb` names the new one.
-fn remove_packages(dir: &Path, architecture: &str) -> io::Result<()> {
-    let suffix = format!("_{architecture}.deb");
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.to_string_lossy().ends_with(&suffix) {
-            fs::remove_file(path)?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns Debian's name for the architecture of a target.
@@ -256,7 +266,13 @@ fn fill(root: &Path, tree: &Path, binaries: &Path, manuals: &Path) -> io::Result
         0o644,
     )?;
     // The same layout as in the repository, so that links work.
-    for path in ["README.md", "CHANGELOG.md", "ROADMAP.md", "docs"] {
+    for path in [
+        "README.md",
+        "CHANGELOG.md",
+        "ROADMAP.md",
+        "SECURITY.md",
+        "docs",
+    ] {
         for file in files(&root.join(path))? {
             let name = file.strip_prefix(root).map_err(io::Error::other)?;
             copy(&file, &format!("{documents}/{}", name.display()), 0o644)?;
@@ -279,11 +295,15 @@ fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 fn control(version: &str, architecture: &str, libraries: &[String]) -> String {
     let libraries: String = libraries.iter().map(|it| format!("{it}, ")).collect();
+    let name = std::env::var("DEBFULLNAME").unwrap_or_else(|_| "NetworkDB developers".to_owned());
+    let address = std::env::var("DEBEMAIL")
+        .map(|it| format!(" <{it}>"))
+        .unwrap_or_default();
     format!(
         "Package: networkdb
 Version: {version}
 Architecture: {architecture}
-Maintainer: NetworkDB developers
+Maintainer: {name}{address}
 Section: net
 Priority: optional
 Depends: {libraries}nftables, systemd, init-system-helpers

@@ -93,7 +93,7 @@ fn print_released(checkout: &Path) -> ExitCode {
     }
 }
 
-/// Builds Debian packages, and prints their paths.
+/// Builds packages, and prints their paths.
 fn print_packages(args: &[String]) -> ExitCode {
     match dist::run(args) {
         Ok(packages) => {

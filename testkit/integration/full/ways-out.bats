@@ -5,12 +5,12 @@ load ../engine
 load ../system
 
 setup_file() {
-    export HOSTS PROGRAMS=$BATS_FILE_TMPDIR/programs DEB
+    export HOSTS PROGRAMS=$BATS_FILE_TMPDIR/programs DIST=$BATS_FILE_TMPDIR/dist
     mkdir "$PROGRAMS"
     for program in networkdb ssd diagnosticClient; do
         strip -o "$PROGRAMS/$program" "$(command -v "$program")"
     done
-    DEB=$(package_of "$PROGRAMS" 1)
+    CARGO_TARGET_DIR=$BATS_FILE_TMPDIR DPKG_DEB_COMPRESSOR_TYPE=none xtask dist --binaries "$PROGRAMS" --version 1+test
 }
 
 setup() {
@@ -39,7 +39,11 @@ install_copy() {
 }
 
 install_deb() {
-    root sh -c 'cat >/root/new.deb && dpkg --install /root/new.deb' <"$DEB"
+    root sh -c 'cat >/root/new.deb && dpkg --install /root/new.deb' <"$(echo "$DIST"/*.deb)"
+}
+
+copy_dist() {
+    (cd "$DIST" && tar -c install.sh SHA256SUMS networkdb_*) | root tar -xC /mnt
 }
 
 # Joins host 1, and gives it the running container `web` and the stopped one `old`.
@@ -156,6 +160,44 @@ docker_is_healthy() {
     root networkdb leave --force
     docker_is_healthy
     root networkdb up
+}
+
+@test "the rpm is installed, upgraded and removed" {
+    copy_dist
+    # On Debian, rpm does not know the installed packages.
+    # shellcheck disable=SC2016 # The script expands it.
+    printf '#!/bin/sh\nexec rpm -U --force --nodeps "$3"\n' | root install /dev/stdin /usr/bin/dnf
+    root rm /etc/debian_version
+    root sh /mnt/install.sh /mnt
+    join_with_containers
+    before=$(root systemctl show -P MainPID networkdb)
+    root sh /mnt/install.sh /mnt
+    [ "$(root systemctl show -P MainPID networkdb)" != "$before" ]
+    eventually root networkdb status
+    finds_web
+    root rpm -e networkdb
+    prints_no networkdb root find /usr/bin /etc/systemd/system
+    docker_is_healthy
+}
+
+@test "the install script refuses a damaged download, installs the tar file, and then the deb" {
+    copy_dist
+    on 2 busybox httpd -f -h "$DIST" >/dev/null 2>&1 3>&- &
+    eventually root curl -fsS 10.77.0.3/SHA256SUMS
+    root sh -c 'truncate -s -1 /mnt/*.deb; sed -i /tar.gz/d /mnt/SHA256SUMS'
+    fails_with 'wrong checksum' root sh /mnt/install.sh /mnt
+    fails_with 'lists no tar' root sh /mnt/install.sh /mnt tar
+    fails_with 'cannot get' root sh /mnt/install.sh http://10.77.0.3/none
+    root test ! -e /usr/bin/networkdb
+    root sh /mnt/install.sh http://10.77.0.3/ tar
+    join_with_containers
+    root sh /mnt/install.sh http://10.77.0.3
+    prints_no . root find /etc/systemd/system -type f -name 'networkdb*'
+    root dpkg --listfiles networkdb | grep /networkdb.1.gz
+    finds_web
+    root dpkg --purge networkdb
+    eventually has_left
+    docker_is_healthy
 }
 
 @test "invalid settings fail the reload and are a finding, but do not fail the package" {

@@ -1,0 +1,100 @@
+#!/bin/sh
+# Installs or upgrades NetworkDB from the files of `cargo xtask dist`. It picks the package for this host, and verifies its checksum.
+set -eu
+USAGE='usage: install.sh URL|FOLDER [deb|rpm|tar]'
+
+fail() {
+    echo "install.sh: $*" >&2
+    exit 1
+}
+
+has() {
+    command -v "$1" >/dev/null
+}
+
+as_root() {
+    if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi
+}
+
+# Copies a file of the source to the working directory: fetch NAME
+fetch() {
+    case $source in
+    *://*)
+        # Some servers take a plus sign for a space.
+        url=$source/$(echo "$1" | sed 's/+/%2B/g')
+        if has curl; then curl -fsSL -o "$work/$1" "$url"; else wget -qO "$work/$1" "$url"; fi
+        ;;
+    *) cp -- "$source/$1" "$work/$1" ;;
+    esac || fail "cannot get $source/$1"
+    chmod 644 "$work/$1"
+}
+
+native_format() {
+    if ! has systemctl; then
+        echo tar
+    elif [ -e /etc/debian_version ]; then
+        echo deb
+    elif has dnf || has zypper; then
+        echo rpm
+    else
+        echo tar
+    fi
+}
+
+install_deb() {
+    # A new host has no lists of packages yet.
+    apt-get install --simulate "$1" >/dev/null 2>&1 || as_root apt-get update
+    as_root apt-get install -y "$1"
+}
+
+install_rpm() {
+    if has zypper; then as_root zypper --non-interactive install --allow-unsigned-rpm "$1"; else as_root dnf install -y "$1"; fi
+}
+
+install_tar() {
+    [ ! -e /usr/lib/systemd/system/networkdb.service ] || fail 'this host has the deb or the rpm; install that kind again'
+    tar -xzf "$1" -C "$work" bin
+    # On RHEL, sudo does not search /usr/local/bin. An earlier copy there would come first elsewhere.
+    dir=/usr/bin
+    [ ! -e /usr/local/bin/networkdb ] || dir=/usr/local/bin
+    for program in networkdb ssd diagnosticClient; do
+        as_root install -m 755 "$work/bin/$program" $dir/$program.new
+        $dir/$program.new --help >/dev/null 2>"$work/error" || {
+            as_root rm $dir/$program.new
+            fail "this host cannot run $program: $(cat "$work/error")"
+        }
+        as_root mv $dir/$program.new $dir/$program
+    done
+    PATH=$PATH:/usr/sbin:/sbin has nft || echo 'Install nftables with your package manager.'
+    [ ! -e /var/lib/networkdb ] || echo 'To start the new version, run: sudo networkdb down && networkdb up'
+}
+
+main() {
+    case $#:${1:-}:${2:-} in
+    1:-h: | 1:--help:) echo "$USAGE" && exit ;;
+    1:?*: | 2:?*:deb | 2:?*:rpm | 2:?*:tar) ;;
+    *) echo "$USAGE" >&2 && exit 2 ;;
+    esac
+    source=${1%/} format=${2:-$(native_format)}
+    case $(uname -sm) in
+    'Linux x86_64') architecture=amd64 ;;
+    'Linux aarch64') architecture=arm64 ;;
+    *) fail "there is no package for $(uname -sm)" ;;
+    esac
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    # apt reads the package as another user.
+    chmod 755 "$work"
+    fetch SHA256SUMS
+    line=$(tr -d '\r' <"$work/SHA256SUMS" | grep -Ex "[0-9a-f]{64} [ *]networkdb_[0-9A-Za-z.+~-]+_$architecture\.$format(\.gz)?") ||
+        fail "$source/SHA256SUMS lists no $format for $architecture"
+    [ "$(echo "$line" | wc -l)" = 1 ] || fail "$source/SHA256SUMS lists several versions"
+    name=${line##*[ *]}
+    fetch "$name"
+    [ "$(sha256sum <"$work/$name")" = "${line%% *}  -" ] || fail "$name has a wrong checksum; nothing is installed"
+    "install_$format" "$work/$name"
+    echo "Installed $name."
+}
+
+# A download that breaks off runs nothing.
+main "$@"
