@@ -269,7 +269,7 @@ db_is_taken_back() {
 
 @test "running containers are taken back after their host has left and joined again" {
     start_pair 172.28.10.0/24
-    at 2 networkdb leave --force --keep-networks
+    at 2 networkdb leave --force
     at 2 sh -c "$(at 1 networkdb token)"
     db_is_taken_back
 }

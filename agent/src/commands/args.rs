@@ -226,10 +226,9 @@ pub(crate) struct LeaveArgs {
     /// With --node: remove the node although its host still forwards packets
     #[arg(long)]
     pub(crate) force: bool,
-    /// Let Docker keep the networks of its running containers, which work again when this host has joined again. Until then Docker
-    /// can be slow
+    /// Disconnect the running containers of Docker, and remove their networks from it. Otherwise they work again after a new join
     #[arg(long, requires = "force", conflicts_with = "node")]
-    pub(crate) keep_networks: bool,
+    pub(crate) disconnect: bool,
 }
 
 #[derive(Clone, Debug, clap::Args)]

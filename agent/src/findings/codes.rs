@@ -16,7 +16,7 @@ libnetwork::codes! {
     // Members.
     node_left(node: Id, request: Command) in "left": "this node, {node}, has left the cluster", "run: {request}";
     host_removed() in "left": "this host was removed from the cluster for good",
-        "to join as a new host with a new token, first run: networkdb leave --force --keep-networks";
+        "to join as a new host with a new token, first run: networkdb leave --force";
     messages_refused(host: Text, reason: Text) in "refused": "messages of {host} are refused: {reason}",
         "if one of the two has an ended token, join it again with a new one; else use the same --key-file, --cluster and version on both, then run: networkdb down && networkdb up";
     own_key_outdated(host: Text) in "refused":
@@ -68,7 +68,7 @@ libnetwork::codes! {
     host_down(host: Id, address: Ip, advice: Text) in "down" after 10: "{host} at {address} is down: its host does not answer",
         "start it. {advice}. Only if it will not return, `networkdb node rm {address}` removes it. To check the network, run: ping -c 3 {address}";
     host_displaced(host: Id, address: Ip, advice: Text) in "down" after 10: "{host} is down: another node answers at its address, {address}",
-        "if the host was rebuilt, run `networkdb leave --force --keep-networks` there, `networkdb token` here, and the printed command there. {advice}. Only if it will not return, `networkdb node rm {host}` removes it";
+        "if the host was rebuilt, run `networkdb leave --force` there, `networkdb token` here, and the printed command there. {advice}. Only if it will not return, `networkdb node rm {host}` removes it";
     host_outside_tunnel(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers over TCP, but not through WireGuard",
         "if this lasts, let UDP pass between the two, and on {host} run: networkdb status";
     host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers through WireGuard, but is no member yet",

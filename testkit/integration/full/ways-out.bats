@@ -91,10 +91,10 @@ docker_is_healthy() {
     docker_is_healthy
 }
 
-@test "leave --force with a running container" {
+@test "leave --force --disconnect with a running container" {
     install_copy
     join_with_containers
-    root networkdb leave --force
+    root networkdb leave --force --disconnect
     root docker exec web hostname
     eventually has_left
     docker_is_healthy
@@ -105,7 +105,7 @@ docker_is_healthy() {
     join_with_containers
     root sh -c 'networkdb down; echo damaged >/var/lib/networkdb/state.redb'
     fails_with 'run: networkdb leave --force' root networkdb leave
-    run -0 root networkdb leave --force
+    run -0 root networkdb leave --force --disconnect
     eventually on 2 sh -c "$(sed -n 's/.*one of them run: //p' <<<"$output")"
     eventually has_left
     root test ! -e /var/lib/networkdb
@@ -157,7 +157,7 @@ docker_is_healthy() {
     power_off 1
     boot 1
     eventually finds_web
-    root networkdb leave --force
+    root networkdb leave --force --disconnect
     docker_is_healthy
     root networkdb up
 }

@@ -36,7 +36,14 @@ pub(crate) fn can_leave() -> bool {
 
 /// Runs the command.
 pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
-    let (home, clears_docker) = (Home::default(), !args.keep_networks && !is_observer());
+    // A Docker that does not answer may have running containers too.
+    let keeps_networks = args.force
+        && !args.disconnect
+        && !is_observer()
+        && Leftovers::find()
+            .await
+            .map_or(true, |it| it.is_some_and(|it| it.are_used()));
+    let (home, clears_docker) = (Home::default(), !keeps_networks && !is_observer());
     let was_running = matches!(
         timeout(WAIT_MAX, home.client().call(&Node::get())).await,
         Ok(Ok(_))
@@ -72,6 +79,11 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
         print_error(&format!(
             "warning: {error:#}. When Docker answers, run: networkdb engine clear"
         ));
+    }
+    if keeps_networks {
+        print_error(
+            "warning: Docker keeps the networks of running containers, and is slow until this host joins again. To remove them, run: networkdb engine clear",
+        );
     }
     removed?;
     if !is_announced {
