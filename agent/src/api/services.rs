@@ -55,7 +55,7 @@ pub struct ServiceDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(required = false, nullable = false)]
     pub containers: Option<Vec<ServiceContainer>>,
-    /// Problems of a service that was just created or changed; absent if there are none, and in other answers.
+    /// Problems of a service that was just created or changed, or the reason why its containers lack `used`; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub warnings: Vec<String>,

@@ -329,6 +329,9 @@ async fn inspect(client: &Client, names: &[String], scope: &Scope) -> Result<()>
                 &format!("{name} on {node}, {}{state}", addresses.collect::<String>()),
             );
         }
+        for warning in &service.warnings {
+            print("warning:", &line(warning));
+        }
     }
     Ok(())
 }

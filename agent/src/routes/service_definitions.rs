@@ -31,6 +31,9 @@ use crate::rpc::{Request, Rpc, no_answer};
 /// Time in which a host has to say which programs have the ports of a service.
 const USERS_MAX: Duration = Duration::from_secs(3);
 
+/// Time in which the data path has to say which containers it uses.
+const DATA_PATH_MAX: Duration = Duration::from_secs(3);
+
 /// Path parameters of a service.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
@@ -254,7 +257,7 @@ fn with_containers(
     details
 }
 
-/// Says which containers of the services with `near` get new connections from the data path of this host, if that answers.
+/// Says which containers of the services with `near` get new connections from the data path of this host. Warns if that does not answer.
 async fn mark_used(rpc: &Rpc, services: &mut [ServiceDetails]) {
     let Some(parts) = rpc
         .parts
@@ -264,8 +267,23 @@ async fn mark_used(rpc: &Rpc, services: &mut [ServiceDetails]) {
     else {
         return;
     };
-    let Ok(Ok(reports)) = timeout(USERS_MAX, parts.path.services()).await else {
-        return;
+    let answer = match timeout(DATA_PATH_MAX, parts.path.services()).await {
+        Ok(answer) => answer.map_err(|_| "has ended".to_owned()),
+        Err(_) => Err(format!(
+            "has not answered within {} s",
+            DATA_PATH_MAX.as_secs()
+        )),
+    };
+    let reports = match answer {
+        Ok(reports) => reports,
+        Err(cause) => {
+            for service in services.iter_mut().filter(|it| it.near) {
+                service.warnings.push(format!(
+                    "cannot tell which containers this host uses: its data path {cause}"
+                ));
+            }
+            return;
+        }
     };
     let reports: BTreeMap<&str, _> = reports
         .iter()

@@ -92,6 +92,38 @@ follows_the_nearest() {
     follows_the_nearest --fast-path
 }
 
+@test "no request leaves the site while its agents restart, or after a reload of the firewall" {
+    sites
+    eventually uses w2
+    start_load 8080 "${ADDRESS[1]}" "${ADDRESS[2]}"
+    for host in 1 2; do
+        on $host networkdb down
+        sleep 5
+        on $host networkdb up
+        sleep 5
+        eventually uses w2
+    done
+    no_request_failed
+    prints_no 'w[34]' cat "$BATS_TEST_TMPDIR/load"
+    on 1 nft flush ruleset
+    eventually uses w2
+}
+
+@test "inspect says why it marks no container while the data path hangs" {
+    local programs=$BATS_TEST_TMPDIR/programs
+    mkdir "$programs"
+    on 1 sh -ec "mount --bind $programs /usr/local/sbin; networkdb up"
+    on 1 networkdb network create app
+    on 1 networkdb service create --network app --scheduler near web
+    replica 1 app web w1
+    eventually on 1 sh -c 'networkdb service inspect web | grep "used by this host"'
+    printf '#!/bin/sh\nexec /bin/sleep 60\n' | install /dev/stdin "$programs/nft"
+    on 1 networkdb service create --network app other
+    eventually on 1 sh -c 'networkdb service inspect web | grep "warning: .* its data path has not answered"'
+    rm "$programs/nft"
+    eventually on 1 sh -c 'networkdb service inspect web | grep "used by this host"'
+}
+
 @test "the scheduler survives export and apply, and an update ends it" {
     sites
     on 1 networkdb export >"$BATS_TEST_TMPDIR/file"
