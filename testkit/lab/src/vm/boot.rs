@@ -81,9 +81,15 @@ fn emulator(vm: &Vm, kernel: &Path, dir: &Path) -> Command {
     // Killed when this process ends.
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", EMULATOR]);
-    // Emulated, because KVM inside a virtual machine may run only special kernels. The plain processor keeps programs
-    // from using long vector instructions, which are the slowest to emulate.
-    command.args(["-accel", "tcg,thread=multi", "-cpu", "qemu64"]);
+    // Emulated, because KVM inside a virtual machine may run only special kernels.
+    if vm.counts_instructions {
+        // Cryptography uses AVX2, as on real processors. With fast string operations, each copied byte would count as an instruction.
+        command.args(["-accel", "tcg", "-cpu", "max,-erms,-fsrm,-la57"]);
+        command.args(["-icount", "shift=0,sleep=off"]);
+    } else {
+        // The plain processor keeps programs from using long vector instructions, which are the slowest to emulate.
+        command.args(["-accel", "tcg,thread=multi", "-cpu", "qemu64"]);
+    }
     // Not `microvm`: it is faster, but one boot in ten fails for lack of a timer.
     command.args(["-M", "pc", "-display", "none", "-nodefaults"]);
     command.args(["-no-user-config", "-no-reboot"]);

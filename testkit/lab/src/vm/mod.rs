@@ -47,6 +47,9 @@ pub struct Vm {
     pub modules: Vec<String>,
     /// Adds `ip`, `nft`, `ipvsadm` and similar programs, as far as they are installed.
     pub has_tools: bool,
+    /// Advances the clocks by one nanosecond for each instruction, and skips idle time. CPU time in the machine is then a count of
+    /// instructions, whatever the load of this one. Use one processor with it.
+    pub counts_instructions: bool,
     /// Number of processors.
     pub cpus: u32,
     /// Memory in MiB; it also contains all files.
@@ -77,6 +80,7 @@ impl Vm {
             files: Vec::new(),
             modules: Vec::new(),
             has_tools: false,
+            counts_instructions: false,
             cpus: 2,
             memory_mib: 768,
             limit: Duration::from_secs(300),

@@ -32,6 +32,9 @@ pub(crate) struct Args {
     /// Number of processors.
     #[arg(short, long, default_value_t = 2)]
     cpus: u32,
+    /// Uses one processor, whose clock counts instructions. Times in the machine then do not depend on the load of this one.
+    #[arg(long, conflicts_with = "cpus")]
+    count_instructions: bool,
     /// Memory in MiB.
     #[arg(short, long, default_value_t = 768, value_name = "MIB")]
     ram: u32,
@@ -80,7 +83,12 @@ fn machine(args: Args) -> Result<Vm> {
         files: args.file.iter().map(file).collect::<Result<_>>()?,
         modules: args.modules,
         has_tools: args.tools,
-        cpus: args.cpus,
+        counts_instructions: args.count_instructions,
+        cpus: if args.count_instructions {
+            1
+        } else {
+            args.cpus
+        },
         memory_mib: args.ram,
         limit: Duration::from_secs(args.time),
         is_verbose: args.verbose,
