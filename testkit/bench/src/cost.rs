@@ -6,6 +6,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -17,6 +18,7 @@ use rustix::net::sockopt::{set_tcp_congestion, set_tcp_nodelay};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::time::{ClockId, clock_gettime};
 
+use super::crowd::cpu_seconds;
 use super::traffic::share_core;
 
 /// The loads, each with its repetitions in one turn.
@@ -124,6 +126,20 @@ pub(super) fn group_of(pid: &str) -> Result<PathBuf> {
     let root = roots.find(|it| Path::new(it).join("cgroup.controllers").exists());
     let both = root.zip(below).context("no control groups of version 2")?;
     Ok(Path::new(both.0).join(both.1))
+}
+
+/// Returns the CPU time of this process and of those in some network namespaces, with that of the programs that they have run.
+pub(super) fn process_seconds(namespaces: &[PathBuf]) -> Result<f64> {
+    let id = |path: &PathBuf| fs::metadata(path).map(|it| it.ino());
+    let wanted = namespaces.iter().map(id).collect::<Result<Vec<_>, _>>()?;
+    let entries = fs::read_dir("/proc")?.flatten();
+    let inside =
+        entries.filter(|it| id(&it.path().join("ns/net")).is_ok_and(|it| wanted.contains(&it)));
+    let pids = inside.filter_map(|it| it.file_name().to_str()?.parse().ok());
+    // A process can end meanwhile.
+    let others: f64 = pids.filter_map(|pid| cpu_seconds(pid).ok()).sum();
+    // The calling thread only measures.
+    Ok(others + cpu_seconds(std::process::id())? - thread_seconds())
 }
 
 fn socket() -> Result<OwnedFd> {

@@ -1,19 +1,25 @@
 //! Starts containers with `docker run` on Docker's bridge, on its overlay and on a network of the cluster, in turn.
 //!
-//! One host runs all three. Each network has a running container, so no start pays for the first endpoint of a network.
+//! One host runs them all. Each network has a running container, so no start pays for the first endpoint of a network.
+//! Docker gives a container a second interface for its way out, except in an internal network. So that shows the cost of the interface.
 
 use std::net::Ipv4Addr;
+use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::Result;
 use lab::e2e::process::now;
 use lab::hosts::Hosts;
 
+use super::cost::process_seconds;
 use super::engine::{Engine, is_skipped};
 use super::figure::{Report, Unit};
 use super::rows::Mode;
 
-const NETWORKS: [&str; 3] = ["local", "swarmed", "ours"];
+const NETWORKS: [&str; 4] = ["local", "swarmed", "ours", "internal"];
+
+/// Time for the work that follows a start or a removal.
+const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     if is_skipped(mode)? {
@@ -26,21 +32,34 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         start_container(&host, network, network)?;
     }
     let mut times = NETWORKS.map(|_| Vec::new());
-    for round in 0..mode.pick(1, 6, 60) {
+    let (mut cpu, rounds) = ([0.0; NETWORKS.len()], mode.pick(1, 8, 60));
+    let used = || {
+        sleep(PAUSE);
+        process_seconds(&[hosts.namespace(1)])
+    };
+    for round in 0..rounds {
         // A removal can slow the next start down, so the order changes.
         for turn in round..round + NETWORKS.len() {
-            let index = turn % NETWORKS.len();
+            let (index, before) = (turn % NETWORKS.len(), used()?);
             times[index].push(start_container(&host, "timed", NETWORKS[index])?);
+            // The kernel reports ticks of 10 ms, so a mean says more than a median.
+            cpu[index] += (used()? - before) / rounds as f64;
             host.run("docker rm --force timed")?;
         }
     }
-    let [bridge, overlay, ours] = times;
-    report.times("docker run", &ours);
-    report.on("Docker's bridge").times("docker run", &bridge);
-    report.on("Docker's overlay").times("docker run", &overlay);
-    let added = |times: &[Duration]| median(times) - median(&bridge);
-    let what = "docker run: added time, relative to overlay";
-    report.add(what, Unit::Number, &[added(&ours) / added(&overlay)]);
+    for (what, figures) in [("time", times.map(|it| median(&it))), ("CPU time", cpu)] {
+        let [bridge, overlay, ours, internal] = figures;
+        for (report, figure) in [
+            (report, ours),
+            (report.on("ours, internal"), internal),
+            (report.on("Docker's bridge"), bridge),
+            (report.on("Docker's overlay"), overlay),
+        ] {
+            report.add(format!("docker run: {what}"), Unit::Seconds, &[figure]);
+        }
+        let what = format!("docker run: added {what}, relative to overlay");
+        report.add(what, Unit::Number, &[(ours - bridge) / (overlay - bridge)]);
+    }
     Ok(())
 }
 
@@ -50,6 +69,8 @@ fn create_networks(host: &Engine, address: Ipv4Addr) -> Result<()> {
     host.run("docker network create --driver overlay --attachable swarmed")?;
     host.run("networkdb up")?;
     host.run("networkdb network create ours --subnet 10.60.0.0/24")?;
+    host.run("networkdb network create internal --internal --subnet 10.61.0.0/24")?;
+    host.wait_for("docker network inspect internal")?;
     host.wait_for("docker network inspect ours")
 }
 

@@ -1,11 +1,10 @@
-//! The fast path and our firewall rules, relative to hosts with the rules of release 9e4c7d8 and to hosts without rules.
+//! The fast path and our firewall rules, relative to the hosts' network and to Docker.
 //!
 //! | hosts | have |
 //! |---|---|
 //! | 1, 2 | Docker and the agent, first without the fast path and then with it |
-//! | 3, 4 | Docker in a swarm, and the recorded rules of the release |
-//! | 5, 6 | Docker in a swarm |
-//! | 7, 8 | no rules. Host 7 is also the client of a published port of host 1, whose container is on host 2, and of ports with local containers |
+//! | 3, 4 | Docker in a swarm |
+//! | 5, 6 | no rules. Host 5 is also the client of a published port of host 1, whose container is on host 2, and of ports with local containers |
 //!
 //! The ways take turns, and each ratio is the median of those of the rounds. [`cost`](super::cost) has the method.
 
@@ -33,11 +32,11 @@ const PLAIN_PORT: u16 = 8_082;
 const OTHER_PORT: u16 = 81;
 
 // Names of the ways.
-const RELEASE: &str = "hosts of 9e4c7d8";
 const BARE: &str = "bare hosts";
 const DOCKER: &str = "Docker's hosts";
 const OVERLAY: &str = "Docker's overlay";
-const OVERLAY_AT_RELEASE: &str = "Docker's overlay on 9e4c7d8";
+const BRIDGE: &str = "Docker's bridge";
+const LOCAL: &str = "local container";
 const HOSTS: &str = "our hosts";
 const CONTAINER: &str = "container";
 const VIP: &str = "VIP";
@@ -47,17 +46,16 @@ const OTHER_NEAR: &str = "other near port";
 const DOCKER_PORT: &str = "docker run -p";
 
 /// Each way whose rates are divided by those of another one.
-const RATIOS: [(&str, &str); 10] = [
-    (CONTAINER, RELEASE),
-    (VIP, RELEASE),
-    (PORT_WAY, RELEASE),
+const RATIOS: [(&str, &str); 9] = [
+    (CONTAINER, HOSTS),
+    (VIP, HOSTS),
+    (PORT_WAY, HOSTS),
+    (NEAR, HOSTS),
     (NEAR, DOCKER_PORT),
+    (LOCAL, BRIDGE),
     (CONTAINER, OVERLAY),
-    (CONTAINER, OVERLAY_AT_RELEASE),
     (HOSTS, BARE),
-    (RELEASE, BARE),
     (DOCKER, BARE),
-    (OVERLAY, RELEASE),
 ];
 
 type Ways = BTreeMap<&'static str, Way>;
@@ -66,9 +64,9 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
     if is_skipped(mode)? {
         return Ok(());
     }
-    let hosts = Hosts::up(&format!("benchfp{}", std::process::id() % 10_000), 8, 137)?;
+    let hosts = Hosts::up(&format!("benchfp{}", std::process::id() % 10_000), 6, 137)?;
     let mut ways = Ways::new();
-    for (name, host) in [(HOSTS, 1), (RELEASE, 3), (DOCKER, 5), (BARE, 7)] {
+    for (name, host) in [(HOSTS, 1), (DOCKER, 3), (BARE, 5)] {
         let [from, server] = [host, host + 1].map(|it| hosts.namespace(it));
         for namespace in [&from, &server] {
             run_in(namespace, "ethtool -K eth0 tx on tso on gso on")?;
@@ -82,18 +80,12 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
             Engine::start(&hosts, host + 1)?,
         ])
     };
-    let (ours, release, docker) = (pair(1)?, pair(3)?, pair(5)?);
-    let members = format!("{}, {}", hosts.address(3), hosts.address(4));
-    let rules = include_str!("rules-9e4c7d8.nft").replace("MEMBERS", &members);
-    for host in [3, 4] {
-        run_in(
-            &hosts.namespace(host),
-            &format!("nft -f - <<'END'\n{rules}END"),
-        )?;
-    }
-    ways.insert(OVERLAY_AT_RELEASE, swarm(&release, hosts.address(3))?);
-    ways.insert(OVERLAY, swarm(&docker, hosts.address(5))?);
+    let (ours, docker) = (pair(1)?, pair(3)?);
+    ways.insert(OVERLAY, swarm(&docker, hosts.address(3))?);
+    docker[0].run("docker network create local")?;
+    ways.insert(BRIDGE, within_host(&docker[0], "--network local")?);
     ways.extend(cluster(&hosts, &ours)?);
+    ways.insert(LOCAL, within_host(&ours[0], "--network ours")?);
     ways.extend(local_ports(&hosts, &ours)?);
 
     measure(&ways, mode, ("ordinary", report))?;
@@ -144,6 +136,13 @@ fn swarm([first, second]: &[Engine; 2], address: Ipv4Addr) -> Result<Way> {
     Way::new((client, None), (ip, PORT), (&server, PORT))
 }
 
+/// Returns the way between two containers of one host.
+fn within_host(engine: &Engine, options: &str) -> Result<Way> {
+    let (client, _) = container(engine, options)?;
+    let (server, ip) = container(engine, options)?;
+    Way::new((client, None), (ip, PORT), (&server, PORT))
+}
+
 /// Returns the ways through our network.
 fn cluster(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<[(&'static str, Way); 3]> {
     first.run("networkdb up")?;
@@ -160,7 +159,7 @@ fn cluster(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<[(&'static st
     let client = || -> (PathBuf, _) { (namespace.clone(), Some(group.clone())) };
     let (plain, ip) = container(second, "--network ours")?;
     let (member, _) = container(second, "--network ours --label networkdb.service=web")?;
-    let (outside, port) = ((hosts.namespace(7), None), (hosts.address(1), PUBLISHED));
+    let (outside, port) = ((hosts.namespace(5), None), (hosts.address(1), PUBLISHED));
     let ways = [
         (CONTAINER, Way::new(client(), (ip, PORT), (&plain, PORT))?),
         (
@@ -178,7 +177,7 @@ fn local_ports(hosts: &Hosts, engines: &[Engine; 2]) -> Result<Ways> {
     let way = |host: usize, port, options: &str| {
         let (server, _) = container(&engines[host - 1], options)?;
         let way = Way::new(
-            (hosts.namespace(7), None),
+            (hosts.namespace(5), None),
             (hosts.address(host), port),
             (&server, PORT),
         )?;
@@ -201,7 +200,7 @@ fn wait_for_port(hosts: &Hosts, host: usize, port: u16) -> Result<()> {
     let port = (hosts.address(host), port).into();
     let connect = || TcpStream::connect_timeout(&port, Duration::from_secs(1)).is_ok();
     until("the port", SOON, || {
-        enter_file(&hosts.namespace(7), connect)
+        enter_file(&hosts.namespace(5), connect)
     })
     .map(drop)
 }

@@ -14,7 +14,7 @@
 //! | `join`, `repair`, `idle` | cost of syncs and of idle nodes |
 //! | `detect` | crashed nodes and partitions |
 //! | `fdb`, `services`, `datapath` | the data path in the kernel |
-//! | `traffic`, `fast_path`, `cost` | TCP between containers |
+//! | `traffic`, `fast_path`, `encrypted`, `cost` | TCP between containers |
 //! | `attach`, `docker`, `podman`, `names` | containers and their names |
 //! | `crowd` | idle agents with many networks or containers |
 //! | `many_hosts` | idle hosts in a small and in a large cluster |
@@ -54,6 +54,7 @@ mod crowd;
 mod datapath;
 mod detect;
 mod docker;
+mod encrypted;
 mod engine;
 mod fast_path;
 mod fdb;

@@ -6,9 +6,9 @@ use anyhow::Result;
 
 use crate::figure::Report;
 use crate::{
-    addresses, attach, bulk, busy, crowd, datapath, detect, docker, fast_path, fdb, floor, growth,
-    idle, join, joins, many_hosts, many_services, memory, names, nat, ops, podman, propagate, ps,
-    rate, repair, scale, services, traffic,
+    addresses, attach, bulk, busy, crowd, datapath, detect, docker, encrypted, fast_path, fdb,
+    floor, growth, idle, join, joins, many_hosts, many_services, memory, names, nat, ops, podman,
+    propagate, ps, rate, repair, scale, services, traffic,
 };
 
 /// Amount of work of a row.
@@ -96,6 +96,16 @@ pub(crate) const ROWS: &[Row] = &[
     ),
     Row::new("traffic", "speed between containers (root)", traffic::run),
     Row::new("fast-path", "BPF and our rules (root)", fast_path::run),
+    Row::new(
+        "wireguard",
+        "encryption in a virtual machine (root)",
+        encrypted::kernel,
+    ),
+    Row::new(
+        "wireguard-go",
+        "encryption in user space (root)",
+        encrypted::userspace,
+    ),
     Row::new("nat", "speed from behind a NAT (root)", nat::run),
     Row::new("ps", "containers of 5 and of 50 hosts (root)", ps::run),
     Row::new("datapath", "from host to host (root)", datapath::run),
@@ -145,13 +155,15 @@ pub(crate) const FLOOR_ROWS: [&str; 10] = [
 ];
 
 /// Rows that need root.
-pub(crate) const ROOT_ROWS: [&str; 19] = [
+pub(crate) const ROOT_ROWS: [&str; 21] = [
     "ps",
     "fdb",
     "services",
     "balancing",
     "traffic",
     "fast-path",
+    "wireguard",
+    "wireguard-go",
     "nat",
     "datapath",
     "attach",
@@ -168,7 +180,10 @@ pub(crate) const ROOT_ROWS: [&str; 19] = [
 ];
 
 /// Rows that start many hosts or engines, and get more time than the others.
-pub(crate) const LONG_ROWS: [&str; 7] = [
+pub(crate) const LONG_ROWS: [&str; 10] = [
+    "docker",
+    "wireguard",
+    "wireguard-go",
     "fast-path",
     "ps",
     "hosts",

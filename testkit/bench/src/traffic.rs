@@ -1,9 +1,9 @@
-//! Throughput, round trips and new connections over TCP, from one host to another in seven ways.
+//! Throughput, round trips and new connections over TCP, from one host to another in five ways.
 //!
 //! Hosts 1 and 2 run Docker, in a swarm and in a cluster. Host 3 is the client of a published port of host 1, whose container is
 //! on host 2. The ways take turns, and each ratio is the median of those of the rounds.
 //!
-//! Rates are per second of CPU time of the whole machine, which includes `wireguard-go` and the threads of the kernel. Client and server
+//! Rates are per second of CPU time of the whole machine, which includes the threads of the kernel. Client and server
 //! share one core, because waking another one costs more than the network does. The links have their offloads, like real ones.
 //!
 //! If `RELEASED` names the directory with the programs of a release, a second cluster runs that, and takes turns with the first.
@@ -17,25 +17,24 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use lab::e2e::process::{SOON, binary, now, until};
 use lab::hosts::{Hosts, enter_file, run_in};
-use lab::skip;
 use rustix::net::sockopt::set_tcp_congestion;
 use rustix::param::clock_ticks_per_second;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::engine::{Engine, is_skipped};
 use super::figure::{Report, Unit};
-use super::rows::{Mode, Size};
+use super::rows::Mode;
 
 pub(super) const PORT: u16 = 80;
 const PUBLISHED: u16 = 8_080;
 
 /// Bytes of one write of a stream.
-const CHUNK: usize = 128 << 10;
+pub(super) const CHUNK: usize = 128 << 10;
 
 /// First byte of a connection: the server discards the rest, echoes it, or closes.
-const STREAM: u8 = b's';
-const ECHO: u8 = b'e';
-const CLOSE: u8 = b'c';
+pub(super) const STREAM: u8 = b's';
+pub(super) const ECHO: u8 = b'e';
+pub(super) const CLOSE: u8 = b'c';
 
 /// Measures for some time, and returns a rate.
 type Load = fn(SocketAddr, Duration) -> io::Result<f64>;
@@ -48,9 +47,7 @@ struct Way {
 }
 
 pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
-    if is_skipped(mode)?
-        || mode.size == Size::Smoke && skip::unless_installed(&["wg", "wireguard-go"])?
-    {
+    if is_skipped(mode)? {
         return Ok(());
     }
     let released = super::fleet::released();
@@ -98,11 +95,6 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
         ("time per byte, relative to Docker's overlay", 0, [1, 2]),
         ("round trip, relative to Docker's overlay", 1, [1, 2]),
         ("round trip to a VIP, relative to a container", 1, [2, 3]),
-        (
-            "time per encrypted byte, relative to WireGuard alone",
-            0,
-            [5, 6],
-        ),
     ] {
         let pairs = all[load][one].iter().zip(&all[load][other]);
         let ratios: Vec<f64> = pairs.map(|(one, other)| one / other).collect();
@@ -155,7 +147,7 @@ pub(super) fn share_core() -> io::Result<()> {
 /// Returns the seconds for which the cores of this machine have been busy, from an arbitrary start.
 ///
 /// The kernel only samples the busy times, but it measures the idle time; see proc_stat(5).
-fn busy_seconds(elapsed: Duration) -> io::Result<f64> {
+pub(super) fn busy_seconds(elapsed: Duration) -> io::Result<f64> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let cores = text
         .lines()
@@ -189,24 +181,12 @@ fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
     let vip: Ipv4Addr = first.run(&create)?.parse()?;
     first.wait_for("docker network inspect ours")?;
     second.wait_for("docker network inspect ours")?;
-    first.run("networkdb network create secret --encrypted --subnet 10.61.0.0/24")?;
-    first.wait_for("docker network inspect secret")?;
-    second.wait_for("docker network inspect secret")?;
-    let (of_secret, _) = container(first, "--network secret")?;
-    let secret = container(second, "--network secret")?;
-    let in_tunnel = bare_tunnel(hosts, [first, second])?;
     let (of_swarm, _) = container(first, "--network swarmed")?;
     let (own, _) = container(first, "--network ours")?;
     let in_swarm = container(second, "--network swarmed")?;
     let plain = container(second, "--network ours")?;
     let member = container(second, "--network ours --label networkdb.service=web")?;
-    for namespace in [
-        &hosts.namespace(2),
-        &in_swarm.0,
-        &plain.0,
-        &member.0,
-        &secret.0,
-    ] {
+    for namespace in [&hosts.namespace(2), &in_swarm.0, &plain.0, &member.0] {
         let listener = enter_file(namespace, || TcpListener::bind(("0.0.0.0", PORT)))??;
         // An error ends one connection. The threads end with the process of the row.
         thread::spawn(move || {
@@ -223,8 +203,6 @@ fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
         ("our overlay", own.clone(), (plain.1, PORT)),
         ("virtual IP", own, (vip, PORT)),
         ("published port", hosts.namespace(3), (address, PUBLISHED)),
-        ("WireGuard alone", hosts.namespace(1), (in_tunnel, PORT)),
-        ("our encrypted overlay", of_secret, (secret.1, PORT)),
     ];
     let ways = ways.into_iter().map(|(name, from, to)| {
         let to = to.into();
@@ -234,32 +212,6 @@ fn connect(hosts: &Hosts, [first, second]: &[Engine; 2]) -> Result<Vec<Way>> {
         Ok(Way { name, from, to })
     });
     ways.collect()
-}
-
-/// Connects two hosts by the kind of WireGuard that the agents use, with the same MTU. Returns the address of the second one.
-fn bare_tunnel(hosts: &Hosts, engines: [&Engine; 2]) -> Result<Ipv4Addr> {
-    let (dir, address) = (tempfile::tempdir()?, |at| Ipv4Addr::new(10, 62, 0, at));
-    let mut keys = Vec::new();
-    for (at, engine) in (1..).zip(engines) {
-        let file = dir.path().join(format!("key{at}"));
-        std::fs::write(&file, engine.run("wg genkey")?)?;
-        let in_kernel = engine.run("ip link add bare type wireguard");
-        in_kernel.or_else(|_| engine.run("wireguard-go bare"))?;
-        engine.run(&format!(
-            "wg set bare listen-port 51820 private-key {}",
-            file.display()
-        ))?;
-        engine.run(&format!("ip address add {}/24 dev bare", address(at)))?;
-        engine.run("ip link set bare mtu 1440 up")?;
-        keys.push(engine.run("wg show bare public-key")?);
-    }
-    for (engine, other) in engines.into_iter().zip([1, 0]) {
-        let (key, host) = (&keys[other], hosts.address(other + 1));
-        engine.run(&format!(
-            "wg set bare peer {key} endpoint {host}:51820 allowed-ips 10.62.0.0/24"
-        ))?;
-    }
-    Ok(address(2))
 }
 
 /// Starts a container, and returns its network namespace and its address.
@@ -288,7 +240,7 @@ pub(super) fn serve(mut client: TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-fn open(to: SocketAddr, kind: u8) -> io::Result<TcpStream> {
+pub(super) fn open(to: SocketAddr, kind: u8) -> io::Result<TcpStream> {
     let mut server = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
     server.set_nodelay(true)?;
     // The default of most distributions. BBR paces by timers, whose cost would hide that of the network.
