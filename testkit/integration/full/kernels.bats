@@ -47,6 +47,10 @@ on_oldest() {
     on_oldest field.sh nftables "${FIELD[@]}"
 }
 
+@test "IPVS prefers near containers" {
+    in_machine near.sh ipvs --count-instructions
+}
+
 @test "the fast path works on the oldest kernel" {
     on_oldest fast-path.sh ipvs "${FIELD[@]}" --file "$BATS_TEST_DIRNAME/../fast.py:/fast.py"
 }
