@@ -32,6 +32,9 @@ const LATE: Duration = Duration::from_millis(500);
 /// Failed probes in a row that lead to a finding, and to a new shim.
 const FAILURES: [u32; 2] = [2, 3];
 
+/// Number of times that the failures for a new shim double, while the new ones hang too.
+const DOUBLINGS_MAX: u32 = 6;
+
 /// Number of recent probes that are counted, and the late ones among them that lead to a finding and to a new shim.
 const WINDOW: usize = 10;
 const LATE_PROBES: [usize; 2] = [4, 6];
@@ -82,6 +85,8 @@ struct Judge {
     /// Failed probes in a row, and those of them that a running shim has failed.
     failures: u32,
     hangs: u32,
+    /// Replacements since the last prompt answer.
+    futile: u32,
     /// The recent probes. True stands for one that was late or has failed.
     recent: VecDeque<bool>,
     /// Probes since a slow shim was replaced, and their number until the next one may be.
@@ -166,6 +171,9 @@ impl Judge {
         self.recent
             .push_front(is_hanging || probe.as_ref().is_ok_and(|took| *took >= LATE));
         self.recent.truncate(WINDOW);
+        if probe.as_ref().is_ok_and(|took| *took < LATE) {
+            self.futile = 0;
+        }
         let late = self.recent.iter().filter(|is_late| **is_late).count();
         let trouble = probe.err().filter(|_| self.failures >= FAILURES[0]);
         let trouble = trouble.or((late >= LATE_PROBES[0]).then_some(Trouble::Slow));
@@ -175,8 +183,10 @@ impl Judge {
             let pause = if is_repeated { 2 * self.pause } else { 0 };
             (self.since, self.pause) = (0, pause.clamp(PAUSES[0], PAUSES[1]));
         }
-        let replaces = is_slow || is_hanging && self.hangs.is_multiple_of(FAILURES[1]);
+        let patience = FAILURES[1] << self.futile.saturating_sub(1).min(DOUBLINGS_MAX);
+        let replaces = is_slow || self.hangs >= patience;
         if replaces {
+            (self.hangs, self.futile) = (0, self.futile.saturating_add(1));
             self.recent.clear();
         }
         (trouble, replaces)
@@ -314,6 +324,13 @@ mod tests {
     fn hung_shim_is_reported_until_another_one_answers() {
         assert_eq!(judge(".hhha.."), "..hRa..");
         assert_eq!(judge("hhhhhhh."), ".hRhhRh.");
+    }
+
+    #[test]
+    fn shims_that_all_hang_are_replaced_ever_less_often() {
+        let verdicts = judge(&("h".repeat(300) + ".hhh"));
+        assert!(verdicts.matches('R').count() < 20, "{verdicts}");
+        assert!(verdicts[300..].contains('R'), "{verdicts}");
     }
 
     #[test]

@@ -71,7 +71,7 @@ use libnetwork::membership::address::AddressState;
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Number of hosts for each of which that interval counts, and the longest interval.
+/// The interval grows by one period for so many hosts, up to a limit.
 const HOSTS_PER_PERIOD: usize = 50;
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 
