@@ -1,4 +1,5 @@
-"""Podman as the engine of a world, and the allowed differences from its bridge. docs/reference/podman.md has a row for each one."""
+"""Podman as the engine of a world, and the allowed differences from its bridge. docs/reference/podman.md has
+a row for each one."""
 
 import re
 from dataclasses import replace
