@@ -15,7 +15,7 @@ use networkdb::internal::input::{SmallFile, decode, shorten};
 use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::settings::values::lenient;
 
@@ -33,7 +33,9 @@ const ERROR_MAX: usize = 400;
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct File {
+    #[serde(deserialize_with = "or_empty")]
     pub(super) networks: Vec<Network>,
+    #[serde(deserialize_with = "or_empty")]
     pub(super) services: Vec<Service>,
 }
 
@@ -66,15 +68,20 @@ pub(super) struct Network {
     #[serde(default, deserialize_with = "lenient")]
     #[serde(skip_serializing_if = "is_default")]
     discovery: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     discovery_prefixes: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     ip_ranges: Vec<IpNet>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     gateways: Vec<IpAddr>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     aux_addresses: BTreeMap<String, IpAddr>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub(super) labels: BTreeMap<String, String>,
 }
 
@@ -89,9 +96,11 @@ pub(super) struct Service {
     pub(super) endpoint_mode: EndpointMode,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) vip: Option<IpAddr>,
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     pub(super) aliases: Vec<Name>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     ports: Vec<Ports>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) check: Option<Check>,
@@ -105,6 +114,13 @@ pub(super) struct Service {
 enum Ports {
     Text(String),
     Full(PortConfig),
+}
+
+/// Reads a list or a map. In YAML, a key whose items are all commented out has the value null.
+fn or_empty<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -320,6 +336,13 @@ mod tests {
         ] {
             assert_eq!(json!(File::parse(&text).unwrap()), expected);
         }
+    }
+
+    #[test]
+    fn key_without_items_is_empty() {
+        let file = File::parse("networks:\n- name: a\n  labels:\n  # b: c\nservices:\n");
+        let expected = json!({"networks": [{"name": "a"}], "services": []});
+        assert_eq!(json!(file.unwrap()), expected);
     }
 
     #[test]
