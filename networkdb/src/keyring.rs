@@ -165,6 +165,14 @@ impl Keyring {
         }
     }
 
+    /// Derives a key of 16 bytes that needs all of these keys, in any order.
+    #[cfg(feature = "node")]
+    pub(crate) fn derive(&self, salt: &[u8], purpose: &[u8]) -> GossipKey {
+        let mut parts: Vec<_> = self.keys().map(|key| key.derive(salt, purpose)).collect();
+        parts.sort_unstable();
+        GossipKey::new(Sha256::digest(parts.as_flattened())[..16].into())
+    }
+
     /// Returns the key that encrypts.
     #[doc(hidden)]
     #[must_use]

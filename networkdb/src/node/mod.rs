@@ -32,6 +32,7 @@ mod disk;
 mod driver;
 #[cfg(feature = "test-util")]
 mod fabric;
+mod guest;
 mod history;
 mod host;
 mod hosts;
@@ -68,6 +69,8 @@ pub use channel::{Channel, ChannelError, ChannelRequest};
 pub use check::{CheckError, CheckOutcome, PeerCheck};
 pub(crate) use consent::SeenRequests;
 pub use copy::renew_identity;
+#[doc(hidden)]
+pub use guest::{Guest, GuestError, GuestRequest};
 pub use history::{HISTORY_BYTES, HISTORY_EVENTS, Position, PositionError};
 pub use inspect::{NodeStatus, Timings};
 pub use refusals::RefusedNode;

@@ -297,6 +297,7 @@ fn spawn(
         admission: Mutex::new(Admission::new(config.protocol.streams_max)),
         receive_budget: tcp::receive_budget(),
         requests: RwLock::new(None),
+        guests: RwLock::new(None),
     });
     let mut socket_tasks = JoinSet::new();
     socket_tasks.spawn(named("gossip-udp", Arc::clone(&socket).receive(events)));

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use super::admission::Admission;
 use super::channel::{self, ChannelRequest};
 use super::driver::{Event, now};
+use super::guest::{self, GuestRequest};
 use super::host::{Host, Listener, Stream};
 use super::refusals::{Limit, Refusals};
 use super::source::Source;
@@ -61,6 +62,8 @@ pub(crate) struct Context {
     pub receive_budget: Arc<Semaphore>,
     /// Takes the requests of channels.
     pub requests: RwLock<Option<mpsc::Sender<ChannelRequest>>>,
+    /// Takes the requests of guests.
+    pub guests: RwLock<Option<mpsc::Sender<GuestRequest>>>,
 }
 
 impl Context {
@@ -121,6 +124,14 @@ pub(super) enum ConnectionError {
 
 /// Seals for sending and receiving.
 pub(super) type Seals = (StreamSeal, StreamSeal);
+
+/// The other end of an incoming connection.
+enum Caller {
+    /// It has proved the gossip key.
+    Node(Box<Seals>),
+    /// It has proved nothing yet.
+    Guest(Hello),
+}
 
 /// Why the driver gets no more frames of a connection.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -189,7 +200,10 @@ async fn run_incoming(
     let mut key = None;
     let accepted = accept_hello(&mut socket, &context, &mut key);
     let mut seals = match timeout(PROOF_TIMEOUT, accepted).await {
-        Ok(Ok(seals)) => seals,
+        Ok(Ok(Caller::Node(seals))) => *seals,
+        Ok(Ok(Caller::Guest(opening))) => {
+            return Box::pin(guest::serve(&opening, peer, socket, &context)).await;
+        }
         Ok(Err(ConnectionError::Seal(error))) => {
             context.refusals.report(peer, error, now());
             context.refusals.note_key(peer, error, key);
@@ -227,10 +241,14 @@ async fn accept_hello(
     socket: &mut impl Stream,
     context: &Context,
     key: &mut Option<KeyId>,
-) -> Result<Seals, ConnectionError> {
+) -> Result<Caller, ConnectionError> {
     socket.set_nodelay()?;
     let nonce = context.host.random_bytes();
-    let answered = read_hello(socket).await.and_then(|opening| {
+    let opening = match read_hello(socket).await {
+        Ok(opening) if opening.is_of(guest::CLUSTER) => return Ok(Caller::Guest(opening)),
+        opening => opening,
+    };
+    let answered = opening.and_then(|opening| {
         *key = Some(opening.key_id());
         let keyring = context.keyring.borrow();
         let answered = Hello::answer(
@@ -242,6 +260,14 @@ async fn accept_hello(
         );
         Ok(answered?)
     });
+    Ok(Caller::Node(Box::new(send_answer(socket, answered).await?)))
+}
+
+/// Sends the answer to a hello and waits for the proof of its key, or sends the refusal.
+pub(super) async fn send_answer(
+    socket: &mut impl Stream,
+    answered: Result<(Hello, StreamSeal, StreamSeal), ConnectionError>,
+) -> Result<Seals, ConnectionError> {
     match answered {
         Ok((answer, mut outgoing, mut incoming)) => {
             let answer = [answer.as_bytes(), &outgoing.prove()].concat();
@@ -262,7 +288,7 @@ async fn accept_hello(
 
 /// Reads a hello. That of another version may have another length, so the first byte is checked before the rest has
 /// arrived.
-async fn read_hello(socket: &mut impl Stream) -> Result<Hello, ConnectionError> {
+pub(super) async fn read_hello(socket: &mut impl Stream) -> Result<Hello, ConnectionError> {
     let mut hello = [0; HELLO_BYTES];
     let mut received = 0;
     while received < HELLO_BYTES {
@@ -275,7 +301,7 @@ async fn read_hello(socket: &mut impl Stream) -> Result<Hello, ConnectionError> 
     Ok(Hello::from_bytes(hello))
 }
 
-async fn read_proof(
+pub(super) async fn read_proof(
     socket: &mut impl Stream,
     seal: &mut StreamSeal,
 ) -> Result<(), ConnectionError> {

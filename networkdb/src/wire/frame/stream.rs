@@ -84,7 +84,11 @@ impl Hello {
         KeyId(self.0[4..8].try_into().expect("4 bytes"))
     }
 
-    fn called(&self) -> NodeTag {
+    pub(crate) fn is_of(&self, cluster: &str) -> bool {
+        self.0[8..16] == cluster_tag(cluster)
+    }
+
+    pub(crate) fn called(&self) -> NodeTag {
         NodeTag(u64::from_be_bytes(
             self.0[16..24].try_into().expect("8 bytes"),
         ))
@@ -103,7 +107,7 @@ impl Hello {
             (MODE_PLAIN, None) | (MODE_SEALED, Some(_)) => {}
             (_, _) => return Err(SealError::NotOurs),
         }
-        if self.0[8..16] != cluster_tag(cluster) {
+        if !self.is_of(cluster) {
             return Err(SealError::Cluster);
         }
         Ok(())

@@ -1,0 +1,230 @@
+//! One request of a program that has no gossip key, over the gossip port.
+//!
+//! A guest has a number and a key. The key follows from that number, the node and all its gossip keys, so a node stores none, and
+//! only who has all gossip keys can make one. The hello has the number in place of the called node, and [`CLUSTER`] as its cluster.
+//!
+//! The connection never reaches the engine, and counts as one without a proof until it ends. The program decides what a guest gets.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::driver::Command;
+use super::host::Stream;
+use super::tcp::{self, ConnectionError, Context};
+use super::{Closed, NetworkDb};
+use crate::id::NodeTag;
+use crate::keyring::{GossipKey, Keyring};
+use crate::wire::frame::{Hello, SealError, StreamSeal};
+
+/// Cluster in the hello of a guest.
+pub(super) const CLUSTER: &str = "\0guest";
+
+/// Limits on a request and on a response, in bytes.
+const REQUEST_BYTES_MAX: usize = 1 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// Time for a guest's proof, its request and the response.
+const VISIT_MAX: Duration = Duration::from_secs(10);
+
+/// Capacity of the queue of requests. When it is full, guests wait.
+const REQUESTS_MAX: usize = 16;
+
+/// The credentials of a guest of one node.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Guest {
+    /// Tells guests apart. It is no secret.
+    pub number: u64,
+    /// The secret.
+    pub key: GossipKey,
+}
+
+/// A request of a guest that has proved its key. Dropping it closes the connection.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct GuestRequest {
+    /// The guest. The gossip keys can change before the request is served.
+    pub guest: Guest,
+    /// Its content.
+    pub body: Bytes,
+    /// Source address of its connection.
+    pub from: SocketAddr,
+    response: oneshot::Sender<Bytes>,
+}
+
+/// Why a guest has no response.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum GuestError {
+    /// The node at the address is another one, or has other gossip keys. Nothing proves this answer.
+    #[error("the node does not accept the key")]
+    Refused,
+    /// The node may have received the request.
+    #[error("{0}")]
+    NoAnswer(String),
+}
+
+impl Guest {
+    /// Takes credentials that a guest has received.
+    #[must_use]
+    pub fn new(number: u64, key: GossipKey) -> Self {
+        Self { number, key }
+    }
+
+    /// Derives the credentials for a node with some gossip keys.
+    #[must_use]
+    pub fn of(number: u64, node: NodeTag, keyring: &Keyring) -> Self {
+        let salt = [number, node.0].map(u64::to_be_bytes).concat();
+        Self::new(number, keyring.derive(&salt, b"networkdb 2 guest"))
+    }
+
+    /// Sends a request to `HOST:PORT`, and returns its response. The caller limits the time.
+    pub async fn request(&self, node: &str, body: &[u8]) -> Result<Bytes, GuestError> {
+        let (connecting, nonce) = (TcpStream::connect(node), super::random_bytes());
+        self.exchange(connecting, nonce, body).await.map_err(failed)
+    }
+
+    /// Does the same from the host of a node, which may be one of a test cluster.
+    #[cfg(feature = "test-util")]
+    pub async fn request_from(
+        &self,
+        from: &NetworkDb,
+        node: SocketAddr,
+        body: &[u8],
+    ) -> Result<Bytes, GuestError> {
+        let super::host::Host::Memory(host) = &from.host else {
+            return self.request(&node.to_string(), body).await;
+        };
+        let connecting = async {
+            let context = from
+                .request(Command::Context)
+                .await
+                .map_err(io::Error::other)?;
+            host.connect(node, false, &context.source).await
+        };
+        self.exchange(connecting, host.random_bytes(), body)
+            .await
+            .map_err(failed)
+    }
+
+    async fn exchange(
+        &self,
+        connecting: impl Future<Output = io::Result<impl Stream>>,
+        nonce: [u8; 16],
+        body: &[u8],
+    ) -> Result<Bytes, ConnectionError> {
+        let (mut socket, keyring) = (connecting.await?, Keyring::new(self.key.clone()));
+        let opening = Hello::opening(CLUSTER, Some(&keyring), NodeTag(self.number), nonce);
+        socket.write_all(opening.as_bytes()).await?;
+        let answer = tcp::read_hello(&mut socket).await?;
+        let (mut outgoing, mut incoming) =
+            opening.accept_answer(&answer, CLUSTER, Some(&keyring))?;
+        tcp::read_proof(&mut socket, &mut incoming).await?;
+        socket.write_all(&outgoing.seal(body)).await?;
+        read_frame(&mut socket, &mut incoming, RESPONSE_BYTES_MAX).await
+    }
+}
+
+impl GuestRequest {
+    /// Sends the response.
+    pub fn respond(self, body: Bytes) {
+        // The connection may have ended.
+        drop(self.response.send(body));
+    }
+}
+
+impl NetworkDb {
+    /// Returns the requests of guests. Replaces the receiver of an earlier call. Without one, their connections are closed.
+    #[doc(hidden)]
+    pub async fn accept_guests(&self) -> Result<mpsc::Receiver<GuestRequest>, Closed> {
+        let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
+        *self.request(Command::Context).await?.guests.write() = Some(sender);
+        Ok(receiver)
+    }
+}
+
+/// Serves the connection of a guest after its hello. A failure is not a refused node, so it is only logged.
+pub(super) async fn serve(
+    opening: &Hello,
+    from: SocketAddr,
+    socket: impl Stream,
+    context: &Context,
+) {
+    let served = timeout(VISIT_MAX, answer(opening, from, socket, context)).await;
+    if !matches!(served, Ok(Ok(()))) {
+        tracing::debug!(%from, ?served, "connection of a guest failed");
+    }
+}
+
+async fn answer(
+    opening: &Hello,
+    from: SocketAddr,
+    mut socket: impl Stream,
+    context: &Context,
+) -> Result<(), ConnectionError> {
+    let (number, requests) = (opening.called(), context.guests.read().clone());
+    let guest = context
+        .keyring
+        .borrow()
+        .as_ref()
+        .map(|it| Guest::of(number.0, context.tag, it));
+    let (Some(guest), Some(requests)) = (guest, requests) else {
+        return Ok(());
+    };
+    let (keyring, nonce) = (Keyring::new(guest.key.clone()), context.host.random_bytes());
+    let answered = Hello::answer(opening, number, CLUSTER, Some(&keyring), nonce);
+    let (mut outgoing, mut incoming) =
+        tcp::send_answer(&mut socket, answered.map_err(Into::into)).await?;
+    let body = read_frame(&mut socket, &mut incoming, REQUEST_BYTES_MAX).await?;
+    let (response, responded) = oneshot::channel();
+    // An error drops the request, which the next step sees.
+    drop(
+        requests
+            .send(GuestRequest {
+                guest,
+                body,
+                from,
+                response,
+            })
+            .await,
+    );
+    if let Ok(body) = responded.await {
+        socket.write_all(&outgoing.seal(&body)).await?;
+    }
+    Ok(())
+}
+
+/// Reads a frame outside of the budget that members share.
+async fn read_frame(
+    socket: &mut impl Stream,
+    seal: &mut StreamSeal,
+    bytes_max: usize,
+) -> Result<Bytes, ConnectionError> {
+    let mut length = [0; 4];
+    socket.read_exact(&mut length).await?;
+    let bytes = seal.body_bytes(length)?;
+    if bytes > bytes_max {
+        return Err(SealError::NotOurs.into());
+    }
+    let mut body = vec![0; bytes];
+    socket.read_exact(&mut body).await?;
+    Ok(seal.open(body)?)
+}
+
+fn failed(error: ConnectionError) -> GuestError {
+    // A release without guests takes the number for another node.
+    match matches!(
+        error,
+        ConnectionError::Seal(SealError::Key | SealError::Receiver)
+    ) {
+        true => GuestError::Refused,
+        false => GuestError::NoAnswer(error.to_string()),
+    }
+}
