@@ -9,6 +9,7 @@ pub mod endpoints;
 pub mod engines;
 pub mod exposed;
 pub mod hosts;
+pub mod invitations;
 pub mod networks;
 #[doc(hidden)]
 pub mod plugins;

@@ -1,10 +1,12 @@
-//! The file with the gossip keys. [`libnetwork::cluster::rotation`] has the rules for them.
+//! The files with the gossip keys and with the invitations. [`libnetwork::cluster`] has the rules for them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, fs, io};
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
+use libnetwork::cluster::invitations::LedgerFile;
 use libnetwork::cluster::rotation::{KeyFile, Ring};
 use networkdb::GossipKey;
 use rand::SeedableRng as _;
@@ -12,6 +14,9 @@ use rand::rngs::{StdRng, SysRng};
 use tokio::task::spawn_blocking;
 
 use crate::private_file::{read_secret, write_private};
+
+/// Name of the file with the invitations, in the state directory.
+pub(crate) const LEDGER: &str = "invitations.json";
 
 #[derive(Debug)]
 struct File(PathBuf);
@@ -23,11 +28,37 @@ impl KeyFile for File {
     }
 
     async fn write(&self, ring: &Ring) -> Result<(), String> {
-        let (path, text) = (self.0.clone(), ring.to_string());
+        LedgerFile::write(self, ring.to_string()).await
+    }
+}
+
+#[async_trait]
+impl LedgerFile for File {
+    fn read(&self) -> Result<Option<String>, String> {
+        match fs::read(&self.0) {
+            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(format!("cannot read {self}: {error}")),
+        }
+    }
+
+    async fn write(&self, text: String) -> Result<(), String> {
+        let path = self.0.clone();
         let written = spawn_blocking(move || write_private(&path, &text)).await;
         let written = written.map_err(|error| error.to_string())?;
         written.map_err(|error| format!("{error:#}"))
     }
+}
+
+impl fmt::Display for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.display().fmt(f)
+    }
+}
+
+/// Returns the file with the invitations in a state directory.
+pub(crate) fn ledger(dir: &Path) -> Arc<dyn LedgerFile> {
+    Arc::new(File(dir.join(LEDGER)))
 }
 
 /// Returns the key file at a path.

@@ -93,6 +93,9 @@ fn dispatch(args: Args) -> Result<ExitCode> {
             return Err(daemon::start_again());
         }
         Some(Command::Up(args)) => return block_on(host::up(&args)),
+        Some(Command::Init(flags)) => return block_on(host::init(flags)),
+        Some(Command::Join(args)) => return block_on(host::join(args)),
+        Some(Command::Invite(args)) => return block_on(host::invite(&args)),
         Some(Command::Down) => return host::down(),
         Some(Command::Config(args)) => block_on(host::config(&args))?,
         Some(Command::Token { force }) => return block_on(host::token(force)),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use agent::api::definitions::NetworkDefinition;
 use diagnostic::api::Problem;
+use libnetwork::cluster::invitations::Invitations;
 use libnetwork::cluster::leases::Addresses;
 use libnetwork::cluster::rotation::Keys;
 use libnetwork::cluster::{self, Definitions};
@@ -58,6 +59,7 @@ pub(crate) struct Parts {
     pub(crate) db: NetworkDb,
     pub(crate) definitions: Definitions,
     pub(crate) keys: Keys,
+    pub(crate) invitations: Invitations,
     pub(crate) has_state_dir: bool,
     pub(crate) data_path: Option<DataPathParts>,
     /// Unix socket of the diagnostic server.

@@ -47,6 +47,8 @@ pub enum Capability {
     NetworkFeatures,
     /// The host follows the scheduler `near`.
     Near,
+    /// The host issues, lists and revokes invitations.
+    Invitations,
 }
 
 /// Value of the record of a host.
@@ -125,7 +127,7 @@ pub struct UpgradeNeeded {
 
 impl Capability {
     /// Capabilities of this version.
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Addresses,
         Self::Services,
         Self::Swarm,
@@ -133,6 +135,7 @@ impl Capability {
         Self::ServiceOptions,
         Self::NetworkFeatures,
         Self::Near,
+        Self::Invitations,
     ];
 
     /// Returns the name that records have.
@@ -146,6 +149,7 @@ impl Capability {
             Self::ServiceOptions => "service-options",
             Self::NetworkFeatures => "network-features",
             Self::Near => "near",
+            Self::Invitations => "invitations",
         }
     }
 
@@ -168,6 +172,7 @@ impl Capability {
             }
             Self::NetworkFeatures => "older agents ignore multicast and discovery",
             Self::Near => "older agents send requests to far containers too",
+            Self::Invitations => "older agents issue no invitations",
         }
     }
 }

@@ -65,10 +65,10 @@ split_page() {
         { print >(step ".shown") }' "$PAGE"
 }
 
-# Prints a file without what differs between runs: tokens, versions, ids, times, addresses in the network, and so the widths of columns.
+# Prints a file without what differs between runs: invitations, versions, ids, times, addresses in the network, and so the widths of columns.
 # The page shows a kernel with WireGuard, so the notes on `wireguard-go` are left out, too: comparable FILE
 comparable() {
-    sed -E 's/--join [^ ]+/--join TOKEN/
+    sed -E 's/networkdb join [^ ]+/networkdb join INVITATION/
         s/\b[0-9]+\.[0-9]+\.[0-9]+ \([^)]+\)/VERSION/
         s/\b[0-9a-f]{12,64}\b/ID/g
         s/\b[0-9.]+ ms\b/TIME/g
@@ -98,7 +98,7 @@ works_as_shown() {
         step=${file%.command} command=$(<"$file")
         echo "host$(<"$step.host")\$ $command"
         # The reader copies the last line of the first command.
-        [[ $command != 'networkdb up --join '* ]] || command=$(tail -n 1 "$dir/01.printed")
+        [[ $command != 'networkdb join '* ]] || command=$(tail -n 1 "$dir/01.printed")
         if [[ $command =~ $QUERY ]]; then
             eventually works_as_shown "$step" "$command"
         else

@@ -21,7 +21,10 @@ pub(crate) use self::containers::{
     AttachArgs, CniArgs, DetachArgs, EndpointArgs, EngineAction, EngineArgs, RemoveEngineArgs,
     RunArgs,
 };
-pub(crate) use self::host::{AddArgs, ConfigAction, ConfigArgs, KeyAction, KeyArgs, UpArgs};
+pub(crate) use self::host::{
+    AddArgs, ConfigAction, ConfigArgs, Form, HostFlags, InviteAction, InviteArgs, JoinArgs,
+    KeyAction, KeyArgs, UpArgs,
+};
 pub(crate) use self::networks::{
     ApplyArgs, CreateNetworkArgs, ExposeArgs, NetworkAction, NetworkArgs, OutputFormat,
     UnexposeArgs, UpdateNetworkArgs,
@@ -60,6 +63,27 @@ pub(crate) enum Command {
     /// all other changes require a restart. A layout that would cut off running containers is refused. A second SIGTERM or
     /// Ctrl-C exits immediately.
     Agent(Box<AgentArgs>),
+    /// Found a cluster with the safe settings, and print the command that adds a host
+    ///
+    /// It is `networkdb up --encrypted --diagnostic-changes socket --image-labels=false`, but prints an invitation in place of a token.
+    /// Hosts that join inherit the settings. The command calls sudo itself.
+    ///
+    /// Exit codes: 0 this host is a member; 1 it is not, or it is in a cluster already; 2 wrong usage.
+    Init(HostFlags),
+    /// Join a cluster with an invitation
+    ///
+    /// Gets the gossip key from the issuer of the invitation, and then works as `networkdb up`. It can be repeated. Do not put sudo in
+    /// front, which logs the invitation: the command calls sudo itself.
+    ///
+    /// Exit codes: 0 this host is a member; 1 it is not; 2 wrong usage; 3 the issuer does not answer.
+    Join(JoinArgs),
+    /// Print the command that adds one host within an hour, or list and revoke invitations
+    ///
+    /// An invitation does not contain the gossip key. The new host must reach the issuer, which is this host, or a reachable member if this
+    /// one is behind a NAT. A rotation of the key ends all invitations.
+    ///
+    /// Exit codes: 0 done; 1 refused; 2 wrong usage; 3 agent not reachable.
+    Invite(InviteArgs),
     /// Make this host a member of a cluster, and print the command that adds another host
     ///
     /// Starts the agent as a service that survives a reboot, or as a background process where systemd does not run. Returns when
@@ -75,9 +99,9 @@ pub(crate) enum Command {
     ///
     /// Exit codes: 0 done; 1 invalid or not set, nothing has changed; 2 wrong usage.
     Config(ConfigArgs),
-    /// Print the command that adds another host to the cluster
+    /// Print a command that adds any number of hosts, until the gossip key is rotated
     ///
-    /// Its token has the gossip key: who has it can read and change all data of the cluster.
+    /// Its token has the gossip key: who has it can read and change all data of the cluster. Prefer `networkdb invite`.
     Token {
         /// Print it although this host has not joined its cluster, or its key is outdated
         #[arg(long)]

@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use futures_util::FutureExt as _;
 use libnetwork::cluster::Definitions;
+use libnetwork::cluster::invitations::Invitations;
 use libnetwork::cluster::leases::{self, Addresses};
 use libnetwork::cluster::rotation::Keys;
 use libnetwork::controller::{HeldByShim, OfKernel};
@@ -124,6 +125,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let mut signals = Signals::listen()?;
     let seeds = settings.node.join.clone();
     let losses = settings.node.state_dir.as_deref().map(Losses::find);
+    let ledger = settings.node.state_dir.as_deref().map(keys::ledger);
     let mut address = address::select(settings.address, &mut settings.node)?;
     let join = settings.node.join.clone();
     let db = NetworkDb::start(settings.node).await.map_err(name_flags)?;
@@ -136,9 +138,11 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let known = open_definitions(&db, has_lost_state, settings.expiry).await?;
     let loaded = loading.end();
     let (started, receiver) = watch::channel(Started::default());
+    let keys = Keys::new(&known, settings.key_file.map(keys::file));
     let parts = Parts {
         db: db.clone(),
-        keys: Keys::new(&known, settings.key_file.map(keys::file)),
+        invitations: Invitations::new(&known, &keys, ledger),
+        keys,
         definitions: known,
         has_state_dir: losses.is_some(),
         data_path: data_path.as_ref().map(|it| it.parts.clone()),
@@ -155,18 +159,15 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let serving = join_and_serve(parts.clone(), joining, path, started);
     running.spawn(named("start", serving));
     running.spawn(named("hosts", hosts));
-    running.spawn(named("firewall", firewall::run(parts.clone())));
-    let encryption = encryption::run(parts.clone(), settings.encrypted);
-    running.spawn(named("encryption", encryption));
+    spawn_parts(&mut running, &parts, settings.encrypted);
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let monitor = Monitor::start(&parts, join, address.state(), losses, file);
     let rpc = Rpc::new(&parts, &monitor);
     running.spawn(named("host-requests", rpc.clone().serve()));
     let extras = routes::all(&info, &monitor, &parts, &Survey::new(&rpc));
-    let diagnostics = DiagnosticServer::start(db.clone(), extras, has_path, socket, server);
     let mut agent = Agent {
-        diagnostics,
+        diagnostics: DiagnosticServer::start(db.clone(), extras, has_path, socket, server),
         data_path,
         monitor,
         socket: parts.socket.clone(),
@@ -181,6 +182,16 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     diagnostic::release_memory();
     loaded.report(parts.ready());
     agent.serve(flags, &mut signals, address).await
+}
+
+/// Starts the tasks that need only the parts. `encrypted` is the flag.
+fn spawn_parts(running: &mut JoinSet<()>, parts: &Parts, encrypted: Option<bool>) {
+    running.spawn(named("firewall", firewall::run(parts.clone())));
+    running.spawn(named(
+        "encryption",
+        encryption::run(parts.clone(), encrypted),
+    ));
+    running.spawn(named("invitations", parts.invitations.clone().serve()));
 }
 
 /// Takes the data path of this host, and the Unix socket.

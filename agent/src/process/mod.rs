@@ -15,13 +15,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result};
 
 /// Returns the time for which a periodic task waits, so that all of them wake together.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "any clock will do that all tasks share"
-)]
 pub(crate) fn until_tick(period: Duration) -> Duration {
-    let unix = SystemTime::now().duration_since(UNIX_EPOCH);
-    overlay_sync::pace::until_beat(unix.unwrap_or_default(), period)
+    overlay_sync::pace::until_beat(unix_time(), period)
+}
+
+/// Returns the time since the Unix epoch.
+#[expect(clippy::disallowed_methods, reason = "the wall clock of this program")]
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 /// Runs a future to completion, without waiting for tasks that are still running afterwards.

@@ -78,7 +78,7 @@ fn needs_root(command: &str) -> bool {
     let mut words = command.split([' ', ';']);
     match (words.next().unwrap_or_default(), words.next()) {
         // It calls sudo itself, and keeps its token out of sudo's log.
-        ("networkdb", Some("up")) => false,
+        ("networkdb", Some("up" | "init" | "join")) => false,
         (program, _) => {
             PROGRAMS.split(' ').any(|it| it == program)
                 || ["iptables", "ip6tables"]

@@ -20,6 +20,8 @@ use networkdb::internal::keyring::KeyId;
 use networkdb::internal::node::{Channel, ChannelRequest, MemberStatus, NetworkDb, Peer};
 use networkdb::internal::tasks;
 use overlay_sync::record::{PortConfig, Protocol};
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -59,6 +61,15 @@ pub(crate) enum Request {
     Published(Protocol, u16),
     /// Succeeds as soon as the kernel forwards none of these ports.
     Closed(Vec<PortConfig>, Vec<PortRule>),
+    /// Issues an invitation.
+    Invite {
+        seconds: u64,
+        uses: u16,
+    },
+    /// Lists the invitations of the host.
+    Invitations,
+    /// Revokes the invitation with a number, if the host has it.
+    Revoke(u64),
     #[serde(untagged)]
     Membership(membership::Request),
 }
@@ -131,6 +142,12 @@ impl Rpc {
             Request::Closed(plain, rules) => {
                 encode(&published::await_closed(&self.parts, &Ports { plain, rules }).await)
             }
+            Request::Invite { seconds, uses } => encode(&match SysRng.try_next_u64() {
+                Ok(number) => self.parts.invitations.issue(number, seconds, uses).await,
+                Err(error) => Err(error.to_string()),
+            }),
+            Request::Invitations => encode(&self.parts.invitations.list().await),
+            Request::Revoke(number) => encode(&self.parts.invitations.revoke(number).await),
             Request::Membership(_) => encode::<()>(&Err("a host does not join itself".to_owned())),
             Request::Published(protocol, port) => {
                 encode(&published::observe(&self.parts, (protocol, port)).await)

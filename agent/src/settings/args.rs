@@ -156,6 +156,10 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) image_labels: Option<bool>,
+    /// With false, `networkdb up` prints no token. The agent itself ignores it [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(deserialize_with = "lenient")]
+    pub(crate) print_token: Option<bool>,
     /// Probe the other hosts through the tunnels; needs CAP_NET_RAW [default: on]
     #[arg(long)]
     #[serde(deserialize_with = "lenient")]
@@ -305,6 +309,7 @@ impl AgentArgs {
             encrypted: self.encrypted.or(file.encrypted),
             fast_path: self.fast_path.or(file.fast_path),
             image_labels: self.image_labels.or(file.image_labels),
+            print_token: self.print_token.or(file.print_token),
             relay: self.relay.or(file.relay),
             ephemeral: self.ephemeral.or(file.ephemeral),
             data_path_hold: self.data_path_hold.or(file.data_path_hold),

@@ -138,6 +138,8 @@ impl Problem {
         no_data_path, CONFLICT, "no-data-path", "The network has no data path on this node";
         /// The node would forget the address when it restarts.
         no_state_dir, CONFLICT, "no-state-dir", "This node has no state directory";
+        /// A host cannot issue or revoke an invitation.
+        invitation, CONFLICT, "invitation", "The issuer has not confirmed the request";
         /// The kernel rejected an operation.
         kernel, INTERNAL_SERVER_ERROR, "kernel", "The kernel rejected the operation";
         /// The tables have reached their memory limit.

@@ -9,6 +9,8 @@ mod balancer;
 mod changes;
 mod encryption;
 mod encryption_default;
+#[doc(hidden)]
+pub mod invitations;
 pub mod leases;
 mod near;
 mod networks;

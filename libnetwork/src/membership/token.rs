@@ -1,4 +1,4 @@
-//! Selects the addresses for a token.
+//! Selects the addresses for a token or an invitation.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -65,5 +65,33 @@ impl Membership {
         further.retain(|it| known.insert(it.clone()));
         further.truncate(FURTHER_MAX);
         TokenAddresses { members, further }
+    }
+
+    /// Returns addresses of members for a host that lacks the IP version of the cluster.
+    pub(crate) fn addresses_of_other_version(&self) -> Vec<SocketAddr> {
+        let is_v6 = self.0.node.advertised_addr().is_ipv6();
+        let all = self.map().join_addresses().into_iter();
+        all.filter(|it| it.is_ipv6() != is_v6)
+            .take(MEMBERS_MAX)
+            .collect()
+    }
+
+    /// Returns the addresses and the name at which a stranger may reach this host, each as `HOST:PORT`.
+    pub(crate) fn own_addresses(&self) -> Vec<String> {
+        let (own, site) = (self.0.node.advertised_addr(), self.map().site().cloned());
+        let outer = site
+            .iter()
+            .flat_map(|it| it.addresses.iter().chain(&it.further));
+        let outer: Vec<_> = outer.map(|ip| SocketAddr::new(*ip, own.port())).collect();
+        let first = (!self.is_inner() || outer.is_empty()).then_some(own);
+        let mut known = BTreeSet::new();
+        let all = first
+            .into_iter()
+            .chain(outer)
+            .filter(|it| known.insert(*it))
+            .take(FURTHER_MAX);
+        all.map(|it| it.to_string())
+            .chain(site.and_then(|it| it.named_address()))
+            .collect()
     }
 }

@@ -5,4 +5,5 @@ mod changes;
 mod definitions;
 mod encryption;
 mod host_map;
+mod invitations;
 mod leases;

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{Subcommand, ValueEnum as _};
@@ -10,6 +11,8 @@ use diagnostic::flags::ServerArgs;
 
 use super::OutputFormat;
 use crate::settings::args::DiagnosticChanges;
+use crate::settings::values::TimeSpan;
+use libnetwork::cluster::invitations::{LIFE_MAX, USES_MAX};
 use libnetwork::membership::address::Wanted;
 
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -25,11 +28,36 @@ pub(crate) struct UpArgs {
     /// this host is a member that calls a server from behind a NAT [default port: 7947]
     #[arg(long = "peer", value_name = "HOST[:PORT]", value_delimiter = ',', conflicts_with = "join", value_parser = peer)]
     pub(crate) peers: Vec<String>,
+    #[command(flatten)]
+    pub(crate) flags: HostFlags,
+    #[arg(skip)]
+    pub(crate) form: Form,
+}
+
+/// The command that runs `up`.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) enum Form {
+    #[default]
+    Up,
+    Init,
+    Join,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct JoinArgs {
+    /// What `networkdb init` or `networkdb invite` has printed, or a token; - reads standard input
+    pub(crate) invitation: String,
+    #[command(flatten)]
+    pub(crate) flags: HostFlags,
+}
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct HostFlags {
     /// Address or DNS name at which the other hosts reach this one, or the interface or subnet that has it. Behind 1:1 NAT, the public
     /// address [default: the present one, at first the source address of the route to the cluster]
     #[arg(long, value_name = "IP|NAME|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
-    /// Clients that may change the cluster without a token. Hosts that join later inherit it [default: root]
+    /// Clients that may change the cluster without a token. Hosts that join later inherit it [default: root; socket for init]
     #[arg(long, value_name = "WHO")]
     pub(crate) diagnostic_changes: Option<DiagnosticChanges>,
     /// UDP port of VXLAN, the same on all hosts. Hosts that join later inherit it [default: 4789]
@@ -53,15 +81,49 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) fast_path: Option<bool>,
     /// With false, a networkdb. label that a container has from its image has no effect, so an image cannot open ports or join
-    /// services. Hosts that join later inherit it [default: true]
+    /// services. Hosts that join later inherit it [default: true; false for init]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) image_labels: Option<bool>,
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
-    /// Output format. JSON has no token, and its member `changed` is false if the host was as requested [default: text]
+    /// Output format. JSON has no token and no invitation, and its member `changed` is false if the host was as requested [default: text]
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "foreground")]
     pub(crate) output: Option<OutputFormat>,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct InviteArgs {
+    #[command(subcommand)]
+    pub(crate) action: Option<InviteAction>,
+    /// Time for which it is valid, in seconds or as in 10m or 7d; at most 90 days [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = life)]
+    pub(crate) expires: Option<Duration>,
+    /// Number of the hosts that it admits; at most 1000
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=i64::from(USES_MAX)))]
+    pub(crate) uses: u16,
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+    pub(crate) output: OutputFormat,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum InviteAction {
+    /// List the invitations of all hosts, and the hosts that have used them
+    #[command(alias = "list")]
+    Ls {
+        /// Output format
+        #[arg(short, long, value_name = "FORMAT", default_value = "text")]
+        output: OutputFormat,
+    },
+    /// End invitations. Hosts that have used them stay members
+    #[command(alias = "rm")]
+    Revoke {
+        /// An id that `networkdb invite ls` prints, or the invitation itself
+        #[arg(value_name = "ID", required = true)]
+        invitations: Vec<String>,
+    },
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -141,6 +203,14 @@ pub(crate) struct RotateArgs {
     pub(crate) server: ServerArgs,
 }
 
+fn life(text: &str) -> Result<Duration, String> {
+    let TimeSpan(life) = text.parse()?;
+    let is_valid = (Duration::from_secs(1)..=LIFE_MAX).contains(&life);
+    is_valid
+        .then_some(life)
+        .ok_or_else(|| "expected a time from 1s to 90d".to_owned())
+}
+
 /// Reads a host with an optional port.
 fn peer(text: &str) -> Result<String, &'static str> {
     let text = text.trim();
@@ -164,13 +234,13 @@ fn peer(text: &str) -> Result<String, &'static str> {
         .ok_or("expected a name or an address, with :PORT if that is not 7947")
 }
 
-impl UpArgs {
+impl HostFlags {
     pub(crate) fn is_json(&self) -> bool {
         self.output == Some(OutputFormat::Json)
     }
 
-    /// Returns the flags except `--join`.
-    pub(crate) fn other_flags(&self) -> impl Iterator<Item = String> {
+    /// Returns the flags as arguments.
+    pub(crate) fn words(&self) -> impl Iterator<Item = String> {
         let address = self.advertise_addr.as_ref();
         let changes = self
             .diagnostic_changes
@@ -202,17 +272,17 @@ mod tests {
 
     #[test]
     fn each_flag_reaches_the_command_that_sudo_runs() {
-        let command = UpArgs::augment_args(Command::new("up"));
+        let command = HostFlags::augment_args(Command::new("up"));
         let names = command.get_arguments().filter_map(|it| it.get_long());
-        for name in names.filter(|it| !["join", "key-file", "peer"].contains(it)) {
+        for name in names {
             let flags =
                 ["=true", "=4000", "=socket", "=json", ""].map(|value| format!("--{name}{value}"));
             let parsed = flags.iter().find_map(|flag| {
                 let matches = command.clone().try_get_matches_from(["up", flag]).ok()?;
-                Some((flag.clone(), UpArgs::from_arg_matches(&matches).unwrap()))
+                Some((flag.clone(), HostFlags::from_arg_matches(&matches).unwrap()))
             });
             let (flag, args) = parsed.unwrap();
-            assert_eq!(Vec::from_iter(args.other_flags()), [flag]);
+            assert_eq!(Vec::from_iter(args.words()), [flag]);
         }
     }
 }

@@ -13,11 +13,15 @@ use super::Args;
 const GROUPS: [(&str, &[&str]); 4] = [
     (
         "Common",
-        &["up", "status", "network", "service", "ps", "check"],
+        &[
+            "init", "join", "invite", "status", "network", "service", "ps", "check",
+        ],
     ),
     (
         "Host",
-        &["node", "token", "add", "config", "key", "down", "leave"],
+        &[
+            "node", "up", "down", "add", "config", "token", "key", "leave",
+        ],
     ),
     (
         "Container",

@@ -6,28 +6,35 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::thread;
 
+use agent::api::invitations::Invitation;
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Home, address, check_membership, check_root, current_token, encryption, up};
+use super::{Home, address, check_membership, check_root, current_token, encryption, invite, up};
 use crate::address::read_host;
-use crate::commands::args::{AddArgs, UpArgs};
+use crate::commands::args::{AddArgs, HostFlags, UpArgs};
 use crate::process::{print_error, print_line};
 use libnetwork::membership::address::{Named, Stored, Wanted, is_domain};
 
 /// Start of the line in which a host describes itself. Its login scripts may print others.
 const GREETING: &str = "networkdb-host ";
 
-/// Runs on the other host. It prints its architecture and whether it has the package. It then reads lines with the token, with
-/// a flag and with the size of the program, and the program.
+/// The line with which a host asks for the token. It prints it to both outputs.
+const NO_INVITATION: &str = "networkdb-needs-token";
+
+/// Runs on the other host. It prints its architecture and whether it has the package. It then reads lines with the invitation, with
+/// a flag and with the size of the program, and the program. If its version lacks `join` or does not reach the issuer, it asks for
+/// the token.
 ///
 /// The login shell may be any, so this is one line without single quotes, backslashes and exclamation marks.
 const SCRIPT: &str = concat!(
     r#"set -e; s=; [ "$(id -u)" = 0 ] || s="sudo -n"; to=/usr/local/bin/networkdb; "#,
     r#"for dir in /usr/lib /lib; do if [ -e $dir/systemd/system/networkdb.service ]; then to=/usr/bin/networkdb; fi; done; "#,
-    r#"echo "networkdb-host $(uname -m) $to"; read -r token; read -r flag; read -r size; "#,
-    r#"if [ "$size" -gt 0 ]; then $s mkdir -p /usr/local/bin; $s tee $to.new >/dev/null; $s chmod 755 $to.new; "#,
+    r#"echo "networkdb-host $(uname -m) $to"; read -r invitation; read -r flag; read -r size; "#,
+    r#"if [ "$size" -gt 0 ]; then $s mkdir -p /usr/local/bin; head -c "$size" | $s tee $to.new >/dev/null; $s chmod 755 $to.new; "#,
     r#"if [ "$($s cat $to.new | wc -c)" -eq "$size" ] && $to.new --version >/dev/null; then $s mv $to.new $to; "#,
     r#"else $s rm $to.new; exit 126; fi; fi; "#,
+    r#"code=3; if [ -n "$invitation" ]; then code=0; echo "$invitation" | $s $to join - ${flag:+"$flag"} || code=$?; fi; "#,
+    r#"[ $code = 2 ] || [ $code = 3 ] || exit $code; echo networkdb-needs-token >&2; echo networkdb-needs-token; read -r token; "#,
     r#"echo "$token" | $s $to up --join - ${flag:+"$flag"}"#,
 );
 
@@ -51,7 +58,10 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
     if current_token(&home).await.is_err() {
         let is_new = !home.config().exists();
         let own = UpArgs {
-            advertise_addr: args.advertise_addr.clone().filter(|_| is_new && !is_ip),
+            flags: HostFlags {
+                advertise_addr: args.advertise_addr.clone().filter(|_| is_new && !is_ip),
+                ..HostFlags::default()
+            },
             ..UpArgs::default()
         };
         let future: Vec<IpAddr> = args.hosts.iter().filter_map(|it| resolve(it)).collect();
@@ -71,16 +81,44 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
         encryption::set_up(&home, Some(true), &mut lines).await?;
         lines.iter().for_each(|it| print_line(it));
     }
-    let token = current_token(&home).await?;
+    join_all(&home, args).await
+}
+
+/// Joins the hosts at once, with one invitation.
+async fn join_all(home: &Home, args: &AddArgs) -> Result<ExitCode> {
+    let token = current_token(home).await?.to_string();
+    let invited = invite::create(home, invite::LIFE, u16::try_from(args.hosts.len())?).await;
+    let invited = invited
+        .inspect_err(|error| {
+            print_error(&format!(
+                "the hosts get the token, not an invitation: {error:#}"
+            ))
+        })
+        .ok();
+    let invitation = invited
+        .as_ref()
+        .map(|it| it.0.to_string())
+        .unwrap_or_default();
     let flag = args.advertise_addr.as_ref();
     let flag = flag.map(|it| format!("--advertise-addr={it}"));
-    let lines = format!("{token}\n{}\n", flag.unwrap_or_default());
+    let lines = format!("{invitation}\n{}\n", flag.unwrap_or_default());
     let results: Vec<Result<String>> = thread::scope(|scope| {
         let hosts = args.hosts.iter();
-        let running: Vec<_> = hosts.map(|it| scope.spawn(|| join(it, &lines))).collect();
+        let running: Vec<_> = hosts
+            .map(|it| scope.spawn(|| join(it, &lines, &token)))
+            .collect();
         let ended = running.into_iter().map(|thread| thread.join());
         ended.map(|it| it.expect("it does not panic")).collect()
     });
+    if let Some((_, issued)) = invited
+        && let Err(error) =
+            agent::call(&home.client(), &Invitation::revoke(&issued.invitation.id)).await
+    {
+        print_error(&format!(
+            "invitation {} may stay valid for an hour: {error}",
+            issued.invitation.id
+        ));
+    }
     let mut code = ExitCode::SUCCESS;
     for (host, result) in args.hosts.iter().zip(results) {
         match result {
@@ -114,7 +152,7 @@ fn resolve(host: &str) -> Option<IpAddr> {
 }
 
 /// Joins a host. Returns the sentences about it.
-fn join(host: &str, lines: &str) -> Result<String> {
+fn join(host: &str, lines: &str, token: &str) -> Result<String> {
     let (user, name, port) = split(host);
     let mut ssh = Command::new("ssh");
     ssh.args(port.map(|port| format!("-p{port}")));
@@ -127,13 +165,17 @@ fn join(host: &str, lines: &str) -> Result<String> {
         .context("cannot run ssh")?;
     let mut errors = child.stderr.take().context("a pipe")?;
     let errors = thread::spawn(move || io::read_to_string(&mut errors));
-    let talked = talk(&mut child, lines);
+    let talked = talk(&mut child, lines, token);
     let status = child.wait()?;
     let errors = errors
         .join()
         .expect("it does not panic")
         .unwrap_or_default();
-    let errors = errors.trim();
+    let errors = errors
+        .rsplit(NO_INVITATION)
+        .next()
+        .unwrap_or_default()
+        .trim();
     match talked {
         Ok(details) if status.success() => {
             let findings = errors
@@ -154,7 +196,7 @@ fn join(host: &str, lines: &str) -> Result<String> {
 }
 
 /// Reads what the script says about its host, and sends its input.
-fn talk(ssh: &mut Child, lines: &str) -> Result<String> {
+fn talk(ssh: &mut Child, lines: &str, token: &str) -> Result<String> {
     let mut input = ssh.stdin.take().context("a pipe")?;
     let mut output = BufReader::new(ssh.stdout.take().context("a pipe")?)
         .lines()
@@ -172,11 +214,16 @@ fn talk(ssh: &mut Child, lines: &str) -> Result<String> {
         ensure!(
             machine == own,
             "it has the architecture {machine:?}, and this host {own:?}: install networkdb there, and run the command that \
-             `networkdb token` prints"
+             `networkdb invite` prints"
         );
         let mut program = File::open("/proc/self/exe")?;
         writeln!(input, "{lines}{}", program.metadata()?.len())?;
         io::copy(&mut program, &mut input)?;
+    }
+    let mut output = output.peekable();
+    if output.next_if_eq(NO_INVITATION).is_some() {
+        details += " It could not use an invitation, and has got the token.";
+        writeln!(input, "{token}")?;
     }
     drop(input);
     for line in output.filter(|line| line.starts_with("Its address is")) {
@@ -209,6 +256,6 @@ mod tests {
     #[test]
     fn script_passes_any_login_shell() {
         assert!(!SCRIPT.contains(['\'', '\\', '!', '\n']));
-        assert!(SCRIPT.contains(GREETING));
+        assert!(SCRIPT.contains(GREETING) && SCRIPT.contains(NO_INVITATION));
     }
 }

@@ -92,12 +92,16 @@ pub(super) async fn select(
 ) -> Result<Option<Selected>> {
     let (settings, stored) = (home.settings(), read_stored(home.dir()));
     let is_set_up = !is_new || stored.address.is_some();
-    if args.advertise_addr.is_none()
+    if args.flags.advertise_addr.is_none()
         && (settings.bind_addr.is_some() || (is_set_up && token.is_none()))
     {
         return Ok(None);
     }
-    let wanted = args.advertise_addr.clone().or(settings.advertise_addr);
+    let wanted = args
+        .flags
+        .advertise_addr
+        .clone()
+        .or(settings.advertise_addr);
     let members: Vec<IpAddr> = match token {
         Some(token) => token.addrs().map(|addr| addr.ip()).collect(),
         None => [future, &other_members(home).await].concat(),
@@ -105,7 +109,7 @@ pub(super) async fn select(
     let mut host = read_host(members.iter().copied())?;
     let named = named(
         wanted.as_ref(),
-        args.advertise_addr.is_some(),
+        args.flags.advertise_addr.is_some(),
         &host,
         &stored,
         members.first().copied(),
@@ -127,7 +131,7 @@ pub(super) async fn select(
     let Some(Choice::Usable(address)) = host.choose(wanted.as_ref(), last.as_ref(), true) else {
         return Err(no_address(&host, wanted.as_ref()).into());
     };
-    if args.advertise_addr.is_some() && host.find(address.ip).is_none() {
+    if args.flags.advertise_addr.is_some() && host.find(address.ip).is_none() {
         check_translated(home, &host, address.ip).await?;
     }
     let has_family = members

@@ -30,7 +30,7 @@ const DIAGNOSTIC_PORT: u16 = 2_000;
 const PORTS_MAX: u16 = 100;
 
 /// Keys of the config file that should be equal on all hosts. A token passes them on.
-const SHARED: [&str; 9] = [
+const SHARED: [&str; 10] = [
     "cluster",
     "preset",
     "memory-max",
@@ -40,6 +40,7 @@ const SHARED: [&str; 9] = [
     "diagnostic-changes",
     "fast-path",
     "image-labels",
+    "print-token",
 ];
 
 /// Content of the config file.
@@ -66,6 +67,11 @@ impl Home {
 
     pub(super) fn log(&self) -> PathBuf {
         self.0.join("agent.log")
+    }
+
+    /// Returns the file with the key that this host signs its use of an invitation with.
+    pub(super) fn claim(&self) -> PathBuf {
+        self.0.join("claim.key")
     }
 
     fn own_keys(&self) -> PathBuf {
@@ -122,31 +128,43 @@ impl Home {
             return Ok(());
         }
         match self.fit(token)? {
-            TokenFit::Current | TokenFit::Newer => return Ok(()),
+            TokenFit::Current | TokenFit::Newer => Ok(()),
             TokenFit::Ended => anyhow::bail!(
                 "this token has ended, because the key of the cluster was rotated; `networkdb token` prints the current one. If the \
                  token is from a moment ago, its host has missed the rotation: run `networkdb token` here, and the command there"
             ),
-            TokenFit::Foreign => {}
+            TokenFit::Foreign => Err(self.other_cluster()),
         }
-        ensure!(
-            !self.config().exists(),
-            "this host is a member of another cluster: run `networkdb leave` first. If it has only missed more than 16 rotations of \
+    }
+
+    /// Returns the refusal of a host that has the key of another cluster.
+    pub(super) fn other_cluster(&self) -> anyhow::Error {
+        let path = self.keys();
+        if self.config().exists() {
+            return anyhow!(
+                "this host is a member of another cluster: run `networkdb leave` first. If it has only missed more than 16 rotations of \
              the key, run `networkdb down`, delete {}, and use the token again",
-            path.display()
-        );
-        anyhow::bail!(
+                path.display()
+            );
+        }
+        anyhow!(
             "this host has the key of another cluster: run `networkdb up` and `networkdb leave` first, or move {} away",
             path.display()
         )
     }
 
+    pub(super) fn create(&self) -> Result<()> {
+        let created = DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.0);
+        let created = created.and_then(|()| sync_parent(&self.0));
+        created.with_context(|| format!("cannot create {}", self.0.display()))
+    }
+
     /// Writes the keys of a token, or a new one. Keys that exist stay, unless the token replaces them.
     pub(super) fn provide_keys(&self, token: Option<&JoinToken>) -> Result<()> {
-        let mut dir = DirBuilder::new();
-        let created = dir.recursive(true).mode(0o700).create(&self.0);
-        let created = created.and_then(|()| sync_parent(&self.0));
-        created.with_context(|| format!("cannot create {}", self.0.display()))?;
+        self.create()?;
         let path = self.keys();
         if path.exists() && !token.is_some_and(|it| self.is_left_out(it)) {
             return self.read_keys().map(drop);
@@ -231,6 +249,8 @@ impl Home {
         for file in [
             self.config(),
             self.own_keys(),
+            self.claim(),
+            self.0.join(keys::LEDGER),
             stored_path(&self.0),
             PreparedKey::mark(self),
             self.0.join("lock"),

@@ -1,4 +1,4 @@
-//! Makes this host a member of a cluster: `networkdb up`, `down`, `token` and `add`.
+//! Makes this host a member of a cluster: `networkdb init`, `join`, `up`, `down`, `invite`, `token` and `add`.
 //!
 //! All that `up` writes is in one directory, where its settings can be edited. `networkdb leave` removes it.
 
@@ -6,11 +6,16 @@ mod add;
 mod address;
 mod config;
 mod encryption;
+mod forms;
 mod home;
+mod invitation;
+mod invite;
 mod joining;
 mod leave;
 mod prepared;
+mod redeem;
 mod service;
+mod spelling;
 mod token;
 mod token_input;
 mod up;
@@ -28,7 +33,9 @@ use rustix::process::geteuid;
 
 pub(crate) use self::add::add;
 pub(crate) use self::config::config;
+pub(crate) use self::forms::{init, join};
 use self::home::Home;
+pub(crate) use self::invite::invite;
 pub(crate) use self::leave::{LEFT, can_leave, leave};
 pub(crate) use self::service::allow_resolved;
 use self::token::JoinToken;
@@ -53,17 +60,23 @@ pub(crate) fn down() -> Result<ExitCode> {
 
 /// Prints the command that adds another host.
 pub(crate) async fn token(is_forced: bool) -> Result<ExitCode> {
-    check_root()?;
-    let home = Home::default();
-    ensure!(
-        home.config().exists(),
-        "this host is in no cluster that `networkdb up` has started"
-    );
+    let home = own_home()?;
     if !is_forced {
         check_membership(&home).await?;
     }
     print_token(&home).await?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the directory of a member, for a command that reads its keys.
+fn own_home() -> Result<Home> {
+    check_root()?;
+    let home = Home::default();
+    ensure!(
+        home.config().exists(),
+        "this host is in no cluster that `networkdb up` has started; `networkdb init` founds one"
+    );
+    Ok(home)
 }
 
 /// Removes what `up` has written, after the node has left.
@@ -136,8 +149,13 @@ async fn current_token(home: &Home) -> Result<JoinToken> {
         members,
         others: of_version(!is_v6).collect(),
         further: contacts.further,
-        settings: config::canonical_all(home::shared(&home.read_config()?.unwrap_or_default()))?,
+        settings: shared_settings(home)?,
     })
+}
+
+/// Returns the settings that joining hosts inherit.
+fn shared_settings(home: &Home) -> Result<home::Config> {
+    config::canonical_all(home::shared(&home.read_config()?.unwrap_or_default()))
 }
 
 /// Refuses to go on unless a token of this host leads into its cluster.
@@ -145,7 +163,7 @@ async fn check_membership(home: &Home) -> Result<()> {
     check_key(home).await?;
     ensure!(
         !contacts(home).await?.never_joined,
-        "this host has not joined its cluster yet, so it has no token; run the command on a member, or add --force if none is left"
+        "this host has not joined its cluster yet, so it has no token; run the command on a member. If none is left, run: networkdb token --force"
     );
     Ok(())
 }

@@ -5,22 +5,24 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::STANDARD;
 use overlay_sync::relay::is_inner;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 use super::home::Config;
+use super::invitation::{self, Invitation};
+use super::spelling;
 use crate::address::read_host;
 
 /// Version of the format, the first character of a token.
 const VERSION: char = '1';
 
-/// Bytes of the checksum at the end, which finds tokens that were copied incompletely.
-const CHECKSUM: usize = 3;
-
-/// Longest token that is accepted.
-const TOKEN_MAX: usize = 4_096;
+/// A text with which a host joins.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) enum Pass {
+    Token(JoinToken),
+    Invitation(Invitation),
+}
 
 /// Gossip keys and members of a cluster.
 #[derive(Clone, Eq, PartialEq)]
@@ -64,6 +66,7 @@ struct Data {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum TokenError {
     Incomplete,
+    IncompleteInvitation,
     NewerVersion,
 }
 
@@ -92,11 +95,8 @@ impl JoinToken {
         Ok(self)
     }
 
-    /// Decodes the characters of a token after its version.
-    fn decode(encoded: &str) -> Option<Self> {
-        let bytes = URL_SAFE_NO_PAD.decode(encoded).ok()?;
-        let (data, end) = bytes.split_last_chunk::<CHECKSUM>()?;
-        let data = (checksum(data) == *end).then(|| Data::decode(data).ok())??;
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let data = Data::decode(bytes).ok()?;
         let is_usable = !data.keys.is_empty() && !data.members.is_empty();
         is_usable.then_some(Self {
             keys: data.keys.iter().map(|key| STANDARD.encode(key)).collect(),
@@ -120,7 +120,8 @@ impl fmt::Display for TokenError {
             Self::Incomplete => {
                 "the token is not complete: copy it again from the output of `networkdb token` on a member"
             }
-            Self::NewerVersion => {
+            Self::IncompleteInvitation => "the invitation is not complete: copy the whole line again, or run `networkdb invite` on a member",
+Self::NewerVersion => {
                 "the token is from a newer version of networkdb: install that version on this host"
             }
         })
@@ -150,43 +151,38 @@ impl fmt::Display for JoinToken {
                 false => serde_json::Value::from(self.settings.clone()).to_string(),
             },
         };
-        let mut bytes = data.encode_to_vec();
-        let checksum = checksum(&bytes);
-        bytes.extend(checksum);
-        write!(f, "{VERSION}{}", URL_SAFE_NO_PAD.encode(bytes))
+        f.write_str(&spelling::write(VERSION, data.encode_to_vec()))
     }
 }
 
-impl FromStr for JoinToken {
+impl fmt::Display for Pass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Token(it) => it.fmt(f),
+            Self::Invitation(it) => it.fmt(f),
+        }
+    }
+}
+
+impl FromStr for Pass {
     type Err = TokenError;
 
-    /// Reads a token, alone or in the command that has it. It may be wrapped or quoted.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        // UTF-16 has a zero next to each character.
-        let text = text.replace('\0', "");
-        let text = text.rsplit("--join").next().unwrap_or_default();
-        let is_separator = |it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it);
-        let mut token = String::new();
-        for part in text.split(is_separator).filter(|part| !part.is_empty()) {
-            token += part;
-            let encoded = token.strip_prefix(VERSION);
-            let Some(encoded) = encoded.filter(|_| token.len() <= TOKEN_MAX) else {
-                break;
-            };
-            if let Some(token) = Self::decode(encoded) {
-                return Ok(token);
-            }
-        }
-        match token.starts_with(|first: char| first.is_ascii_digit() && first > VERSION) {
-            true => Err(TokenError::NewerVersion),
-            false => Err(TokenError::Incomplete),
+        let (version, data) = spelling::read(text);
+        let data = data.as_deref();
+        match version {
+            Some(VERSION) => data
+                .and_then(JoinToken::decode)
+                .map(Self::Token)
+                .ok_or(TokenError::Incomplete),
+            Some(invitation::VERSION) => data
+                .and_then(Invitation::decode)
+                .map(Self::Invitation)
+                .ok_or(TokenError::IncompleteInvitation),
+            Some('3'..='9') => Err(TokenError::NewerVersion),
+            Some(_) | None => Err(TokenError::Incomplete),
         }
     }
-}
-
-fn checksum(bytes: &[u8]) -> [u8; CHECKSUM] {
-    let digest = Sha256::digest(bytes);
-    *digest.first_chunk().expect("a digest has 32 bytes")
 }
 
 #[cfg(test)]
@@ -194,6 +190,17 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    impl FromStr for JoinToken {
+        type Err = TokenError;
+
+        fn from_str(text: &str) -> Result<Self, TokenError> {
+            let Pass::Token(token) = text.parse()? else {
+                panic!("an invitation")
+            };
+            Ok(token)
+        }
+    }
 
     fn token() -> JoinToken {
         JoinToken {
@@ -267,7 +274,7 @@ mod tests {
         for length in 0..text.len() {
             assert!(text[..length].parse::<JoinToken>().is_err(), "{length}");
         }
-        let newer = text.replacen('1', "2", 1);
+        let newer = text.replacen('1', "3", 1);
         assert_eq!(newer.parse::<JoinToken>(), Err(TokenError::NewerVersion));
     }
 
@@ -276,6 +283,7 @@ mod tests {
         fn any_text_is_parsed_or_refused(text: String) {
             drop(text.parse::<JoinToken>());
             drop(format!("1{text}").parse::<JoinToken>());
+            drop(format!("2{text}").parse::<Pass>());
         }
     }
 }

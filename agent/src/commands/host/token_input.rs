@@ -9,8 +9,8 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::geteuid;
 
-use super::token::JoinToken;
-use crate::commands::args::UpArgs;
+use super::token::{Pass, TokenError};
+use crate::commands::args::{Form, UpArgs};
 use crate::process::print_error;
 
 /// Limit on the text in which a token is read.
@@ -18,27 +18,40 @@ const INPUT_MAX: u64 = 16 * 1_024;
 
 const NO_SUDO: &str = "this changes the network of the host, so run it as root; cannot run sudo";
 
-/// Returns the token of the arguments. Unless this is root and any token is its input, runs the command again in that way.
-pub(super) fn token(args: &UpArgs) -> Result<Option<JoinToken>> {
+/// Returns the token or invitation of the arguments. Unless this is root and that is its input, runs the command again in that way.
+pub(super) fn pass(args: &UpArgs) -> Result<Option<Pass>> {
     let (token, is_input) = match args.join.as_deref() {
         None if geteuid().is_root() => return Ok(None),
         None => return Err(sudo()?.args(env::args_os().skip(1)).exec()).context(NO_SUDO),
-        Some("-") => (read()?, true),
-        Some(text) => (text.parse()?, false),
+        Some("-") => (read(args.form)?, true),
+        Some(text) => (parse(text, args.form)?, false),
     };
     if is_input && geteuid().is_root() {
         return Ok(Some(token));
     }
     let logged = env::var("SUDO_COMMAND").unwrap_or_default();
-    if logged.parse::<JoinToken>().is_ok() {
-        print_error(
-            "sudo has written the token, which has the gossip key, to its log. Without `sudo` this command calls sudo itself, and hides the token",
-        );
+    if let Ok(logged) = logged.parse() {
+        print_error(match logged {
+            Pass::Token(_) => {
+                "sudo has written the token, which has the gossip key, to its log. Without `sudo` this command calls sudo itself, and hides the token"
+            }
+            Pass::Invitation(_) => {
+                "sudo has written the invitation to its log, so revoke it if it has uses left. Without `sudo` this command calls sudo itself"
+            }
+        });
     }
     match run_again(&token, args)? {}
 }
 
-fn run_again(token: &JoinToken, args: &UpArgs) -> Result<Infallible> {
+/// The error of `join` does not send its user to `networkdb token`.
+fn parse(text: &str, form: Form) -> Result<Pass, TokenError> {
+    text.parse().map_err(|error| match (error, form) {
+        (TokenError::Incomplete, Form::Join) => TokenError::IncompleteInvitation,
+        (error, _) => error,
+    })
+}
+
+fn run_again(token: &Pass, args: &UpArgs) -> Result<Infallible> {
     let (input, mut output) = io::pipe()?;
     output.write_all(token.to_string().as_bytes())?;
     drop(output);
@@ -50,7 +63,11 @@ fn run_again(token: &JoinToken, args: &UpArgs) -> Result<Infallible> {
     } else {
         (again, failure) = (sudo()?, NO_SUDO);
     }
-    again.args(["up", "--join", "-"]).args(args.other_flags());
+    match args.form {
+        Form::Join => again.args(["join", "-"]),
+        Form::Up | Form::Init => again.args(["up", "--join", "-"]),
+    };
+    again.args(args.flags.words());
     Err(again.stdin(input).exec()).context(failure)
 }
 
@@ -62,10 +79,10 @@ fn sudo() -> io::Result<Command> {
 }
 
 /// Reads a token from standard input. At a terminal, it does not wait for the end of the input.
-fn read() -> Result<JoinToken> {
+fn read(form: Form) -> Result<Pass> {
     let is_terminal = io::stdin().is_terminal();
     if is_terminal {
-        print_error("paste the token, and press Enter");
+        print_error("paste the token or the invitation, and press Enter");
     }
     let (mut input, mut bytes) = (io::stdin().lock().take(INPUT_MAX), Vec::new());
     loop {
@@ -75,7 +92,7 @@ fn read() -> Result<JoinToken> {
             input.limit() > 0,
             "the input is longer than 16 KiB, so it is no token"
         );
-        let token = String::from_utf8_lossy(&bytes).parse();
+        let token = parse(&String::from_utf8_lossy(&bytes), form);
         // A token can be wrapped, so only an empty line ends an incomplete one.
         if read == 0 || (is_terminal && (token.is_ok() || read == 1)) {
             return Ok(token?);

@@ -24,11 +24,12 @@ use tokio::time::{sleep, timeout};
 use super::home::{self, Config, Home};
 use super::joining::{Wait, check_peers, has_member, not_joined};
 use super::prepared::{self, PreparedKey};
+use super::redeem::{self, EXIT_NO_ISSUER, NoIssuer};
 use super::service::{self, Started};
-use super::token::JoinToken;
-use super::{Name, address, encryption, has_finding, print_token, token_input};
+use super::token::{JoinToken, Pass};
+use super::{Name, address, encryption, forms, has_finding, token_input};
 use crate::address::{read_stored, write_stored};
-use crate::commands::args::UpArgs;
+use crate::commands::args::{Form, UpArgs};
 use crate::commands::report::print_json;
 use crate::engines::{links, podman};
 use crate::process::sudo::for_reader;
@@ -56,11 +57,34 @@ const FINDING_END: Duration = Duration::from_secs(4);
 
 /// Runs the command.
 pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
-    let token = token_input::token(args)?;
-    let (home, token) = (
-        Home::default(),
-        token.map(JoinToken::for_this_host).transpose()?,
-    );
+    let (pass, home) = (token_input::pass(args)?, Home::default());
+    if args.form == Form::Init {
+        forms::check_founder(&home)?;
+    }
+    let (token, form) = match pass {
+        None => (None, args.form),
+        Some(Pass::Token(token)) => (Some(token), args.form),
+        Some(Pass::Invitation(invitation)) => match redeem::token(&home, &invitation).await {
+            Err(error) if error.is::<NoIssuer>() => {
+                print_error(&error.to_string());
+                return Ok(ExitCode::from(EXIT_NO_ISSUER));
+            }
+            token => (token?, Form::Join),
+        },
+    };
+    let token = token.map(JoinToken::for_this_host).transpose()?;
+    up_with(
+        home,
+        &UpArgs {
+            form,
+            ..args.clone()
+        },
+        token,
+    )
+    .await
+}
+
+async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<ExitCode> {
     if !args.peers.is_empty() && args.key_file.is_none() && !home.config().exists() {
         print_error("--peer needs --key-file on a host that is no member yet");
         return Ok(ExitCode::from(2));
@@ -83,7 +107,7 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
             .lines
             .push("No other peer has answered yet. The agent keeps trying.".to_owned());
     }
-    if !args.is_json() {
+    if !args.flags.is_json() {
         report
             .lines
             .iter()
@@ -110,10 +134,10 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
          /var/lib/networkdb/gossip.key from a member"
     );
     super::check_key(&home).await?;
-    if args.is_json() {
+    if args.flags.is_json() {
         print_json(&report)?;
     } else if !home::is_observer() && args.key_file.is_none() {
-        offer_token(&home).await?;
+        forms::print_next_step(&home, args.form).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -155,15 +179,6 @@ async fn start_and_join(
     Ok((has_started, has_joined))
 }
 
-/// Prints how to add another host, unless this one has not joined its cluster.
-async fn offer_token(home: &Home) -> Result<()> {
-    if super::contacts(home).await?.never_joined {
-        return Ok(());
-    }
-    print_line("\nTo add another host, run this there. It calls sudo itself:");
-    print_token(home).await
-}
-
 /// The result of the command.
 #[derive(Debug, Serialize)]
 struct Report {
@@ -200,7 +215,7 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
             "It only observes. Its diagnostic server listens on port {port}."
         ));
     } else {
-        changed = encryption::set_up(home, args.encrypted, &mut lines).await?;
+        changed = encryption::set_up(home, args.flags.encrypted, &mut lines).await?;
         fast_path = describe_fast_path(home, &mut lines).await?;
         lines.extend(connect_engines(home).await);
     }
@@ -278,14 +293,9 @@ pub(super) async fn start(
 ) -> Result<bool> {
     let mut is_running = home.client().call(&Members::get()).await.is_ok();
     let before = home.read_config()?;
-    ensure!(
-        !(is_running && before.is_none()),
-        "an agent runs on this host that `networkdb up` has not started: stop it first"
-    );
-    ensure!(
-        !(is_running && args.foreground),
-        "the agent runs already: run `networkdb down` first"
-    );
+    if is_running {
+        check_running(args, before.is_some())?;
+    }
     token.map_or(Ok(()), |token| home.check_token(token))?;
     let key = args
         .key_file
@@ -326,8 +336,9 @@ pub(super) async fn start(
     if is_changed {
         home.write_config(&config)?;
     }
-    if args.foreground {
-        let encrypted = args.encrypted.map(|it| format!("--encrypted={it}"));
+    service::remove_file(&home.claim())?;
+    if args.flags.foreground {
+        let encrypted = args.flags.encrypted.map(|it| format!("--encrypted={it}"));
         return Err(service::agent(home).args(encrypted).exec()).context("cannot start the agent");
     }
     if is_running {
@@ -338,6 +349,19 @@ pub(super) async fn start(
         (Err(error), Some(earlier)) => Err(go_back(home, (&earlier, last), error).await?),
         (started, _) => started,
     }
+}
+
+/// Refuses what the command cannot do with an agent that runs.
+fn check_running(args: &UpArgs, has_config: bool) -> Result<()> {
+    ensure!(
+        has_config,
+        "an agent runs on this host that `networkdb up` has not started: stop it first"
+    );
+    ensure!(
+        !args.flags.foreground,
+        "the agent runs already: run `networkdb down` first"
+    );
+    Ok(())
 }
 
 /// Starts the agent with its earlier settings and address. Returns the error of the new ones, with the result.
@@ -384,21 +408,21 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
             .collect();
         config.insert("join".to_owned(), json!(peers));
     }
-    if let Some(wanted) = &args.advertise_addr {
+    if let Some(wanted) = &args.flags.advertise_addr {
         config.insert("advertise-addr".to_owned(), json!(wanted));
     }
-    if let Some(port) = args.data_path_port {
+    if let Some(port) = args.flags.data_path_port {
         config.insert("data-path-port".to_owned(), json!(port));
     }
-    if let Some(port) = args.wireguard_port {
+    if let Some(port) = args.flags.wireguard_port {
         config.insert("wireguard-port".to_owned(), json!(port));
     }
-    if let Some(relays) = args.relay {
+    if let Some(relays) = args.flags.relay {
         config.insert("relay".to_owned(), json!(relays));
     }
     for (key, flag, default) in [
-        ("fast-path", args.fast_path, false),
-        ("image-labels", args.image_labels, true),
+        ("fast-path", args.flags.fast_path, false),
+        ("image-labels", args.flags.image_labels, true),
     ] {
         match flag {
             // Earlier releases refuse the key.
@@ -407,10 +431,13 @@ fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -
             None => {}
         }
     }
-    if let Some(is_ephemeral) = args.ephemeral {
+    if args.form == Form::Init {
+        config.insert("print-token".to_owned(), json!(false));
+    }
+    if let Some(is_ephemeral) = args.flags.ephemeral {
         config.insert("ephemeral".to_owned(), json!(is_ephemeral));
     }
-    if let Some(changes) = args.diagnostic_changes {
+    if let Some(changes) = args.flags.diagnostic_changes {
         config.insert("diagnostic-changes".to_owned(), json!(changes));
     }
     config

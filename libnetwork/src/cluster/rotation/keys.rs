@@ -83,6 +83,11 @@ impl Keys {
         }
     }
 
+    /// Returns the keys that the node uses.
+    pub(crate) fn ring(&self) -> Option<Ring> {
+        self.active.lock().clone()
+    }
+
     /// Returns true from the first step of a rotation until this host and all others have made the last step of one.
     #[must_use]
     pub fn is_unfinished(&self) -> bool {

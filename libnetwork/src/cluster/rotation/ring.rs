@@ -103,6 +103,12 @@ impl Ring {
         self.keys.iter().map(|(rank, _)| *rank).collect()
     }
 
+    /// Returns the ids of the keys.
+    #[must_use]
+    pub fn ids(&self) -> Vec<u32> {
+        self.keys.iter().map(|(rank, _)| rank.id).collect()
+    }
+
     /// Returns the keys in base64, the primary first.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {

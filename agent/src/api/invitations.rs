@@ -1,0 +1,88 @@
+//! Resources of `/v1/invitations`, and the requests for them. None has a secret.
+
+use diagnostic::{Call, Method};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// An invitation to join the cluster.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Invitation {
+    /// Its id.
+    pub id: String,
+    /// Name of the host that admits the new ones.
+    pub issuer: String,
+    /// `open`, `used`, `expired` or `revoked`, or `rotated` after a change of the gossip key.
+    pub state: String,
+    /// Its end, in seconds since the Unix epoch.
+    pub expires: u64,
+    /// Number of the hosts that it admits.
+    pub uses: u16,
+    /// Number of those that it has admitted.
+    pub used: u16,
+    /// The last four of them, each with its source address and the name that it has given.
+    pub used_by: Vec<String>,
+}
+
+/// The invitations of the cluster.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct Invitations {
+    /// The invitations, sorted by their end.
+    pub invitations: Vec<Invitation>,
+    /// The hosts whose invitations are missing, each with the reason.
+    pub missing: Vec<String>,
+}
+
+/// A request for an invitation.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct InvitationRequest {
+    /// Time for which it is valid.
+    #[schema(minimum = 1, maximum = 7_776_000)]
+    pub seconds: u64,
+    /// Number of the hosts that it admits.
+    #[schema(minimum = 1, maximum = 1_000)]
+    pub uses: u16,
+}
+
+/// A new invitation. Only a client with the gossip keys can derive its secret.
+#[derive(Clone, Debug, Default, Deserialize, Serialize, ToSchema)]
+#[non_exhaustive]
+pub struct IssuedInvitation {
+    /// The invitation.
+    pub invitation: Invitation,
+    /// Tag of the issuer's node, in hexadecimal.
+    pub issuer_tag: String,
+    /// Id of the secret, in hexadecimal.
+    pub key_id: String,
+    /// The addresses and names of the issuer, with ports.
+    pub addresses: Vec<String>,
+    /// True if the issuer is behind a NAT or a firewall, because no reachable member could issue it.
+    pub behind_nat: bool,
+}
+
+impl Invitation {
+    /// Requests to revoke an invitation.
+    #[must_use]
+    pub fn revoke(id: &str) -> Call<Self> {
+        Call::new(Method::DELETE, &["invitations", id])
+    }
+}
+
+impl Invitations {
+    /// Requests the list.
+    #[must_use]
+    pub fn get() -> Call<Self> {
+        Call::get(&["invitations"])
+    }
+}
+
+impl IssuedInvitation {
+    /// Requests an invitation.
+    #[must_use]
+    pub fn create(seconds: u64, uses: u16) -> Call<Self> {
+        Call::new(Method::POST, &["invitations"]).with_body(&InvitationRequest { seconds, uses })
+    }
+}

@@ -1,0 +1,73 @@
+//! `networkdb init` and `networkdb join`, the forms of `up` that never print the gossip key, and the last lines of all three.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, ensure};
+
+use super::home::Home;
+use super::{invite, print_token, up};
+use crate::commands::args::{Form, HostFlags, JoinArgs, UpArgs};
+use crate::process::print_line;
+use crate::process::sudo::for_reader;
+use crate::settings::args::DiagnosticChanges;
+
+/// Founds a cluster with the safe settings.
+pub(crate) async fn init(mut flags: HostFlags) -> Result<ExitCode> {
+    flags.encrypted.get_or_insert(true);
+    flags
+        .diagnostic_changes
+        .get_or_insert(DiagnosticChanges::Socket);
+    flags.image_labels.get_or_insert(false);
+    up(&UpArgs {
+        form: Form::Init,
+        flags,
+        ..UpArgs::default()
+    })
+    .await
+}
+
+pub(crate) async fn join(args: JoinArgs) -> Result<ExitCode> {
+    up(&UpArgs {
+        form: Form::Join,
+        join: Some(args.invitation),
+        flags: args.flags,
+        ..UpArgs::default()
+    })
+    .await
+}
+
+/// Refuses `init` on a member, unless the command is repeated on the host that it has set up.
+pub(super) fn check_founder(home: &Home) -> Result<()> {
+    let settings = home.settings();
+    ensure!(
+        home.read_config()?.is_none()
+            || settings.print_token == Some(false) && settings.join.is_empty(),
+        "this host is in a cluster already. `networkdb invite` adds a host to it, and `networkdb up` starts the agent or changes its \
+         settings. To found another cluster, run `networkdb leave` first"
+    );
+    Ok(())
+}
+
+/// Prints how to add another host, unless this one has not joined its cluster.
+pub(super) async fn print_next_step(home: &Home, form: Form) -> Result<()> {
+    if super::contacts(home).await?.never_joined {
+        return Ok(());
+    }
+    match form {
+        Form::Init => {
+            let (invitation, _) = invite::create(home, invite::LIFE, 1).await?;
+            print_line(
+                "\nTo add a host, run this there within an hour. It works once, and calls sudo itself:",
+            );
+            print_line(&format!("networkdb join {invitation}"));
+        }
+        Form::Up if home.settings().print_token != Some(false) => {
+            print_line("\nTo add another host, run this there. It calls sudo itself:");
+            print_token(home).await?;
+        }
+        Form::Up | Form::Join => {
+            print_line(&for_reader("\nTo add another host, run: networkdb invite"))
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,155 @@
+//! The text of an invitation: a token of version 2, with a secret for one member in place of the gossip keys.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use networkdb::Keyring;
+use networkdb::internal::node::Guest;
+use prost::Message as _;
+
+use super::home::Config;
+use super::spelling;
+
+/// Its first character. Earlier releases ask for an upgrade when they see it.
+pub(super) const VERSION: char = '2';
+
+/// Limit on the addresses that a new host calls.
+const ADDRESSES_MAX: usize = 16;
+
+/// An invitation. `Debug` shows no secret.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Invitation {
+    pub(super) guest: Guest,
+    /// Addresses and names of its issuer, with ports. There is at least one.
+    pub(super) addresses: Vec<String>,
+    /// Seconds since the Unix epoch. It only explains a failure: the issuer decides.
+    pub(super) expires: u64,
+    /// Ids of the present and of earlier gossip keys. By them a host knows its own cluster without using up the invitation.
+    pub(super) keys: Vec<u32>,
+    pub(super) former: Vec<u32>,
+    /// Keys of the config file that should be equal on all hosts.
+    pub(super) settings: Config,
+}
+
+/// Newer versions can add fields.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Data {
+    #[prost(fixed64, tag = "1")]
+    number: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    secret: Vec<u8>,
+    #[prost(string, repeated, tag = "3")]
+    addresses: Vec<String>,
+    #[prost(uint64, tag = "4")]
+    expires: u64,
+    #[prost(fixed32, repeated, tag = "5")]
+    keys: Vec<u32>,
+    #[prost(fixed32, repeated, tag = "6")]
+    former: Vec<u32>,
+    /// A JSON object.
+    #[prost(string, tag = "7")]
+    settings: String,
+}
+
+impl Invitation {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let data = Data::decode(bytes).ok()?;
+        let key = Keyring::parse(&STANDARD.encode(data.secret))
+            .ok()?
+            .primary()
+            .clone();
+        let is_plain = |it: &String| {
+            it.bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b".:[]-_".contains(&it))
+        };
+        let is_usable = (1..=ADDRESSES_MAX).contains(&data.addresses.len())
+            && data.addresses.iter().all(is_plain);
+        is_usable.then_some(Self {
+            guest: Guest::new(data.number, key),
+            addresses: data.addresses,
+            expires: data.expires,
+            keys: data.keys,
+            former: data.former,
+            settings: serde_json::from_str(&data.settings).ok()?,
+        })
+    }
+}
+
+impl fmt::Display for Invitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let data = Data {
+            number: self.guest.number,
+            secret: STANDARD
+                .decode(self.guest.key.to_base64())
+                .map_err(|_| fmt::Error)?,
+            addresses: self.addresses.clone(),
+            expires: self.expires,
+            keys: self.keys.clone(),
+            former: self.former.clone(),
+            settings: serde_json::Value::from(self.settings.clone()).to_string(),
+        };
+        f.write_str(&spelling::write(VERSION, data.encode_to_vec()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use networkdb::GossipKey;
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::super::token::{Pass, TokenError};
+    use super::*;
+
+    fn invitation() -> Invitation {
+        Invitation {
+            guest: Guest::new(u64::MAX, GossipKey::generate()),
+            addresses: vec!["[fd00::1]:7947".to_owned(), "a.example:7947".to_owned()],
+            expires: 1_800_000_000,
+            keys: vec![1],
+            former: vec![2, 3],
+            settings: Config::from_iter([("image-labels".to_owned(), false.into())]),
+        }
+    }
+
+    #[test]
+    fn invitation_is_read_as_people_copy_it_unless_it_is_cut() {
+        let invitation = invitation();
+        let text = invitation.to_string();
+        let (start, end) = text.split_at(40);
+        for copy in [
+            format!("This host is up.\n\nnetworkdb join {text}\r\nhost1$ "),
+            format!("/usr/bin/networkdb join --ephemeral '{text}'"),
+            format!("networkdb up --join={start}\n  {end}"),
+        ] {
+            assert_eq!(
+                copy.parse(),
+                Ok(Pass::Invitation(invitation.clone())),
+                "{copy}"
+            );
+        }
+        for length in 1..text.len() {
+            assert_eq!(
+                text[..length].parse::<Pass>(),
+                Err(TokenError::IncompleteInvitation)
+            );
+        }
+    }
+
+    proptest! {
+        /// The checksum keeps random texts from the decoder, so this changes the bytes behind it.
+        #[test]
+        fn damaged_invitation_is_refused_or_usable(changes in vec(any::<(usize, u8)>(), 1..4), tail in vec(any::<u8>(), 0..3)) {
+            let mut bytes = spelling::read(&invitation().to_string()).1.unwrap();
+            let length = bytes.len();
+            changes.into_iter().for_each(|(at, byte)| bytes[at % length] = byte);
+            bytes.extend(tail);
+            if let Ok(Pass::Invitation(read)) = spelling::write(VERSION, bytes).parse() {
+                assert!(!read.addresses.is_empty());
+                assert!(read.addresses.concat().bytes().all(|it| it.is_ascii_graphic()));
+                assert_eq!(read.to_string().parse(), Ok(Pass::Invitation(read)));
+            }
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! `networkdb invite`: prints, lists and revokes invitations.
+
+use std::process::ExitCode;
+use std::time::{Duration, UNIX_EPOCH};
+
+use agent::api::invitations::{self as api, IssuedInvitation};
+use anyhow::{Result, ensure};
+use diagnostic::{Call, ClientError};
+use libnetwork::cluster::invitations::show;
+use networkdb::internal::NodeTag;
+use networkdb::internal::node::Guest;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use super::home::Home;
+use super::invitation::Invitation;
+use super::token::Pass;
+use crate::commands::args::{InviteAction, InviteArgs, OutputFormat};
+use crate::commands::report::{Refused, exit_code, print_json, print_table};
+use crate::process::sudo::for_reader;
+use crate::process::{print_error, print_line};
+
+/// Life of an invitation without `--expires`.
+pub(super) const LIFE: Duration = Duration::from_secs(3_600);
+
+/// The last second that RFC 3339 can spell.
+const TIME_MAX: u64 = 253_402_300_799;
+
+/// Runs the command.
+pub(crate) async fn invite(args: &InviteArgs) -> Result<ExitCode> {
+    let home = super::own_home()?;
+    let done = match &args.action {
+        None => print(&home, args).await,
+        Some(InviteAction::Ls { output }) => list(&home, *output).await,
+        Some(InviteAction::Revoke { invitations }) => {
+            let mut code = ExitCode::SUCCESS;
+            for invitation in invitations {
+                if let Err(error) = revoke(&home, invitation).await {
+                    code = exit_code(&home.client(), Err(error));
+                }
+            }
+            return Ok(code);
+        }
+    };
+    match done {
+        Err(error) if !error.is::<ClientError>() => Err(error),
+        done => Ok(exit_code(&home.client(), done)),
+    }
+}
+
+/// Has the agent issue an invitation, and derives its secret.
+pub(super) async fn create(
+    home: &Home,
+    life: Duration,
+    uses: u16,
+) -> Result<(Invitation, IssuedInvitation)> {
+    let (ring, settings) = (home.read_keys()?, super::shared_settings(home)?);
+    let issued = call(home, &IssuedInvitation::create(life.as_secs(), uses)).await?;
+    let number = |text: &str| u64::from_str_radix(text, 16);
+    let guest = Guest::of(
+        number(&issued.invitation.id)?,
+        NodeTag(number(&issued.issuer_tag)?),
+        &ring.keyring(),
+    );
+    ensure!(
+        u64::from(u32::from_be_bytes(guest.key.id().0)) == number(&issued.key_id)?,
+        "the agent of {} uses other gossip keys than the key file of this host has. Finish the rotation of the key, or reload the agent",
+        issued.invitation.issuer
+    );
+    let invitation = Invitation {
+        guest,
+        addresses: issued.addresses.clone(),
+        expires: issued.invitation.expires,
+        keys: ring.ids(),
+        former: ring.former,
+        settings,
+    };
+    Ok((invitation, issued))
+}
+
+pub(super) fn show_time(seconds: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(TIME_MAX)))
+        .to_string()
+}
+
+/// Prints the command for the next host. It has no `sudo`, which would log the secret.
+async fn print(home: &Home, args: &InviteArgs) -> Result<()> {
+    super::check_membership(home).await?;
+    let (invitation, issued) = create(home, args.expires.unwrap_or(LIFE), args.uses).await?;
+    if issued.behind_nat {
+        print_error(
+            "no reachable member can issue invitations, so this one works only for hosts that can connect to this one. For others, use `networkdb token`",
+        );
+    }
+    match args.output {
+        OutputFormat::Text => print_line(&format!("networkdb join {invitation}")),
+        OutputFormat::Json => {
+            let mut object = json!(issued.invitation);
+            object["invitation"] = invitation.to_string().into();
+            print_json(&object)?;
+        }
+    }
+    Ok(())
+}
+
+async fn list(home: &Home, output: OutputFormat) -> Result<()> {
+    let list = call(home, &api::Invitations::get()).await?;
+    for host in &list.missing {
+        print_error(&format!("the list lacks the invitations of {host}"));
+    }
+    if output == OutputFormat::Json {
+        return print_json(&list);
+    }
+    let rows = list.invitations.into_iter().map(|it| {
+        [
+            it.id,
+            it.issuer,
+            it.state,
+            show_time(it.expires),
+            format!("{}/{}", it.used, it.uses),
+            it.used_by.join(", "),
+        ]
+    });
+    print_table(
+        ["ID", "ISSUER", "STATE", "EXPIRES", "USED", "LAST USED BY"],
+        rows,
+    );
+    Ok(())
+}
+
+/// Revokes an invitation, given by its id or its text.
+async fn revoke(home: &Home, text: &str) -> Result<()> {
+    let refused = |reason: &str| Err(Refused(reason.to_owned()).into());
+    let number = match (text.parse(), u64::from_str_radix(text.trim(), 16)) {
+        (Ok(Pass::Invitation(invitation)), _) => invitation.guest.number,
+        (Ok(Pass::Token(_)), _) => {
+            return refused(
+                "this is a token, which has the gossip key. To end all tokens, run: networkdb key rotate",
+            );
+        }
+        (Err(_), Ok(number)) => number,
+        (Err(_), Err(_)) => {
+            return refused(
+                "expected a whole invitation, or an id that `networkdb invite ls` prints",
+            );
+        }
+    };
+    let revoked = call(home, &api::Invitation::revoke(&show(number))).await?;
+    print_line(&format!(
+        "Invitation {} admits no further host.",
+        revoked.id
+    ));
+    if revoked.used > 0 {
+        print_line(&for_reader(&format!(
+            "It has admitted {}, last {}. If a host is not yours, run `networkdb key rotate`, and remove it if the list has it.",
+            revoked.used,
+            revoked.used_by.join(", ")
+        )));
+    }
+    Ok(())
+}
+
+async fn call<T: DeserializeOwned>(home: &Home, call: &Call<T>) -> Result<T> {
+    match agent::call(&home.client(), call).await {
+        Err(ClientError::Refused(problem)) if problem.code() == "unknown-path" => Err(Refused(
+            "the agent is older than this program; run: networkdb down && networkdb up".to_owned(),
+        )
+        .into()),
+        done => Ok(done?),
+    }
+}

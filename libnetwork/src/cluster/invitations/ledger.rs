@@ -1,0 +1,225 @@
+//! The invitations that one host has issued, and the rules for their use. Does no I/O.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// Longest life of an invitation.
+pub const LIFE_MAX: Duration = Duration::from_secs(90 * 24 * 3_600);
+
+/// Limit on the hosts that one invitation admits.
+pub const USES_MAX: u16 = 1_000;
+
+/// Limit on the invitations of a host. A new one replaces the oldest that has ended.
+const RECORDS_MAX: usize = 256;
+
+/// Number of the last hosts that a record names, and the limit on the characters of a name.
+const NAMED_MAX: usize = 4;
+pub(super) const NAME_MAX: usize = 64;
+
+/// Seconds by which a clock may step back without effect.
+const CLOCK_STEP_MAX: u64 = 60;
+
+/// An invitation without its secret. Times are seconds since the Unix epoch, by the clock of its issuer.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Record {
+    pub number: u64,
+    /// Id of its secret, which changes with the gossip keys.
+    pub key: u32,
+    created: u64,
+    pub expires: u64,
+    pub uses: u16,
+    pub used: u16,
+    /// The last hosts that have used it, each with its source address and the name that it has given.
+    pub hosts: Vec<(IpAddr, String)>,
+    /// Once set, it stays, whatever the clock and the keys do.
+    end: Option<End>,
+}
+
+/// Why an invitation admits no further host.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum End {
+    Used,
+    Expired,
+    Revoked,
+    /// The gossip keys have changed.
+    Rotated,
+}
+
+/// Why the issuer has sent no keys.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Refusal {
+    Ended(End),
+    /// The issuer has no record of it.
+    Unknown,
+    /// The issuer cannot decide now. The invitation may still be valid.
+    Failed(String),
+}
+
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+struct Entry {
+    record: Record,
+    /// The tags of the keys that it has admitted. They may ask again, because an answer can be lost.
+    claims: Vec<u64>,
+}
+
+/// Content of the file, the oldest invitation first.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) struct Ledger {
+    invitations: Vec<Entry>,
+}
+
+impl Record {
+    /// Returns a new invitation, or the limit that it exceeds.
+    pub(super) fn new(
+        (number, key): (u64, u32),
+        now: u64,
+        life: u64,
+        uses: u16,
+    ) -> Result<Self, String> {
+        if !(1..=LIFE_MAX.as_secs()).contains(&life) || !(1..=USES_MAX).contains(&uses) {
+            return Err(format!(
+                "an invitation lasts from 1 second to 90 days, and has 1 to {USES_MAX} uses"
+            ));
+        }
+        Ok(Self {
+            number,
+            key,
+            created: now,
+            expires: now.saturating_add(life),
+            uses,
+            used: 0,
+            hosts: Vec::new(),
+            end: None,
+        })
+    }
+
+    /// Returns `None` while it admits further hosts.
+    #[must_use]
+    pub fn end(&self) -> Option<End> {
+        // A user must learn of a use, also after the invitation would have expired.
+        (self.used >= self.uses).then_some(End::Used).or(self.end)
+    }
+}
+
+impl Ledger {
+    pub(super) fn records(&self) -> impl Iterator<Item = &Record> {
+        self.invitations.iter().map(|it| &it.record)
+    }
+
+    /// Ends the invitations whose time is over, and those for whose number `key` returns another id.
+    pub(super) fn end_outdated(&mut self, now: u64, key: impl Fn(u64) -> u32) {
+        for Entry { record, claims } in &mut self.invitations {
+            let expired = (now >= record.expires).then_some(End::Expired);
+            record.end = record
+                .end
+                .or(expired)
+                .or_else(|| (key(record.number) != record.key).then_some(End::Rotated));
+            if record.end.is_some() {
+                claims.clear();
+            }
+        }
+    }
+
+    pub(super) fn add(&mut self, record: Record) -> Result<(), String> {
+        if self.invitations.len() >= RECORDS_MAX {
+            let ended = self.records().position(|it| it.end().is_some());
+            let full = || {
+                format!(
+                    "it has {RECORDS_MAX} open invitations; revoke some, or invite many hosts with --uses"
+                )
+            };
+            self.invitations.remove(ended.ok_or_else(full)?);
+        }
+        self.invitations.push(Entry {
+            record,
+            claims: Vec::new(),
+        });
+        Ok(())
+    }
+
+    /// Ends an invitation, and returns it.
+    pub(super) fn revoke(&mut self, number: u64) -> Option<Record> {
+        let record = &mut self.find(number)?.record;
+        record.end.get_or_insert(End::Revoked);
+        Some(record.clone())
+    }
+
+    /// Counts the use by the holder of a key, unless that was counted before.
+    pub(super) fn admit(
+        &mut self,
+        number: u64,
+        now: u64,
+        claim: u64,
+        (from, name): (IpAddr, &str),
+    ) -> Result<(), Refusal> {
+        let Entry { record, claims } = self.find(number).ok_or(Refusal::Unknown)?;
+        let is_repeated = claims.contains(&claim) && record.end.is_none();
+        if let Some(end) = record.end().filter(|_| !is_repeated) {
+            return Err(Refusal::Ended(end));
+        }
+        if now.saturating_add(CLOCK_STEP_MAX) < record.created {
+            return Err(Refusal::Failed(
+                "its clock was set back, so it cannot tell the age of the invitation".to_owned(),
+            ));
+        }
+        if !is_repeated {
+            claims.push(claim);
+            record.used += 1;
+            record
+                .hosts
+                .insert(0, (from, name.chars().take(NAME_MAX).collect()));
+            record.hosts.truncate(NAMED_MAX);
+        }
+        Ok(())
+    }
+
+    fn find(&mut self, number: u64) -> Option<&mut Entry> {
+        self.invitations
+            .iter_mut()
+            .find(|it| it.record.number == number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admit(ledger: &mut Ledger, number: u64, now: u64) -> Result<(), Refusal> {
+        ledger.end_outdated(now, |_| 0);
+        ledger.admit(number, now, 7, ([192, 0, 2, 1].into(), "host"))
+    }
+
+    fn record(number: u64) -> Record {
+        Record::new((number, 0), 1_000, 100, 1).unwrap()
+    }
+
+    #[test]
+    fn clock_that_steps_back_revives_nothing() {
+        let mut ledger = Ledger::default();
+        ledger.add(record(1)).unwrap();
+        assert!(matches!(admit(&mut ledger, 1, 0), Err(Refusal::Failed(_))));
+        for now in [1_100, 1_050] {
+            assert_eq!(
+                admit(&mut ledger, 1, now),
+                Err(Refusal::Ended(End::Expired))
+            );
+        }
+    }
+
+    #[test]
+    fn full_ledger_forgets_only_what_has_ended() {
+        let mut ledger = Ledger::default();
+        (0..256).for_each(|it| ledger.add(record(it)).unwrap());
+        assert!(ledger.add(record(256)).is_err());
+        ledger.revoke(9);
+        ledger.add(record(256)).unwrap();
+        assert_eq!(
+            [0, 9].map(|it| admit(&mut ledger, it, 1_000)),
+            [Ok(()), Err(Refusal::Unknown)]
+        );
+    }
+}
