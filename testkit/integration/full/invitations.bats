@@ -34,7 +34,7 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     prints 'networkdb join 2' on 1 networkdb init
     containers 1 2 3
     on 1 networkdb leave --force
-    on 1 test ! -e /var/lib/networkdb
+    prints_no . on 1 ls -A /var/lib/networkdb
 }
 
 @test "a used, expired or revoked invitation admits no host, also after its issuer was killed" {
@@ -57,7 +57,7 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     fails_with 'was used' named $loser "$used"
     fails_with 'has expired' named $loser "$expired"
     fails_with 'was revoked' named $loser "$revoked"
-    on $loser test ! -e /var/lib/networkdb
+    prints_no . on $loser ls -A /var/lib/networkdb
     named_up $loser
     fails_with 'another cluster' named $loser "$open"
     on $loser networkdb leave
