@@ -87,6 +87,20 @@ for port in range($1):
     (($(on 1 conntrack --count) >= $1))
 }
 
+@test "the flows that a container has opened end with it" {
+    start_agent 1
+    create 1 app
+    container 1 app first
+    container 1 app old
+    on 1 sysctl -qw net.netfilter.nf_conntrack_udp_timeout=600
+    inside first bash -c 'echo >/dev/udp/10.77.0.3/5001'
+    inside old bash -c 'echo >/dev/udp/10.77.0.3/5002'
+    on 1 conntrack -L -p udp | grep 'dport=5002 '
+    on 1 networkdb detach --agent "$AGENT" --network app old
+    eventually prints_no 'dport=5002 ' on 1 conntrack -L -p udp
+    on 1 conntrack -L -p udp | grep 'dport=5001 '
+}
+
 @test "a flow of datagrams follows its published port" {
     move_port 0
 }

@@ -7,12 +7,13 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 use networkdb::{Key, NetworkId};
 use overlay_sync::kernel::container::{Interface, Namespace};
-use overlay_sync::kernel::host_bridge::{ForwardedPort, HostBridge, PortReservation, forget_flows};
+use overlay_sync::kernel::host_bridge::{ForwardedPort, HostBridge, PortReservation};
 use overlay_sync::kernel::host_watch::{HostChange, HostWatch};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tracing::warn;
 
+use super::stale_flows::StaleFlows;
 use super::{Driver, Gateway, Network, RefusedPorts, blocking, is_port_name, port_name};
 use crate::addresses::Subnets;
 use crate::attach_error::{AttachError, DetachError};
@@ -33,6 +34,7 @@ pub struct Bridge {
     /// Bridges that this process has set, by name.
     bridges: Arc<Mutex<BTreeMap<String, KnownBridge>>>,
     watch: Arc<AsyncMutex<Option<HostWatch>>>,
+    flows: Arc<StaleFlows>,
 }
 
 #[derive(Debug, Default)]
@@ -117,6 +119,7 @@ impl Driver for Bridge {
     }
 
     async fn tear_down(&self, network: &NetworkId) -> Result<(), DetachError> {
+        self.flows.remove(network);
         let (bridge, bridges) = (bridge_name(network), Arc::clone(&self.bridges));
         blocking(move || {
             bridges.lock().remove(&bridge);
@@ -142,9 +145,11 @@ impl Driver for Bridge {
         };
         let (bridge, icc) = (bridge_name(&network.id), network.icc);
         let fixed = endpoint.fixed_interface().map(str::to_owned);
+        self.flows
+            .take(&network.id, &endpoint.id, &endpoint.addresses)
+            .await?;
         blocking(move || {
             let mut host = Namespace::host()?;
-            forget_flows(&interface.addresses)?;
             let name = host.connect_as(&bridge, &mut container, &interface, fixed.as_deref())?;
             host.configure_ports([&interface.port], !icc)?;
             Ok(name)
@@ -154,7 +159,9 @@ impl Driver for Bridge {
 
     async fn disconnect(&self, _: &NetworkId, endpoint: &Key) -> Result<(), DetachError> {
         let port = port_name(endpoint);
-        blocking(move || Ok(Namespace::host()?.disconnect(&port)?)).await
+        blocking(move || Namespace::host()?.disconnect(&port)).await?;
+        self.flows.free(endpoint);
+        Ok(())
     }
 
     async fn ports(&self, network: &Network) -> Result<BTreeSet<String>, AttachError> {

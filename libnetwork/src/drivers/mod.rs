@@ -17,6 +17,7 @@ mod host;
 mod null;
 mod overlay;
 mod remote;
+mod stale_flows;
 
 use std::collections::BTreeSet;
 use std::fmt;
