@@ -48,7 +48,15 @@ pub async fn call<T: DeserializeOwned>(client: &Client, call: &Call<T>) -> Resul
 pub fn describe(client: &Client, error: &anyhow::Error) -> String {
     let text = format!("agent at {}: {error:#}", client.addr());
     let advice = error.downcast_ref().and_then(ClientError::advice);
-    advice.map_or(text.clone(), |advice| format!("{text}; {advice}"))
+    // There, `up` would found a cluster without the safe settings.
+    let is_new = matches!(std::fs::exists("/var/lib/networkdb/agent.json"), Ok(false));
+    match advice {
+        Some(advice) if is_new && advice.contains("`networkdb up`") => {
+            format!("{text}; on a new host use `networkdb init` or `networkdb join`, else {advice}")
+        }
+        Some(advice) => format!("{text}; {advice}"),
+        None => text,
+    }
 }
 
 #[cfg(test)]

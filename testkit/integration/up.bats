@@ -54,11 +54,12 @@ members() {
     on 1 env PATH="$dir/bin:$PATH" networkdb add root@host2 root@host3:22 --advertise-addr eth0 | grep -F 'is up. Its address is 10.77.0.4'
     [ "$(members 1)" = 3 ]
     serve_and_fetch 1 3
-    prints ' used .* 2/2 ' on 1 networkdb invite ls
+    on 1 networkdb invite ls | grep ' used .* 2/2 '
     # A host that does not reach the issuer joins through another member.
     on 2 networkdb leave
     on 2 nft 'add table ip cut; add chain ip cut out { type filter hook output priority 0; }; add rule ip cut out ip daddr 10.77.0.2 tcp dport 7947 reject'
-    prints 'is up.* has got the token' on 1 env PATH="$dir/bin:$PATH" networkdb add root@host2
+    on 2 ip -6 address flush dev eth0 scope global
+    on 1 env PATH="$dir/bin:$PATH" networkdb add root@host2 | grep 'is up.* has got the token'
     prints_no ' open ' on 1 networkdb invite ls
     run ! on 1 env PATH="$dir/bin:$PATH" networkdb add root@nowhere
     [[ $output == *"root@nowhere: "*"ould not resolve"* ]]

@@ -13,6 +13,7 @@ use std::io::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
+use rustix::process::geteuid;
 
 /// Returns the time for which a periodic task waits, so that all of them wake together.
 pub(crate) fn until_tick(period: Duration) -> Duration {
@@ -41,13 +42,14 @@ pub(crate) fn block_on<T>(main: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// Prints a line on stderr.
 pub(crate) fn print_error(line: &str) {
-    // The agent advises users of curl. Where it demands its socket, sudo alone does not help.
+    // The agent advises users of curl. Root is refused only with --agent, and gets that advice.
     let line = match line.split_once("\n  sudo curl") {
         Some((reason, rest)) if !rest.starts_with(" --unix-socket") => {
             let reason = reason.replace("this server controls the data path of its host, so ", "");
             format!("{reason}; run the command with sudo")
         }
-        None if line.ends_with("Bearer TOKEN\"") => {
+        Some(_) if !geteuid().is_root() => "this change needs the socket of the agent (--diagnostic-changes socket); run the command with sudo, and without --agent".to_owned(),
+None if line.ends_with("Bearer TOKEN\"") => {
             format!("{line}; give --token-file, or on its host run the command with sudo")
         }
         Some(_) | None => sudo::for_reader(line),

@@ -111,7 +111,7 @@ async fn revoke(
 ) -> Result<Json<Invitation>, Problem> {
     let unknown = || {
         Problem::undefined(format!(
-            "there is no invitation {}; `networkdb invite ls` lists them",
+            "no member has the invitation {}; `networkdb invite ls` lists them. To end those of a removed host, run: networkdb key rotate",
             shown(&path.invitation)
         ))
     };
@@ -134,7 +134,7 @@ async fn revoke(
         }
     }
     Err(list_hosts(&failures).map_or_else(unknown, |hosts| {
-        Problem::invitation(format!("the invitation is not revoked, because one of these hosts may be its issuer: {hosts}. Remove the cause, and run the command again"))
+        Problem::invitation(format!("the invitation is not revoked, because one of these hosts may be its issuer: {hosts}. Start them, and run the command again. To end all invitations and cut these hosts off, run: networkdb key rotate --force"))
     }))
 }
 

@@ -16,9 +16,15 @@ named() {
     mixed_hosts server server server
     named 1 'networkdb init' >"$BATS_TEST_TMPDIR/printed"
     command=$(tail -n 1 "$BATS_TEST_TMPDIR/printed")
+    old=$(on 1 networkdb invite)
+    on 1 sh -c "networkdb invite revoke $old"
+    on 1 networkdb down
     fails_with 'this host has issued the invitation' named 1 "$command"
+    named_up 1
+    fails_with 'on a new host use' on 2 networkdb status
     # A mistake does not cost the invitation.
     fails_with nowhere0 named 2 "$command --advertise-addr nowhere0"
+    fails_with revoked named 2 "$old"
     prints 'is encrypted.* run: networkdb invite' named 2 'networkdb join -' <"$BATS_TEST_TMPDIR/printed"
     prints '"changed": false' named 2 "$command -o json"
     prints_no '--join' named 3 "$(on 2 networkdb token)"
@@ -31,7 +37,12 @@ named() {
 key = base64.b64decode(open("/var/lib/networkdb/gossip.key").read())
 assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in sys.argv[1:]] == [False, True]' "$command" "$(on 1 networkdb token)"
     fails_with 'in a cluster already' on 2 networkdb init
-    prints 'networkdb join 2' on 1 networkdb init
+    fails_with 'whole cluster' on 2 networkdb config set encrypted false
+    on 2 install -D "$(command -v networkdb)" /run/bin/networkdb
+    fails_with 'run the command with sudo' on 2 setpriv --reuid 65534 --regid 65534 --clear-groups /run/bin/networkdb leave
+    named_up 1 --encrypted=false
+    prints 'is not encrypted.*networkdb join 2' on 1 networkdb init
+    named_up 1 --encrypted
     containers 1 2 3
     on 1 networkdb leave --force
     prints_no . on 1 ls -A /var/lib/networkdb
@@ -57,7 +68,7 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     fails_with 'was used' named $loser "$used"
     fails_with 'has expired' named $loser "$expired"
     fails_with 'was revoked' named $loser "$revoked"
-    prints_no . on $loser ls -A /var/lib/networkdb
+    on $loser test ! -e /var/lib/networkdb/gossip.key
     named_up $loser
     fails_with 'another cluster' named $loser "$open"
     on $loser networkdb leave
@@ -70,10 +81,15 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     prints_no refused on 1 cat /var/lib/networkdb/agent.log
 }
 
-@test "a host that has missed a rotation returns with an invitation" {
-    mixed_cluster server server
+@test "a host that has missed a rotation admits no host, and returns with an invitation" {
+    mixed_hosts server server server
+    named_up 1 --encrypted
+    named_join 2
+    old=$(on 2 networkdb invite)
     on 2 networkdb down
     eventually on 1 networkdb key rotate --force
+    eventually fails_with outdated named_up 2
+    fails_with 'missed a rotation' named 3 "$old"
     named 2 "$(on 1 networkdb invite)"
     containers 1 2
 }

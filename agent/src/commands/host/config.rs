@@ -34,7 +34,9 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
         .unwrap_or_else(|| Home::default().config());
     if args.config.is_none() && !path.exists() {
         check_root()?;
-        bail!("this host has no settings yet: run `networkdb up`, or name a file with --config");
+        bail!(
+            "this host has no settings yet: run `networkdb init` or `networkdb join`, or name a file with --config"
+        );
     }
     let (before, after) = match &args.action {
         ConfigAction::Get { key } => return get(&path, key.as_deref()),
@@ -227,6 +229,10 @@ async fn apply(before: &Config, after: &Config, changed: &[&str]) -> Result<&'st
             "nothing has changed: another {key} could cut this host off. Run `networkdb down`, move the files, and edit agent.json"
         );
     }
+    ensure!(
+        !(changed.contains(&"encrypted") && after.contains_key("encrypted")),
+        "nothing has changed: encrypted is a setting of the whole cluster, which each start of this agent would overwrite. Use `networkdb up --encrypted` or `networkdb up --encrypted=false`"
+    );
     let home = Home::default();
     let Some(agent) = service::agent_process(&home)? else {
         home.write_config(after)?;

@@ -7,17 +7,21 @@ use anyhow::{Result, ensure};
 use super::home::Home;
 use super::{invite, print_token, up};
 use crate::commands::args::{Form, HostFlags, JoinArgs, UpArgs};
+use crate::keys::LEDGER;
 use crate::process::print_line;
 use crate::process::sudo::for_reader;
 use crate::settings::args::DiagnosticChanges;
 
 /// Founds a cluster with the safe settings.
 pub(crate) async fn init(mut flags: HostFlags) -> Result<ExitCode> {
-    flags.encrypted.get_or_insert(true);
-    flags
-        .diagnostic_changes
-        .get_or_insert(DiagnosticChanges::Socket);
-    flags.image_labels.get_or_insert(false);
+    // The invitation is its last step. After that, a repetition keeps the settings.
+    if !Home::default().dir().join(LEDGER).exists() || !Home::default().config().exists() {
+        flags.encrypted.get_or_insert(true);
+        flags
+            .diagnostic_changes
+            .get_or_insert(DiagnosticChanges::Socket);
+        flags.image_labels.get_or_insert(false);
+    }
     up(&UpArgs {
         form: Form::Init,
         flags,

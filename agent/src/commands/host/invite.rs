@@ -34,7 +34,12 @@ pub(crate) async fn invite(args: &InviteArgs) -> Result<ExitCode> {
         Some(InviteAction::Ls { output }) => list(&home, *output).await,
         Some(InviteAction::Revoke { invitations }) => {
             let mut code = ExitCode::SUCCESS;
-            for invitation in invitations {
+            // A user may paste the whole printed command.
+            for invitation in invitations
+                .strip_prefix(&["networkdb", "join"].map(str::to_owned))
+                .filter(|it| !it.is_empty())
+                .unwrap_or(invitations)
+            {
                 if let Err(error) = revoke(&home, invitation).await {
                     code = exit_code(&home.client(), Err(error));
                 }

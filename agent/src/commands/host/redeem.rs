@@ -14,6 +14,7 @@ use super::invite::show_time;
 use super::joining::has_member;
 use super::service::remove_file;
 use super::token::JoinToken;
+use crate::address::read_stored;
 use crate::keys::fresh_key;
 use crate::names::line;
 use crate::private_file::{read_secret, write_private};
@@ -50,6 +51,8 @@ pub(super) async fn token(home: &Home, invitation: &Invitation) -> Result<Option
             return Err(home.other_cluster());
         }
     }
+    // The claim of an earlier attempt may have used another invitation.
+    let is_first = !home.claim().exists();
     let request = async |address: &str, body: &[u8]| invitation.guest.request(address, body).await;
     let redeemed = invitations::redeem(
         &invitation.addresses,
@@ -57,10 +60,12 @@ pub(super) async fn token(home: &Home, invitation: &Invitation) -> Result<Option
         request,
     )
     .await;
-    if matches!(
-        redeemed,
-        Err(RedeemError::Refused(Refusal::Ended(_) | Refusal::Unknown))
-    ) {
+    if is_first
+        && matches!(
+            redeemed,
+            Err(RedeemError::Refused(Refusal::Ended(_) | Refusal::Unknown))
+        )
+    {
         remove_file(&home.claim())?;
         // It stays if it has other files.
         drop(fs::remove_dir(home.dir()));
@@ -79,15 +84,22 @@ pub(super) async fn token(home: &Home, invitation: &Invitation) -> Result<Option
 
 /// Lets a host that has the keys repeat the command, also after the invitation has ended.
 async fn of_member(home: &Home, invitation: &Invitation) -> Result<Option<JoinToken>> {
-    if has_member(home, &[]).await {
-        print_error("this host is a member already, so it has not used the invitation");
-        return Ok(None);
-    }
-    let own = super::members(home).await.ok().map(|it| it.0);
+    let (is_member, own) = (
+        has_member(home, &[]).await,
+        read_stored(home.dir()).address.map(|it| it.ip),
+    );
+    let is_own = |it: &String| {
+        it.parse::<SocketAddr>()
+            .is_ok_and(|it| Some(it.ip()) == own)
+    };
     ensure!(
-        own.is_none_or(|it| !invitation.addresses.contains(&it)),
+        is_member || !is_own(&invitation.addresses[0]),
         "this host has issued the invitation; run the command on the new host"
     );
+    print_error("this host has the key of the cluster already, so it does not use the invitation");
+    if is_member {
+        return Ok(None);
+    }
     let (ring, seeds) = (home.read_keys()?, home.settings().join);
     Ok(Some(JoinToken {
         keys: ring.lines(),
@@ -157,7 +169,8 @@ fn explain(error: RedeemError, invitation: &Invitation) -> anyhow::Error {
             let advice = match unix_time().as_secs() >= invitation.expires {
                 true => format!("By the clock of this host, {expired}; {ANOTHER}"),
                 false => "Check that its agent runs, and that its firewall and security group admit TCP from this host. Then run the command \
-                          again. If it is behind a NAT, use the command that `networkdb token` prints there".to_owned(),
+                          again. If it has a public address that is missing here, run `networkdb up --advertise-addr ADDRESS` and `networkdb invite` \
+                          there. If no member is reachable, use `networkdb token`".to_owned(),
             };
             let tried = Vec::from_iter(tried).join(" or ");
             return NoIssuer(format!(

@@ -25,7 +25,7 @@ use self::ledger::Ledger;
 pub use self::ledger::{End, LIFE_MAX, Record, Refusal, USES_MAX};
 pub use self::redeem::{RedeemError, redeem};
 use super::Definitions;
-use super::rotation::{Keys, Ring};
+use super::rotation::{Keys, Mismatch, Ring};
 use crate::membership::Membership;
 
 /// Takes the place of the cluster's name in the signature of a request.
@@ -138,6 +138,7 @@ impl Invitations {
         let claim = Attestation::decode(&request.body, PURPOSE).ok_or_else(invalid)?;
         let (number, from) = (request.guest.number, request.from.ip().to_canonical());
         let name = String::from_utf8_lossy(claim.statement());
+        self.check_key().await.map_err(Refusal::Failed)?;
         let admitted = self.change(|ledger, ring, now| {
             // The keys may have changed since the hello.
             if self.guest(number, ring) != request.guest {
@@ -151,6 +152,18 @@ impl Invitations {
         claim
             .seal(&serde_json::to_vec(&grant).expect("plain data"))
             .ok_or_else(invalid)
+    }
+
+    /// Returns an error if this host has seen that the others have a later key.
+    async fn check_key(&self) -> Result<(), String> {
+        let refused = self.db.status().await.map_err(|it| it.to_string())?.refused;
+        let mismatches = self
+            .keys
+            .mismatches(&refused, self.membership.map().lives());
+        match mismatches.values().any(|it| *it == Mismatch::Ours) {
+            true => Err("it has missed a rotation of the gossip key".to_owned()),
+            false => Ok(()),
+        }
     }
 
     fn grant(&self, ring: &Ring) -> Grant {
