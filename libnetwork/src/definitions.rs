@@ -183,8 +183,8 @@ impl NetworkDefinition {
             text.push_str(&format!(" {subnet}"));
         }
         let hash = Sha256::digest(text);
-        let digits = hash[..16].iter().map(|byte| format!("{byte:02x}"));
-        NetworkId::new(digits.collect::<String>()).expect("32 characters")
+        let number = u128::from_be_bytes(*hash.first_chunk().expect("32 bytes"));
+        NetworkId::new(format!("{number:032x}")).expect("32 characters")
     }
 
     /// Returns the options. They are valid in every definition that [`NetworkDefinition::decode`] returns.

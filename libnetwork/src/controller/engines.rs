@@ -78,7 +78,7 @@ impl Controller {
     /// Routes the multicast of the container of an endpoint. Returns false if its interface is not up yet.
     pub(crate) async fn route_multicast(&self, endpoint: &Key) -> bool {
         match self.0.endpoints.with_id(endpoint) {
-            Some(endpoint) => self.0.route_new(endpoint.namespace_id).await,
+            Some(endpoint) => self.0.route_new(endpoint.namespace_id, true).await,
             None => true,
         }
     }

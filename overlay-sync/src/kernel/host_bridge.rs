@@ -31,8 +31,7 @@ pub fn forget_flows(addresses: &[IpNet]) -> Result<(), KernelError> {
 impl Namespace {
     /// Opens the namespace of this process.
     pub fn host() -> Result<Self, KernelError> {
-        let opened = Self::open("/proc/self/ns/net".as_ref());
-        opened.map_err(|error| {
+        Self::of_process().map_err(|error| {
             kernel_error("open the namespace of this host".to_owned(), error.into())
         })
     }

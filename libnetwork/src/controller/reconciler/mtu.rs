@@ -69,7 +69,7 @@ impl Wanted {
 impl Host {
     /// Sets the routes of a new container before its program starts, and its MTUs unless it has the usual way out.
     pub(in crate::controller) async fn fit_new(&self, endpoint: &Endpoint) {
-        self.route_new(endpoint.namespace_id).await;
+        self.route_new(endpoint.namespace_id, false).await;
         let Some(definitions) = self.reconciler.definitions.lock().clone() else {
             return;
         };

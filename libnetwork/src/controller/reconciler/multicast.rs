@@ -64,7 +64,13 @@ impl Host {
     }
 
     /// Sets the routes of a new container before its program starts. Returns false if its interface is not up yet.
-    pub(in crate::controller) async fn route_new(&self, container: NamespaceId) -> bool {
+    ///
+    /// A call that `is_repeated` until then does nothing else while the interface is missing.
+    pub(in crate::controller) async fn route_new(
+        &self,
+        container: NamespaceId,
+        is_repeated: bool,
+    ) -> bool {
         let Some(definitions) = self.reconciler.definitions.lock().clone() else {
             return true;
         };
@@ -76,6 +82,9 @@ impl Host {
             return true;
         };
         let routed = self.namespaces.route_multicast(&sender).await;
+        if is_repeated && matches!(routed, Ok(false)) {
+            return false;
+        }
         drop(self.confine(&sender.endpoint).await);
         // The container may get further interfaces. The reconciler follows them, and reports errors.
         self.reconciler

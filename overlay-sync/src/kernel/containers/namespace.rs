@@ -61,6 +61,18 @@ impl Namespace {
         netns::inside(&file, Self::current)
     }
 
+    /// Opens the namespace of this process. That needs another thread only if the calling one has left it.
+    pub(in crate::kernel) fn of_process() -> io::Result<Self> {
+        let file = File::open("/proc/self/ns/net")?;
+        match netns::id_of(&file)? == netns::id_of(&netns::current()?)? {
+            true => Ok(Self {
+                file,
+                socket: Socket::open()?,
+            }),
+            false => netns::inside(&file, Self::current),
+        }
+    }
+
     /// Creates a namespace without a file.
     pub fn create() -> io::Result<Self> {
         netns::with_new(Self::current)
