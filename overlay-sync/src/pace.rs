@@ -3,6 +3,7 @@
 //! These checks find only what the kernel and the database do not report. Reported changes are repaired at once in any number of
 //! networks.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use networkdb::internal::NetworkDb;
@@ -13,6 +14,15 @@ const FEW_HOSTS: usize = 10;
 
 /// Number of networks that are checked at the full rate.
 pub(crate) const NETWORKS_PER_PERIOD: usize = 8;
+
+/// Time by which the beats of this process precede those of the wall clock.
+static PHASE: OnceLock<Duration> = OnceLock::new();
+
+/// Gives this process the beats of its node. Otherwise all hosts would wake at the same moment, also those that share a machine.
+#[doc(hidden)]
+pub fn set_phase(db: &NetworkDb) {
+    PHASE.get_or_init(|| Duration::from_nanos(db.id().tag().0));
+}
 
 /// Returns the factor by which the pause between two checks of a network grows on a host with so many networks.
 pub(crate) fn pause_factor(networks: usize) -> u32 {
@@ -55,12 +65,13 @@ pub fn merge_time(hosts: usize) -> Duration {
     }
 }
 
-/// Returns the time until the wall clock, which shows `unix`, reaches a multiple of `period` that is not very near.
+/// Returns the time until the next beat of a `period` that is not very near. The wall clock shows `unix`.
 ///
 /// Waking costs an idle process more than its checks do. Tasks that wait for this time wake together.
 #[must_use]
 pub fn until_beat(unix: Duration, period: Duration) -> Duration {
-    let passed = (unix + period / 4).as_nanos() % period.as_nanos().max(1);
+    let phase = PHASE.get().copied().unwrap_or_default();
+    let passed = (unix + phase + period / 4).as_nanos() % period.as_nanos().max(1);
     period + period / 4 - Duration::from_nanos(u64::try_from(passed).unwrap_or_default())
 }
 

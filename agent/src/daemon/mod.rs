@@ -22,7 +22,7 @@ use libnetwork::controller::{HeldByShim, OfKernel};
 use libnetwork::drivers::{Bridge, Driver, HostNetwork, Null, Overlay, Remote};
 use libnetwork::fault::{Coded, Registry, codes};
 use libnetwork::{Controller, Subject};
-use networkdb::internal::node::{NetworkDb, StartError};
+use networkdb::internal::node::{NetworkDb, NodeConfig, StartError};
 use networkdb::internal::tasks::{self, named};
 use networkdb::{NetworkError, NetworkId, StopReason};
 use overlay_sync::DataPath;
@@ -128,8 +128,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let ledger = settings.node.state_dir.as_deref().map(keys::ledger);
     let mut address = address::select(settings.address, &mut settings.node)?;
     let join = settings.node.join.clone();
-    let db = NetworkDb::start(settings.node).await.map_err(name_flags)?;
-    print_line(&format!("gossip listening on {}", db.gossip_addr()));
+    let db = start_node(settings.node).await?;
     let path = settings.data_path.as_ref();
     let (has_path, tunnel) = (path.is_some(), path.map(|it| it.tunnel_addr(&db)));
     let has_lost_state = address.has_earlier_run() && db.networks().is_empty();
@@ -182,6 +181,13 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     diagnostic::release_memory();
     loaded.report(parts.ready());
     agent.serve(flags, &mut signals, address).await
+}
+
+async fn start_node(config: NodeConfig) -> Result<NetworkDb> {
+    let db = NetworkDb::start(config).await.map_err(name_flags)?;
+    print_line(&format!("gossip listening on {}", db.gossip_addr()));
+    overlay_sync::pace::set_phase(&db);
+    Ok(db)
 }
 
 /// Starts the tasks that need only the parts. `encrypted` is the flag.
