@@ -1,6 +1,8 @@
 //! Finds the hosts that containers send packets to. A VXLAN device notes when it has last used each row, so packets cost nothing more.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Seek as _};
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -15,7 +17,13 @@ use crate::vni::Vni;
 
 /// Reads the rows of all segments of a network. It keeps the namespace alive.
 #[derive(Debug)]
-pub(crate) struct TrafficReader(Socket);
+pub(crate) struct TrafficReader {
+    socket: Socket,
+    /// The counters of the interfaces.
+    counters: File,
+    /// The packets of the ports before the last reading, if that has found no traffic.
+    idle_at: Option<Vec<u64>>,
+}
 
 impl TrafficReader {
     /// Returns `None` if the namespace is missing.
@@ -23,18 +31,67 @@ impl TrafficReader {
         let Some(namespace) = Namespaces::new(dir).open(network)? else {
             return Ok(None);
         };
-        Ok(Some(Self(netns::inside(&namespace, Socket::open)?)))
+        let open = || {
+            Ok(Self {
+                socket: Socket::open()?,
+                counters: File::open("/proc/thread-self/net/dev")?,
+                idle_at: None,
+            })
+        };
+        Ok(Some(netns::inside(&namespace, open)?))
     }
 
     /// Returns the hosts whose rows were used or added `within` some time. Probes use the rows of the bridges of the segment `probed`,
-    /// which do not count.
+    /// which do not count. Neither do rows that are added while no container sends.
     pub(crate) fn hosts(
         &mut self,
         probed: Vni,
         within: Duration,
     ) -> Result<BTreeSet<IpAddr>, RequestError> {
-        let used = rows::used_fdb(&mut self.0, within)?.into_iter();
+        // The rows grow with the cluster, and the ports do not.
+        self.counters.rewind()?;
+        let packets = packets_of_ports(&io::read_to_string(&self.counters)?);
+        if packets.is_some() && packets == self.idle_at {
+            return Ok(BTreeSet::new());
+        }
+        let used = rows::used_fdb(&mut self.socket, within)?.into_iter();
         let of_containers = used.filter(|(mac, host)| *mac != Mac::of_bridge(probed, *host));
-        Ok(of_containers.map(|(_, host)| host).collect())
+        let hosts: BTreeSet<_> = of_containers.map(|(_, host)| host).collect();
+        self.idle_at = packets.filter(|_| hosts.is_empty());
+        Ok(hosts)
+    }
+}
+
+/// Returns the packets that each interface has received, except for those that probes pass. Returns `None` for another format.
+fn packets_of_ports(counters: &str) -> Option<Vec<u64>> {
+    let lines = counters.lines().skip(2).map(str::trim_start);
+    let ports = lines.filter(|it| !it.starts_with("vxlan") && !it.starts_with("br"));
+    ports
+        .map(|it| {
+            it.split_once(':')?
+                .1
+                .split_whitespace()
+                .nth(1)?
+                .parse()
+                .ok()
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::sys::links::{bridge_name, vxlan_name};
+
+    #[test]
+    fn probes_are_no_packets_of_containers() {
+        let vni = Vni::new(4_097).unwrap();
+        let text = format!(
+            "head\nhead\n    lo: 0 0\n{}: 90 1\n {}: 90 2\nveth1:12345678 3 0\n",
+            vxlan_name(vni),
+            bridge_name(vni)
+        );
+        assert_eq!(packets_of_ports(&text), Some(vec![0, 3]));
+        assert_eq!(packets_of_ports("head\nhead\nveth1: 90"), None);
     }
 }
