@@ -18,7 +18,7 @@ use crate::directory::{self, list_hosts};
 use crate::names::shown;
 use crate::rpc::{Request, Rpc};
 
-/// Number of reachable members that a host behind a NAT asks for an invitation.
+/// Number of reachable members that a host behind a NAT tries as issuers.
 const ISSUERS_MAX: usize = 3;
 
 #[derive(Debug, Deserialize, IntoParams)]

@@ -45,7 +45,7 @@ impl StaleFlows {
         blocking(move || forget_flows(&unknown)).await
     }
 
-    /// Begins to delete the flows of an endpoint whose interface is gone.
+    /// Begins to delete the flows of an endpoint whose interface was removed.
     pub(super) fn free(&self, endpoint: &Key) {
         for (&ip, (_, state)) in self.0.lock().iter_mut() {
             if matches!(state, State::UsedBy(user) if user == endpoint) {

@@ -40,7 +40,7 @@ const REQUESTS_MAX: usize = 16;
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[non_exhaustive]
 pub struct Guest {
-    /// Tells guests apart. It is no secret.
+    /// Identifies the guest. It is no secret.
     pub number: u64,
     /// The secret.
     pub key: GossipKey,

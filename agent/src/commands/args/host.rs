@@ -45,7 +45,7 @@ pub(crate) enum Form {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct JoinArgs {
-    /// What `networkdb init` or `networkdb invite` has printed, or a token; - reads standard input
+    /// Invitation from `networkdb init` or `networkdb invite`, or a token; - reads standard input
     pub(crate) invitation: String,
     #[command(flatten)]
     pub(crate) flags: HostFlags,

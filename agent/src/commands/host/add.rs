@@ -18,11 +18,11 @@ use libnetwork::membership::address::{Named, Stored, Wanted, is_domain};
 /// Start of the line in which a host describes itself. Its login scripts may print others.
 const GREETING: &str = "networkdb-host ";
 
-/// The line with which a host asks for the token. It prints it to both outputs.
+/// The line with which a host requests the token. It prints it to both outputs.
 const NO_INVITATION: &str = "networkdb-needs-token";
 
 /// Runs on the other host. It prints its architecture and whether it has the package. It then reads lines with the invitation, with
-/// a flag and with the size of the program, and the program. If its version lacks `join` or does not reach the issuer, it asks for
+/// a flag and with the size of the program, and the program. If its version lacks `join` or does not reach the issuer, it requests
 /// the token.
 ///
 /// The login shell may be any, so this is one line without single quotes, backslashes and exclamation marks.

@@ -11,7 +11,7 @@ use prost::Message as _;
 use super::home::Config;
 use super::spelling;
 
-/// Its first character. Earlier releases ask for an upgrade when they see it.
+/// Its first character. Earlier releases advise an upgrade when they see it.
 pub(super) const VERSION: char = '2';
 
 /// Limit on the addresses that a new host calls.

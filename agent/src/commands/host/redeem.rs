@@ -38,7 +38,7 @@ impl fmt::Display for NoIssuer {
 
 impl std::error::Error for NoIssuer {}
 
-/// Returns the token with which the command goes on; `None` for a member that needs none.
+/// Returns the token with which the command continues; `None` for a member that needs none.
 pub(super) async fn token(home: &Home, invitation: &Invitation) -> Result<Option<JoinToken>> {
     if home.has_keys() {
         let ring = home.read_keys()?;

@@ -163,7 +163,7 @@ impl Ledger {
         }
         if now.saturating_add(CLOCK_STEP_MAX) < record.created {
             return Err(Refusal::Failed(
-                "its clock was set back, so it cannot tell the age of the invitation".to_owned(),
+                "its clock was set back, so it does not know the age of the invitation".to_owned(),
             ));
         }
         if !is_repeated {

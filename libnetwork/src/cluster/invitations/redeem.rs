@@ -1,4 +1,4 @@
-//! The side of the new host: asks the issuer at all its addresses, until one answers.
+//! The side of the new host: calls the issuer at all its addresses, until one answers.
 
 use std::time::Duration;
 
