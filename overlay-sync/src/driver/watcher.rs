@@ -165,6 +165,7 @@ impl TableWatcher {
             | Event::Due => {}
             Event::Tick => {
                 self.has_ticked = true;
+                reconciler.set_host_count(self.db.member_count());
                 self.update_attachments(reconciler).await;
                 self.is_calm = false;
                 self.set_calm(self.incomplete.is_empty() && self.unpublished.is_empty());

@@ -326,6 +326,10 @@ pub trait Kernel: Send {
             })
     }
 
+    /// Sets the seconds between two looks for the changes that the kernel does not report.
+    #[doc(hidden)]
+    fn set_poll_period(&mut self, _seconds: u32) {}
+
     /// Returns the fast path, if this kernel has one.
     #[doc(hidden)]
     fn fast_path(&mut self) -> Option<&mut dyn fast_path::FastPath> {

@@ -40,7 +40,7 @@ use crate::driver::probes::ProbeTargets;
 use crate::kernel::balancer::Balancer;
 use crate::kernel::{Flavour, Kernel, KernelError, Notification, Op};
 use crate::network::NetworkConfig;
-use crate::pace::pause_factor;
+use crate::pace::{host_factor, pause_factor};
 use crate::record::PeerRecord;
 use crate::service::DefinedServices;
 use crate::service::plan::ServiceOp;
@@ -154,6 +154,8 @@ pub struct Reconciler<K> {
     discovery: BTreeSet<NetworkId>,
     /// The hosts that get it.
     present_hosts: Arc<BTreeSet<NodeId>>,
+    /// Factor by which the size of the cluster slows polling and the comparison of rows.
+    host_factor: u32,
     /// A network may have changed since [`Reconciler::take_changed`].
     is_changed: bool,
     fast: FastSync,
@@ -205,6 +207,7 @@ impl<K: Kernel> Reconciler<K> {
             multicast: BTreeSet::new(),
             discovery: BTreeSet::new(),
             present_hosts: Arc::default(),
+            host_factor: 1,
             is_changed: false,
         }
     }
@@ -358,6 +361,13 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
+    /// Sets the number of hosts in the cluster.
+    pub(crate) fn set_host_count(&mut self, count: usize) {
+        if std::mem::replace(&mut self.host_factor, host_factor(count)) != self.host_factor {
+            self.kernel.set_poll_period(self.host_factor);
+        }
+    }
+
     /// Does all work that is due. Returns the next deadline, or `None` if nothing is running.
     pub fn poll(&mut self) -> Option<Instant> {
         self.retry_refused_configs();
@@ -367,7 +377,7 @@ impl<K: Kernel> Reconciler<K> {
             let AttachedNetwork::Running(network) = entry else {
                 continue;
             };
-            network.set_pause_factor(factor);
+            network.set_pause_factor(factor, self.host_factor);
             let mut at = network.deadline();
             if at <= now {
                 let balancer = self.balancer.as_deref_mut();

@@ -182,9 +182,9 @@ impl Network {
         Ok(())
     }
 
-    /// Sets the factor of the pauses between periodic checks, from the next one on.
-    pub(super) fn set_pause_factor(&mut self, factor: u32) {
-        self.pause_factor = factor;
+    /// Sets the factor of the pauses between periodic checks, from the next one on. The rows have at least `of_rows`.
+    pub(super) fn set_pause_factor(&mut self, factor: u32, of_rows: u32) {
+        self.pause_factor = factor.max(of_rows);
         if let Some(service_sync) = &mut self.service_sync {
             service_sync.pause_factor = factor;
         }

@@ -289,6 +289,17 @@ fn periodic_full_sync_finds_unreported_changes() {
 }
 
 #[test]
+fn periodic_full_sync_is_rarer_among_many_hosts() {
+    for (hosts, expected) in [(10, 6), (11, 2)] {
+        let mut rig = Rig::synced();
+        let before = rig.report().syncs.unwrap().full;
+        rig.reconciler.set_host_count(hosts);
+        (0..6).for_each(|_| rig.pass(Duration::from_secs(31)));
+        assert_eq!(rig.report().syncs.unwrap().full - before, expected);
+    }
+}
+
+#[test]
 fn only_relevant_notifications_trigger_a_full_sync() {
     let mut rig = Rig::synced();
     let network = rig.network.clone();

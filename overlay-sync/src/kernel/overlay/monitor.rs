@@ -52,12 +52,6 @@ const NETCONFA_FORWARDING: u16 = 2;
 /// Stands for all links (`NETCONFA_IFINDEX_ALL`, -1).
 const ALL_LINKS: u32 = u32::MAX;
 
-/// Interval between checks for unreported changes.
-const CHECK_INTERVAL: Timespec = Timespec {
-    tv_sec: 1,
-    tv_nsec: 0,
-};
-
 /// Changes with each mount and unmount (`mounts_poll` in fs/proc_namespace.c).
 const MOUNTS: &str = "/proc/self/mountinfo";
 
@@ -84,6 +78,7 @@ pub(in crate::kernel) struct Monitor {
 enum Command {
     Add(Box<Watch>),
     Remove(NetworkId),
+    SetPeriod(u32),
 }
 
 /// Watched namespace.
@@ -142,7 +137,7 @@ impl Monitor {
             watches: vec![host],
             checked: 0,
             notifications,
-            timer: start_timer()?,
+            timer: start_timer(1)?,
             mounts: File::open(MOUNTS)?,
             buffer: vec![0; RECEIVE_BYTES],
         };
@@ -178,6 +173,11 @@ impl Monitor {
     /// Stops watching the namespace of a network.
     pub(in crate::kernel) fn remove(&self, network: &NetworkId) {
         self.command(Command::Remove(network.clone()));
+    }
+
+    /// Sets the seconds between two checks for unreported changes. At first it is one.
+    pub(in crate::kernel) fn set_period(&self, seconds: u32) {
+        self.command(Command::SetPeriod(seconds));
     }
 
     fn command(&self, command: Command) {
@@ -226,12 +226,16 @@ impl Sockets {
 }
 
 /// Starts a timer that expires at each check for unreported changes.
-fn start_timer() -> io::Result<OwnedFd> {
+fn start_timer(seconds: u32) -> io::Result<OwnedFd> {
+    let period = Timespec {
+        tv_sec: seconds.into(),
+        tv_nsec: 0,
+    };
     let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
     let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
     let interval = Itimerspec {
-        it_interval: CHECK_INTERVAL,
-        it_value: CHECK_INTERVAL,
+        it_interval: period,
+        it_value: period,
     };
     timerfd_settime(&timer, TimerfdTimerFlags::empty(), &interval)?;
     Ok(timer)
@@ -269,6 +273,10 @@ impl Watcher {
                         let is_other = |watch: &Watch| watch.network.as_ref() != Some(&network);
                         self.watches.retain(is_other);
                     }
+                    Ok(Command::SetPeriod(seconds)) => match start_timer(seconds) {
+                        Ok(timer) => self.timer = timer,
+                        Err(error) => tracing::warn!(%error, "polling keeps its period"),
+                    },
                     Err(std_mpsc::TryRecvError::Empty) => break,
                     Err(std_mpsc::TryRecvError::Disconnected) => return Ok(()),
                 }

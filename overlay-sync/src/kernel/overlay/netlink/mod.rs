@@ -441,6 +441,12 @@ impl Kernel for NetlinkKernel {
         self.select_carrier(network, is_encrypted)
     }
 
+    fn set_poll_period(&mut self, seconds: u32) {
+        if let Some(monitor) = &self.monitor {
+            monitor.set_period(seconds);
+        }
+    }
+
     fn fast_path(&mut self) -> Option<&mut dyn FastPath> {
         Some(self.fast_path.as_mut()?)
     }
