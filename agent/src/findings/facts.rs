@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use libnetwork::cluster::rotation::{Keys, Mismatch};
-use libnetwork::hosts::is_up;
+use libnetwork::hosts::{Hosts, is_up};
 use libnetwork::membership::HostWatch;
 use libnetwork::membership::{HostMap, Membership};
 use networkdb::internal::Epoch;
@@ -149,6 +149,8 @@ pub(super) struct Reader {
     tables: TableFacts,
     /// The tables and members at the last walk.
     walked: (Vec<Digest>, Vec<(NodeId, MemberState, Epoch)>),
+    /// The hosts of the map at that time.
+    walked_hosts: Hosts,
     walk_due: Option<Instant>,
     source: Option<DataPathParts>,
     data_path: DataPathFacts,
@@ -207,6 +209,7 @@ impl Reader {
             synced: BTreeSet::new(),
             tables: TableFacts::default(),
             walked: Default::default(),
+            walked_hosts: Hosts::default(),
             walk_due: None,
             data_path: DataPathFacts::default(),
             services_due: None,
@@ -417,16 +420,18 @@ impl Reader {
         let networks = self.db.networks().into_iter();
         let digests = networks.filter_map(|network| self.db.digest(&network));
         let walked = (digests.collect(), states.collect());
+        // The map lags behind the tables, so it may have lacked the record of a host that the last walk has called old.
+        let is_confirmed = || self.tables.causes.is_empty() || map.hosts() == self.walked_hosts;
         // Entries of a host without an agent can become visible, which changes no digest.
-        if !is_full && walked == self.walked {
+        if !is_full && walked == self.walked && is_confirmed() {
             return;
         }
         let (db, members, hosts) = (self.db.clone(), members.to_vec(), map.hosts());
         let reports = self.data_path.networks.iter();
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
-        let walk = move || tables::walk(&db, (&members, &hosts), &running);
-        (self.tables, self.walked) = (tasks::blocking(walk).await, walked);
+        let walk = move || (tables::walk(&db, (&members, &hosts), &running), hosts);
+        ((self.tables, self.walked_hosts), self.walked) = (tasks::blocking(walk).await, walked);
         self.walk_due = match self.tables.causes.is_empty() {
             true => check.next_by(PAUSE_FACTOR * host_factor(self.db.member_count()).pow(2)),
             false => check.next(false),
