@@ -84,7 +84,7 @@ fn help_and_version_succeed() {
 fn help_begins_with_the_common_commands_and_guesses_get_an_answer() {
     let help = run(&["--help"]).stdout;
     let parts = [
-        "Common commands:\n  up ",
+        "Common commands:\n  init ",
         "\n  leave ",
         "\n  demo ",
         "Options of the demo:",
