@@ -185,14 +185,20 @@ start_name_server() {
     eventually "${switch[@]}" grep -q ':0035 ' /proc/net/udp
 }
 
+# Signals the processes of a network namespace. Some may end by themselves meanwhile: kill_in NAMESPACE SIGNAL
+kill_in() {
+    local pid
+    for pid in $(ip netns pids "$1"); do
+        kill "-$2" "$pid" 2>/dev/null || [ ! -e "/proc/$pid" ]
+    done
+}
+
 # Ends all containers.
 remove_containers() {
-    local file pid
+    local file
     for file in "/run/netns/$HOSTS"-*; do
         [ -e "$file" ] || continue
-        for pid in $(ip netns pids "$(basename "$file")"); do
-            kill -9 "$pid"
-        done
+        kill_in "$(basename "$file")" KILL
         ip netns del "$(basename "$file")"
     done
     for file in "$(group_of '')"*; do

@@ -40,7 +40,7 @@ print(*sorted(it["name"] for it in service["members"] if targets.get(it["address
 }
 
 stop_server() {
-    ip netns pids "$HOSTS-$1" | xargs kill
+    kill_in "$HOSTS-$1" TERM
 }
 
 @test "replies return to any address, from any port, over any MTU" {

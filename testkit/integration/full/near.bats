@@ -78,7 +78,7 @@ follows_the_nearest() {
     moves_to w3,w4
     on_switch 'ip link set p2 master br0'
     eventually uses w2
-    ip netns pids "$HOSTS-w2" | xargs kill
+    kill_in "$HOSTS-w2" TERM
     moves_to w3,w4
     inside w2 python3 "$CLIENTS" serve w2 >/dev/null 2>&1 3>&- &
     eventually uses w2

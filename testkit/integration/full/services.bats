@@ -50,7 +50,7 @@ start() {
     replica 2 app web b
     eventually outside_gets "a $OUTSIDE,b $OUTSIDE" tcp 10.77.0.4 8080
     on_switch 'ip link set p2 down'
-    ip netns pids "tk-$HOSTS-2" | xargs kill -KILL
+    kill_in "tk-$HOSTS-2" KILL
     eventually sees 1 down 3
     known=$EPOCHREALTIME
     eventually has_targets 1 3

@@ -13,8 +13,8 @@ use super::http::Connection;
 use super::process::{self, Process};
 use crate::skip;
 
-/// Time limit of a script; shorter than the timeout of the connection to the driver.
-const SCRIPT_MS: u64 = 15_000;
+/// Time limit of a script and of loading a page; shorter than the timeout of the connection to the driver.
+const SCRIPT_MS: u64 = 55_000;
 
 /// Time limit for a page to show the expected content, with room for a busy machine.
 const SHOWN_WITHIN: Duration = Duration::from_secs(60);
