@@ -55,6 +55,7 @@ members() {
     [ "$(members 1)" = 3 ]
     serve_and_fetch 1 3
     on 1 networkdb invite ls | grep ' used .* 2/2 '
+    on 1 env PATH="$dir/bin:$PATH" networkdb add root@host3 | grep 'is up.* has got the token'
     # A host that does not reach the issuer joins through another member.
     on 2 networkdb leave
     on 2 nft 'add table ip cut; add chain ip cut out { type filter hook output priority 0; }; add rule ip cut out ip daddr 10.77.0.2 tcp dport 7947 reject'

@@ -23,7 +23,7 @@ const NO_INVITATION: &str = "networkdb-needs-token";
 
 /// Runs on the other host. It prints its architecture and whether it has the package. It then reads lines with the invitation, with
 /// a flag and with the size of the program, and the program. If its version lacks `join` or does not reach the issuer, it requests
-/// the token.
+/// the token. So does a member, which may need the addresses in it.
 ///
 /// The login shell may be any, so this is one line without single quotes, backslashes and exclamation marks.
 const SCRIPT: &str = concat!(
@@ -33,6 +33,7 @@ const SCRIPT: &str = concat!(
     r#"if [ "$size" -gt 0 ]; then $s mkdir -p /usr/local/bin; head -c "$size" | $s tee $to.new >/dev/null; $s chmod 755 $to.new; "#,
     r#"if [ "$($s cat $to.new | wc -c)" -eq "$size" ] && $to.new --version >/dev/null; then $s mv $to.new $to; "#,
     r#"else $s rm $to.new; exit 126; fi; fi; "#,
+    r#"if $s test -e /var/lib/networkdb/agent.json; then invitation=; fi; "#,
     r#"code=3; if [ -n "$invitation" ]; then code=0; echo "$invitation" | $s $to join - ${flag:+"$flag"} || code=$?; fi; "#,
     r#"[ $code = 2 ] || [ $code = 3 ] || exit $code; echo networkdb-needs-token >&2; echo networkdb-needs-token; read -r token; "#,
     r#"echo "$token" | $s $to up --join - ${flag:+"$flag"}"#,
