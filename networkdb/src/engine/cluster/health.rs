@@ -105,6 +105,7 @@ impl ClusterState {
         now: Instant,
         io: &mut Io,
     ) {
+        self.note_slowdown(io);
         let after = after.max(self.far_wait(&timer)) * self.slowdown(io);
         if let Some(suspect) = timer.suspect()
             && self.config.is_enabled(Rule::LateTimers)

@@ -23,6 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Isolation {
     heard: Option<Instant>,
+    /// The smallest slowdown since then. The outage itself causes lag, which must not make a silence count later than the timers of that time fire.
+    slowdown: u32,
     /// End of the last silence.
     ended: Option<Instant>,
 }
@@ -30,10 +32,15 @@ pub(super) struct Isolation {
 impl ClusterState {
     /// Records a packet of a member.
     pub(super) fn note_contact(&mut self, now: Instant, io: &Io) {
-        if self.silence(now, io).is_some() {
+        if self.silence(now).is_some() {
             self.isolation.ended = Some(now);
         }
-        self.isolation.heard = Some(now);
+        (self.isolation.heard, self.isolation.slowdown) = (Some(now), self.slowdown(io));
+    }
+
+    /// Records the slowdown with which a timer of the failure detector is set.
+    pub(super) fn note_slowdown(&mut self, io: &Io) {
+        self.isolation.slowdown = self.isolation.slowdown.min(self.slowdown(io));
     }
 
     /// Returns true if missing answers are probably the fault of this node's link.
@@ -42,14 +49,14 @@ impl ClusterState {
         let grace = self.membership.suspicion() * (self.slowdown(io) + 1);
         let is_recent = |end| now.saturating_duration_since(end) < grace;
         io.roster.is_large()
-            && (self.silence(now, io).is_some_and(|it| it < PATIENCE)
+            && (self.silence(now).is_some_and(|it| it < PATIENCE)
                 || self.isolation.ended.is_some_and(is_recent))
     }
 
     /// Returns the time since the last contact, if this node is isolated.
-    fn silence(&self, now: Instant, io: &Io) -> Option<Duration> {
+    fn silence(&self, now: Instant) -> Option<Duration> {
         let silence = now.saturating_duration_since(self.isolation.heard?);
-        (silence >= self.config.probe_period * SILENT_PERIODS * self.slowdown(io))
+        (silence >= self.config.probe_period * SILENT_PERIODS * self.isolation.slowdown)
             .then_some(silence)
     }
 }

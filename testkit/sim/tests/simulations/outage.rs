@@ -35,6 +35,23 @@ fn short_outage_costs_no_member_and_hides_no_crash() {
 }
 
 #[test]
+fn outage_during_which_the_nodes_begin_to_lag_costs_no_member() {
+    for seed in 1..=3 {
+        let mut sim = cut_all_links(seed);
+        sim.run_for(Duration::from_secs(2));
+        for _ in 0..36 {
+            (0..NODES).for_each(|node| sim.pause(node));
+            sim.run_for(Duration::from_millis(190));
+            (0..NODES).for_each(|node| sim.resume(node));
+            sim.run_for(Duration::from_millis(310));
+        }
+        sim.heal();
+        sim.run_for(Duration::from_secs(60));
+        assert_eq!(failures(&sim), [0; NODES], "seed {seed}");
+    }
+}
+
+#[test]
 fn long_outage_is_noticed_and_ends() {
     let mut sim = cut_all_links(1);
     sim.run_for(Duration::from_secs(90));
