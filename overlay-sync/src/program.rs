@@ -82,7 +82,7 @@ fn output_within(command: &mut Command, input: &str, period: Duration) -> io::Re
     })
 }
 
-/// Waits until a process has ended or hangs. A slow host only delays it, so it hangs if it uses no CPU time.
+/// Waits until a process has ended or hangs. A slow host only delays it, so it hangs if it neither uses nor wants CPU time.
 fn hangs(pid: Pid, ended: &Receiver<()>, period: Duration) -> bool {
     let (mut used, mut idle) = (None, 0);
     for _ in 0..LOOKS_MAX {
@@ -90,7 +90,11 @@ fn hangs(pid: Pid, ended: &Receiver<()>, period: Duration) -> bool {
             return false;
         }
         let before = std::mem::replace(&mut used, cpu_time(pid));
-        idle = if used == before { idle + 1 } else { 1 };
+        idle = if used == before && !is_runnable(pid) {
+            idle + 1
+        } else {
+            1
+        };
         if idle == IDLE_LOOKS {
             break;
         }
@@ -109,7 +113,16 @@ fn cpu_time(pid: Pid) -> Option<Vec<String>> {
 /// arguments. Returns false if there is none.
 #[doc(hidden)]
 pub fn kill(is_wanted: impl Fn(&Path, &[&str]) -> bool) -> io::Result<bool> {
-    let (own, mut found) = (NamespaceId::of("/proc/self/ns/net".as_ref())?, false);
+    let found = processes(is_wanted)?;
+    for pid in &found {
+        kill_process(*pid, Signal::KILL)?;
+    }
+    Ok(!found.is_empty())
+}
+
+/// Returns the processes that [`kill`] would end.
+pub(crate) fn processes(is_wanted: impl Fn(&Path, &[&str]) -> bool) -> io::Result<Vec<Pid>> {
+    let (own, mut found) = (NamespaceId::of("/proc/self/ns/net".as_ref())?, Vec::new());
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
         let pid = entry.file_name().to_str().and_then(|it| it.parse().ok());
@@ -120,11 +133,20 @@ pub fn kill(is_wanted: impl Fn(&Path, &[&str]) -> bool) -> io::Result<bool> {
             && let Ok(line) = fs::read_to_string(dir.join("cmdline"))
             && is_wanted(&dir, &line.split_terminator('\0').collect::<Vec<_>>())
         {
-            kill_process(pid, Signal::KILL)?;
-            found = true;
+            found.push(pid);
         }
     }
     Ok(found)
+}
+
+/// Returns true if a thread of a process has a core or waits for one.
+pub(crate) fn is_runnable(pid: Pid) -> bool {
+    let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid()));
+    threads.into_iter().flatten().flatten().any(|thread| {
+        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        stat.rsplit_once(") ")
+            .is_some_and(|(_, it)| it.starts_with('R'))
+    })
 }
 
 #[cfg(test)]
@@ -136,6 +158,19 @@ mod tests {
         let output = command(&find("env").unwrap()).output().unwrap();
         assert_eq!(String::from_utf8(output.stdout).unwrap(), "LC_ALL=C\n");
         assert_eq!(find("nosuch-program"), None);
+    }
+
+    #[test]
+    fn stopped_process_is_not_runnable() {
+        let mut child = command(&find("sh").unwrap())
+            .args(["-c", "kill -STOP $$"])
+            .spawn()
+            .unwrap();
+        let pid = Pid::from_child(&child);
+        rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::UNTRACED).unwrap();
+        let states = [pid, rustix::process::getpid()].map(is_runnable);
+        child.kill().and_then(|()| child.wait()).unwrap();
+        assert_eq!(states, [false, true]);
     }
 
     #[test]

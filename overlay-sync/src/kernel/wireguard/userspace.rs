@@ -3,11 +3,12 @@
 //! The process outlives the agent, and ends with its device. The texts contain the private key: never log one.
 
 use std::fmt::Write as _;
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use rustix::net::{RecvFlags, recv};
 use tracing::{info, warn};
 
 use super::WireGuardError;
@@ -23,6 +24,31 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// Longest wait for the answer to a probe.
 const PROBE_MAX: Duration = Duration::from_secs(2);
+
+/// Number of further waits for a program that lacks CPU time.
+const STARVED_WAITS: u32 = 15;
+
+/// The answer of a program. One that is starved gets more time, because its successor would need a handshake with every peer.
+struct Answer<F> {
+    socket: UnixStream,
+    is_starved: F,
+}
+
+impl<F: FnMut() -> bool> Read for Answer<F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        for _ in 0..=STARVED_WAITS {
+            match self.socket.read(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => return result,
+            }
+            if !(self.is_starved)() {
+                break;
+            }
+        }
+        // It may sleep because it has just answered.
+        Ok(recv(&self.socket, buffer, RecvFlags::DONTWAIT)?.0)
+    }
+}
 
 /// Returns the program.
 pub(super) fn program() -> Result<PathBuf, WireGuardError> {
@@ -58,21 +84,23 @@ pub(super) fn probe(name: &str) -> Result<(), RequestError> {
 
 /// Kills the program of a device. Returns false if none runs.
 pub(super) fn kill(name: &str) -> Result<bool, WireGuardError> {
-    // Debian's program is a link to `wireguard`.
-    let is_program = |path: &str| {
-        path.rsplit('/')
-            .next()
-            .is_some_and(|it| it.starts_with("wireguard"))
-    };
-    let killed = program::kill(
-        |_, args| matches!(args, [first, .., last] if is_program(first) && *last == name),
-    );
+    let killed = program::kill(|_, args| is_program(args, name));
     if let Ok(true) = killed {
         warn!(device = name, "wireguard-go hangs; killed");
     }
     killed.map_err(|error| {
         WireGuardError::Failed(format!("wireguard-go hangs, and cannot be ended: {error}"))
     })
+}
+
+/// Returns true for the command line of a device's program. That of Debian is a link to `wireguard`.
+fn is_program(args: &[&str], name: &str) -> bool {
+    let is_named = |path: &str| {
+        path.rsplit('/')
+            .next()
+            .is_some_and(|it| it.starts_with("wireguard"))
+    };
+    matches!(args, [first, .., last] if is_named(first) && *last == name)
 }
 
 /// Reads a device.
@@ -139,7 +167,11 @@ fn request_within(name: &str, lines: &str, time: Duration) -> Result<Vec<String>
         socket.set_read_timeout(Some(time))?;
         socket.set_write_timeout(Some(time))?;
         socket.write_all(format!("{lines}\n").as_bytes())?;
-        let answer = BufReader::new(socket).lines();
+        let is_starved = || {
+            let found = program::processes(|_, args| is_program(args, name));
+            found.is_ok_and(|it| it.into_iter().any(program::is_runnable))
+        };
+        let answer = BufReader::new(Answer { socket, is_starved }).lines();
         answer
             .take_while(|line| !line.as_ref().is_ok_and(String::is_empty))
             .collect()
@@ -189,4 +221,35 @@ fn parse_key(text: &str) -> Option<[u8; 32]> {
     let bytes = (0..text.len()).step_by(2);
     let bytes = bytes.map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok());
     bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads from a program that answers at the given look, and is starved for so many.
+    fn read_after(answers_at: u32, starved_looks: u32) -> Result<usize, io::ErrorKind> {
+        let ((socket, mut program), mut looks) = (UnixStream::pair().unwrap(), 0);
+        socket
+            .set_read_timeout(Some(Duration::from_millis(1)))
+            .unwrap();
+        let is_starved = || {
+            looks += 1;
+            if looks == answers_at {
+                program.write_all(b"e").unwrap();
+            }
+            looks <= starved_looks
+        };
+        Answer { socket, is_starved }
+            .read(&mut [0])
+            .map_err(|it| it.kind())
+    }
+
+    #[test]
+    fn only_a_starved_program_gets_more_time() {
+        assert_eq!(read_after(10, 10), Ok(1));
+        assert_eq!(read_after(1, 0), Ok(1));
+        assert_eq!(read_after(2, 0), Err(io::ErrorKind::WouldBlock));
+        assert_eq!(read_after(100, 100), Err(io::ErrorKind::WouldBlock));
+    }
 }
