@@ -7,8 +7,10 @@
 //! Hosts without inner addresses ping each other only while there is a reason to doubt the direct path.
 //!
 //! In a large cluster a path that works is pinged less often, so that a host sends and answers as many pings as in one of ten. The probes
-//! of the tunnels then watch the paths that carry traffic, and a lost one is a doubt. Paths to relays in use keep the full rate.
+//! of the tunnels then watch the paths that carry traffic, and a lost one is a doubt. Paths to relays in use keep the full rate. The search for a relay
+//! has [limits](patience) there too.
 
+mod patience;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use self::patience::Patience;
 use super::{Number, Site, Topology};
 
 /// Interval between two pings of a path, and the longest one for a peer that is down.
@@ -81,6 +84,7 @@ pub struct Paths {
     has_changed: bool,
     /// Time at which all peers were last pinged because this host may have another endpoint.
     announced: Option<Instant>,
+    patience: Patience,
 }
 
 /// State of the path to one peer.
@@ -136,6 +140,7 @@ impl Paths {
             endpoints: BTreeMap::new(),
             has_changed: true,
             announced: None,
+            patience: Patience::default(),
         };
         for (peer, alias) in relayed {
             if let Some((to, route)) = paths.path_of(*alias).filter(|it| it.0 == *peer) {
@@ -177,6 +182,11 @@ impl Paths {
         }
         self.has_changed |= before != *topology;
         self.mark_relays();
+    }
+
+    /// Sets the factor by which this host has slowed down, because it gets too little CPU time.
+    pub(crate) fn set_slowdown(&mut self, factor: u32) {
+        self.patience.slowdown = factor;
     }
 
     /// Notes that a packet for a peer was lost.
@@ -244,12 +254,13 @@ impl Paths {
 
     /// Returns the addresses and aliases to ping now.
     pub fn poll(&mut self, now: Instant) -> Vec<IpAddr> {
-        let is_searching = self.links.values().any(|it| it.losses > 0);
+        self.patience.lossy = self.links.values().filter(|it| it.losses > 0).count();
+        let is_searching = self.patience.lossy > 0;
         let (mut pings, relays) = (Vec::new(), is_searching.then(|| self.relays()));
         let mut failed = Vec::new();
         for ((ip, site), link) in self.topology.peers.iter().zip(self.links.values_mut()) {
             if link
-                .deadline(&self.topology, site, now)
+                .deadline(&self.topology, site, self.patience, now)
                 .is_none_or(|at| at > now)
             {
                 continue;
@@ -261,7 +272,7 @@ impl Paths {
             }
             self.has_changed |= link.path() != before;
             if link
-                .deadline(&self.topology, site, now)
+                .deadline(&self.topology, site, self.patience, now)
                 .is_none_or(|at| at > now)
             {
                 continue;
@@ -319,7 +330,7 @@ impl Paths {
     pub fn deadline(&self, now: Instant) -> Option<Instant> {
         let links = self.links.values().zip(self.topology.peers.values());
         links
-            .filter_map(|(link, site)| link.deadline(&self.topology, site, now))
+            .filter_map(|(link, site)| link.deadline(&self.topology, site, self.patience, now))
             .min()
     }
 
@@ -381,7 +392,7 @@ impl Paths {
     fn relays(&self) -> Vec<IpAddr> {
         let numbered = self.topology.numbered().map(|(ip, _)| ip);
         let mut relays: Vec<IpAddr> = numbered.filter(|ip| self.links[ip].is_direct()).collect();
-        relays.sort_by_key(|ip| {
+        relays.sort_by_cached_key(|ip| {
             let site = &self.topology.peers[ip];
             (!site.is_up, site.is_inner, self.links[ip].round_trip())
         });
@@ -437,11 +448,20 @@ impl Link {
     }
 
     /// Returns the time of the next ping or loss; `None` while the path needs no pings.
-    fn deadline(&self, topology: &Topology, site: &Site, now: Instant) -> Option<Instant> {
-        if let Some(sent) = self.pending.filter(|_| !self.is_broken()) {
-            return Some(sent + self.round_trip() * 3 / 2 + SLACK);
-        }
+    fn deadline(
+        &self,
+        topology: &Topology,
+        site: &Site,
+        patience: Patience,
+        now: Instant,
+    ) -> Option<Instant> {
         let has_inner = site.is_inner || topology.own.is_inner;
+        let is_crowded = !has_inner && topology.peers.len() > PEERS_PER_PERIOD;
+        if let Some(sent) = self.pending.filter(|_| !self.is_broken()) {
+            return Some(
+                sent + self.round_trip() * 3 / 2 + SLACK * patience.for_answers(is_crowded),
+            );
+        }
         let is_suspect = self.losses > 0 || self.route != Route::Direct || now < self.doubted_until;
         // This host may be the only one that does not reach a peer, which then never becomes a member for it.
         if !has_inner && !(topology.may_relay(site) && (is_suspect || !site.is_up)) {
@@ -450,9 +470,10 @@ impl Link {
         let Some(last) = self.last_ping else {
             return Some(now);
         };
-        let pause = if self.losses > 0 && self.pending.is_none() {
-            Duration::ZERO
-        } else if site.is_up && self.is_calm(site, has_inner, now) {
+        if self.losses > 0 && self.pending.is_none() {
+            return Some(last);
+        }
+        let pause = if site.is_up && self.is_calm(site, has_inner, now) {
             calm_period(topology)
         } else if site.is_up || !self.is_broken() && (has_inner || is_suspect) {
             PERIOD
@@ -461,7 +482,7 @@ impl Link {
         } else {
             PERIOD_MAX
         };
-        Some(last + pause)
+        Some(last + pause.max(PERIOD * patience.for_pauses(is_crowded)))
     }
 
     /// Returns true if the path works, and no better one is in sight.

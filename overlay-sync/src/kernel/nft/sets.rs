@@ -1,5 +1,6 @@
 //! Changes and searches sets without the program. It would read all their elements, and a block list has a hundred thousand.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use netlink_packet_core::NLM_F_CREATE;
@@ -7,8 +8,8 @@ use rustix::io::Errno;
 
 use super::generation;
 use super::netlink::{
-    self, DELETE_ELEMENTS, ELEMENTS, GET_ELEMENTS, HEADER, INET, KEY, MAP, NEW_ELEMENTS, TABLE,
-    VALUE, part, request, text,
+    self, DATA, DELETE_ELEMENTS, ELEMENTS, GET_ELEMENTS, HEADER, INET, KEY, MAP, NEW_ELEMENTS,
+    TABLE, VALUE, part, request, text,
 };
 use super::table::set_for;
 use crate::kernel::sys::socket::{Attributes, NESTED, Raw, RequestError, Socket, push_attribute};
@@ -55,7 +56,7 @@ impl Set {
         socket: &mut Socket,
         ip: IpAddr,
     ) -> Result<bool, RequestError> {
-        match socket.get(self.request_with(GET_ELEMENTS, ip), |_, _| Some(())) {
+        match socket.get(self.request_with(GET_ELEMENTS, ip, None), |_, _| Some(())) {
             Err(error) if error.is(Errno::NOENT) => Ok(false),
             found => Ok(found?.is_some()),
         }
@@ -66,15 +67,17 @@ impl Set {
         request(kind, self.family, &names)
     }
 
-    fn request_with(&self, kind: u16, ip: IpAddr) -> Raw {
-        let mut nested = match ip {
-            IpAddr::V4(ip) => ip.octets().to_vec(),
-            IpAddr::V6(ip) => ip.octets().to_vec(),
-        };
-        for kind in [VALUE, KEY | NESTED, LIST_ELEMENT | NESTED] {
-            let inner = std::mem::take(&mut nested);
-            push_attribute(&mut nested, kind, &inner);
+    fn request_with(&self, kind: u16, key: IpAddr, value: Option<IpAddr>) -> Raw {
+        let (mut element, mut nested) = (Vec::new(), Vec::new());
+        for (kind, ip) in [(KEY, key)].into_iter().chain(value.map(|it| (DATA, it))) {
+            let mut data = Vec::new();
+            match ip {
+                IpAddr::V4(ip) => push_attribute(&mut data, VALUE, &ip.octets()),
+                IpAddr::V6(ip) => push_attribute(&mut data, VALUE, &ip.octets()),
+            }
+            push_attribute(&mut element, kind | NESTED, &data);
         }
+        push_attribute(&mut nested, LIST_ELEMENT | NESTED, &element);
         let mut request = self.request(kind);
         push_attribute(&mut request.1, ELEMENTS | NESTED, &nested);
         request
@@ -98,9 +101,37 @@ pub(in crate::kernel) fn change_addresses<'a>(
             table: table.to_owned(),
             name: set_for(name, *ip),
         };
-        set.request_with(kind, *ip)
+        set.request_with(kind, *ip, None)
     };
     let deleted = deleted.map(|ip| (request(DELETE_ELEMENTS, ip), 0));
     let added = added.map(|ip| (request(NEW_ELEMENTS, ip), NLM_F_CREATE));
+    generation::transact(|| netlink::transact(deleted.chain(added)))
+}
+
+/// Elements of maps from addresses to addresses, by the name of the map and the key.
+pub(in crate::kernel) type AddressMaps = BTreeMap<(&'static str, IpAddr), IpAddr>;
+
+/// Turns the `held` elements into the `wanted` ones in one transaction. They must differ.
+pub(in crate::kernel) fn change_maps(
+    table: &str,
+    held: &AddressMaps,
+    wanted: &AddressMaps,
+) -> Result<(), RequestError> {
+    let request = |kind, (name, key): (&str, IpAddr), value| {
+        let map = Set {
+            family: INET,
+            table: table.to_owned(),
+            name: name.to_owned(),
+        };
+        map.request_with(kind, key, value)
+    };
+    let deleted = held
+        .iter()
+        .filter(|(key, it)| wanted.get(*key) != Some(*it));
+    let deleted = deleted.map(|(key, _)| (request(DELETE_ELEMENTS, *key, None), 0));
+    let added = wanted
+        .iter()
+        .filter(|(key, it)| held.get(*key) != Some(*it));
+    let added = added.map(|(key, it)| (request(NEW_ELEMENTS, *key, Some(*it)), NLM_F_CREATE));
     generation::transact(|| netlink::transact(deleted.chain(added)))
 }

@@ -38,7 +38,7 @@ use self::device::Device;
 use super::KernelError;
 use super::sys::netns::{self, NamespaceId, Namespaces};
 use super::sys::socket::{RequestError, kernel_error};
-use crate::pace::host_factor;
+use crate::pace::{host_factor, merge_time};
 use crate::relay::Topology;
 use crate::relay::paths::{Path, Paths};
 
@@ -243,8 +243,13 @@ impl WireGuard {
                 false => timeout(self.pause(), changed).await.is_ok(),
             };
             checks = checks.wrapping_add(1);
+            let hosts = self.0.state.lock().peers.len() + 1;
             let with_peers = is_changed || checks.is_multiple_of(PEER_CHECKS);
             self.blocking(move |this| this.repair(with_peers)).await;
+            if is_changed && host_factor(hosts) > 1 {
+                // A repair reads all peers, so further changes share the next one.
+                sleep(merge_time(hosts) / 2).await;
+            }
             let is_configured = self.0.wanted.lock().config.is_some();
             if self.0.state.lock().device.is_some() {
                 unused = 0;

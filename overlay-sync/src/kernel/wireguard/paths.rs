@@ -81,15 +81,18 @@ impl WireGuard {
         tokio::select! {
             biased;
             served = db.serve_tunnel(inside) => served,
-            pinged = self.ping(&pinger) => pinged,
+            pinged = self.ping(&pinger, db) => pinged,
         }
     }
 
-    async fn ping(&self, pinger: &Pinger) -> io::Result<()> {
+    async fn ping(&self, pinger: &Pinger, db: &NetworkDb) -> io::Result<()> {
         self.0.state.lock().socket_error = None;
         loop {
             let at = now();
-            let polled = self.with_paths(|it| (it.poll(at), it.deadline(at)));
+            let polled = self.with_paths(|it| {
+                it.set_slowdown(db.slowdown());
+                (it.poll(at), it.deadline(at))
+            });
             let (pings, deadline) = polled.unwrap_or_default();
             for to in pings {
                 // It counts as lost.

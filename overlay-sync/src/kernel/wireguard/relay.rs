@@ -8,6 +8,7 @@ use std::fs::File;
 use std::net::IpAddr;
 
 use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::sets::{AddressMaps, change_maps};
 use crate::kernel::nft::table::{self, Table, element_changes, header};
 use crate::kernel::nft::{self, inside};
 use crate::kernel::sys::netns::set_sysctl;
@@ -31,7 +32,7 @@ const MAPS: [&str; 4] = [VIA, SENDERS, ALIASES, TARGETS];
 pub(super) struct Rules {
     address: IpAddr,
     number: Number,
-    elements: BTreeMap<(&'static str, IpAddr), IpAddr>,
+    elements: AddressMaps,
 }
 
 impl Rules {
@@ -111,7 +112,12 @@ pub(super) fn repair(
             return table::remove(INET, TABLE);
         };
         let table = rules.table();
-        if wanted != held || !table.is_intact()? {
+        // After an error, all elements are written.
+        let update = |held: &Rules| {
+            held.elements == rules.elements
+                || change_maps(TABLE, &held.elements, &rules.elements).is_ok()
+        };
+        if !(table.is_intact()? && held.is_some_and(update)) {
             let script = rules.script();
             table.update(&script, &script)?;
         }

@@ -444,3 +444,19 @@ fn host_that_a_peer_has_lost_pings_all_others_once() {
         pings.iter().for_each(|it| agent.answered(*it, now, now));
     }
 }
+
+#[test]
+fn outage_of_many_reachable_hosts_costs_few_pings_and_leaves_no_relay() {
+    let mut world = World::new(1, &"r".repeat(24));
+    for one in world.hosts() {
+        (0..one).for_each(|other| world.cut(one, other));
+    }
+    let each_second = idle_pings(&mut world) / 24 / 12;
+    assert!(each_second <= 3, "{each_second} pings");
+    world.cuts.clear();
+    world.run(30 * SECOND);
+    assert_eq!(world.faults(), [[], []]);
+    world.cut(0, 1);
+    world.run(6 * SECOND);
+    assert!(world.carries(0, 1) && world.carries(1, 0));
+}
