@@ -7,6 +7,7 @@
 //! A kernel answers only through a row, and a host without an agent gets no new rows. So this host cannot hear one whose agent
 //! had stopped before its first endpoint appeared. It asks *witnesses* instead: other hosts of the network probe for it.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
@@ -22,13 +23,14 @@ use super::{BrokenTunnels, Request};
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
 use crate::mac::Mac;
-use crate::pace::until_calm_beat;
+use crate::pace::{host_factor, until_calm_beat};
 use crate::probe::packet::{PAYLOAD_MIN, PacketKind, subject};
 use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
 use crate::vni::Vni;
 
-/// Interval between requests for the hosts to probe.
+/// Interval between requests for the hosts to probe, and that among many hosts. With both, a host gets a probe twice a second.
 const PERIOD: Duration = Duration::from_millis(100);
+const CROWD_PERIOD: Duration = Duration::from_millis(250);
 
 /// The same while no host is probed. A change of the members or of the targets ends the wait.
 const CALM_PERIOD: Duration = Duration::from_secs(1);
@@ -68,6 +70,8 @@ pub(super) struct HostProber {
     waiting: Owners,
     /// Time of the first probe since the last answer of any host.
     unanswered_since: Option<Instant>,
+    /// The socket was opened again since the last answer, which has not helped.
+    is_reopened: bool,
     /// Times of the last answers.
     answers: BTreeMap<IpAddr, Instant>,
     /// Hosts of rows of an earlier run.
@@ -160,9 +164,14 @@ impl HostProber {
         hosts: Owners,
         now: Instant,
     ) {
-        let is_deaf = |since| now.saturating_duration_since(since) >= SOCKET_TIMEOUT;
+        let factor = if self.is_reopened {
+            host_factor(self.answering.len() + 1)
+        } else {
+            1
+        };
+        let is_deaf = |since| now.saturating_duration_since(since) >= SOCKET_TIMEOUT * factor;
         if self.packets.is_none() || self.unanswered_since.is_some_and(is_deaf) {
-            self.unanswered_since = None;
+            self.is_reopened = self.unanswered_since.take().is_some();
             self.packets = PacketSocket::open(dir, network, vni, IPV6).unwrap_or_else(|error| {
                 debug!(%network, %error, "could not open socket for neighbour solicitations");
                 None
@@ -204,7 +213,7 @@ impl HostProber {
             else {
                 continue;
             };
-            self.unanswered_since = None;
+            (self.unanswered_since, self.is_reopened) = (None, false);
             self.answers.insert(host, now);
             self.answering.insert(host);
             let nodes = self.waiting.remove(&host).unwrap_or_default();
@@ -228,8 +237,9 @@ impl Prober {
         } else if now >= self.calm_from {
             return Ok(now + until_calm_beat(&self.db, CALM_PERIOD));
         }
-        let (members, earlier_run) = (self.db.cluster_peers(), earlier_run());
-        let mut by_network = self.sendable(due, now);
+        let (mut by_network, earlier_run) = (self.sendable(due, now), earlier_run());
+        let members = LazyCell::new(|| self.db.cluster_peers());
+        let factor = host_factor(self.db.member_count());
         for (network, tunnel) in &mut self.tunnels {
             let due = by_network.remove(network).unwrap_or_default();
             if due.is_empty() && !tunnel.has_earlier_rows {
@@ -268,7 +278,7 @@ impl Prober {
                 tunnel.register(&self.epoll);
             }
         }
-        Ok(now + PERIOD * self.db.slowdown())
+        Ok(now + if factor > 1 { CROWD_PERIOD } else { PERIOD } * self.db.slowdown())
     }
 
     /// Returns the probes that can be sent, by network. The others wait a moment, because the records of a host reach the database
@@ -405,6 +415,9 @@ impl Prober {
 impl Tunnel {
     /// Asks other hosts about those that may have no row to this one.
     fn ask_witnesses(&mut self, hosts: &Owners, local: IpAddr, members: &[Peer]) {
+        if hosts.keys().all(|it| self.hosts.answering.contains(it)) {
+            return;
+        }
         let members: BTreeSet<&NodeId> = members.iter().map(|it| &it.id).collect();
         let live = self
             .owners

@@ -32,7 +32,7 @@ use crate::desired::earlier_run;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::kernel::traffic::TrafficReader;
 use crate::mac::Mac;
-use crate::pace::{until_beat, until_calm_beat};
+use crate::pace::{host_factor, until_beat, until_calm_beat};
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{Coverage, TunnelReport, TunnelState};
 use crate::probe::table::DueProbe;
@@ -142,8 +142,8 @@ pub(super) struct Tunnel {
     pub(super) vni: Vni,
     mtu: u32,
     packets: Option<PacketSocket>,
-    /// Number of lost probes when the socket was opened because no host replied.
-    reopened_at: Option<u64>,
+    /// Number of lost probes when the socket was opened because no host replied, and the earliest time for the next attempt.
+    reopened_at: Option<(u64, Instant)>,
     pub(super) hosts: HostProber,
     /// All hosts that rows lead to, with the owners of the records.
     pub(super) owners: Owners,
@@ -334,8 +334,12 @@ impl Prober {
             };
             // A socket receives nothing after its device was recreated.
             if let Some(lost) = table.unanswered()
-                && tunnel.reopened_at.replace(lost) != Some(lost)
+                && tunnel
+                    .reopened_at
+                    .is_none_or(|(before, due)| before != lost && now >= due)
             {
+                let pause = TARGETS_PERIOD * (host_factor(self.db.member_count()) - 1);
+                tunnel.reopened_at = Some((lost, now + pause));
                 tunnel.packets = None;
             }
             let limit = tunnel.tcp_limit.get();
