@@ -1,6 +1,6 @@
 //! Networks that only this host has, and the addresses of their endpoints.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -65,6 +65,8 @@ pub(super) struct LocalNetworks {
     addresses: Table<Key>,
     /// Held while a network is created, so that no two have one name or one subnet.
     creation: Mutex<()>,
+    /// The offset that each network has freed last.
+    freed: parking_lot::Mutex<BTreeMap<NetworkId, u32>>,
 }
 
 impl LocalNetworks {
@@ -78,6 +80,7 @@ impl LocalNetworks {
             networks: db.typed_table(&own, &disk::table("networks")),
             addresses: db.typed_table(&own, &disk::table("local-addresses")),
             creation: Mutex::default(),
+            freed: parking_lot::Mutex::default(),
         })
     }
 
@@ -138,9 +141,19 @@ impl LocalNetworks {
         let id = &network.id;
         let layout = Layout::plain(subnets);
         let wanted = ip.map(|ip| layout.offset_of(ip)).transpose()?;
+        // The kernel may still search for its flows, and the container would have to wait. No user sees the gateway's addresses.
+        let recent = self
+            .freed
+            .lock()
+            .get(id)
+            .copied()
+            .filter(|_| network.name.as_str() == GATEWAY);
         loop {
             let used: BTreeSet<u32> = self.offsets(id).map(|(offset, _)| offset).collect();
-            let free = || layout.automatic().find(|offset| !used.contains(offset));
+            let free = || {
+                let free = layout.automatic().filter(|offset| !used.contains(offset));
+                free.take(2).min_by_key(|it| Some(*it) == recent)
+            };
             let offset = wanted.or_else(free).ok_or(AssignError::Exhausted)?;
             match self
                 .addresses
@@ -169,6 +182,7 @@ impl LocalNetworks {
         match found {
             // The endpoint is removed next, which waits for the disk.
             Some((offset, _)) => {
+                self.freed.lock().insert(network.clone(), offset);
                 let addresses = self.addresses.unsynced();
                 delete(&addresses, &format!("{network}/{offset}")).await
             }
@@ -245,6 +259,7 @@ impl Host {
         network: &NetworkId,
     ) -> Result<(), DetachError> {
         driver.tear_down(network).await?;
+        self.networks.freed.lock().remove(network);
         delete(&self.networks.networks, network.as_str()).await?;
         Ok(())
     }
