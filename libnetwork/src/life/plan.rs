@@ -67,9 +67,11 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
-    /// Returns true if the last plan had no step that is due or waits.
+    /// Returns true if the last plan had no step that is due or waits, except for profiles. Each join has one, which the new host writes itself.
     pub(crate) fn is_idle(&self) -> bool {
-        self.waited.is_empty()
+        self.waited
+            .keys()
+            .all(|it| matches!(it, Step::Describe(..)))
     }
 
     /// Returns the steps to make now. The containers of the `forwarding` hosts answer, although their agents do not.

@@ -237,6 +237,12 @@ impl Membership {
         self.0.wake.notify_one();
     }
 
+    /// Returns the time until the next check that has a `period` among few hosts.
+    #[must_use]
+    pub fn until_calm_beat(&self, period: Duration) -> Duration {
+        overlay_sync::pace::until_calm_beat(&self.0.node, period)
+    }
+
     /// Returns the site that follows from the address of this host. It is known before the map has one.
     pub(crate) fn wanted_site(&self) -> Option<Site> {
         self.0.settings.lock().site.clone()

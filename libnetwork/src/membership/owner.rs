@@ -120,7 +120,12 @@ impl Membership {
         let [keys, security, profiles, ends] = [KEYS, SECURITY, PROFILES, ENDS].map(table_name);
         let nodes = members.iter().map(|it| Node {
             tag: it.id.tag(),
-            state: it.state,
+            // A suspicion changes neither.
+            state: if crate::hosts::is_up(it) {
+                MemberState::Alive
+            } else {
+                it.state
+            },
             epoch: it.epoch,
             address: it.addr.map(|it| it.ip()),
         });

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select_all};
-use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use networkdb::internal::node::NodeStatus;
 use networkdb::{Closed, Mirror, Raw, WriteError};
 use overlay_sync::kernel::wireguard::WireGuardError;
@@ -43,6 +44,9 @@ const NEW_TIME: Duration = Duration::from_secs(30);
 
 /// Number of periods between two rounds among many hosts, while nothing changes.
 const CALM_BEATS: u32 = 15;
+
+/// Longest pause between two rounds while changes wait.
+const REST_MAX: Duration = Duration::from_secs(10);
 
 /// The key of a step, and its result.
 type Ended = (String, Result<Option<Outcome>, WriteError>);
@@ -135,8 +139,10 @@ impl Task {
         let mut signals = self.signals().await?;
         self.networks = self.membership.known_networks();
         loop {
+            let before = Arc::downgrade(&self.membership.map().lives);
             let pause = self.round().await?;
-            self.wait(&mut signals, pause).await?;
+            let has_news = before.as_ptr() != Arc::as_ptr(&self.membership.map().lives);
+            self.wait(&mut signals, pause, has_news).await?;
             while let Some(Some(ended)) = self.running.next().now_or_never() {
                 self.finish(ended).await?;
             }
@@ -149,23 +155,22 @@ impl Task {
     }
 
     /// Waits until a round is due. Changes of other hosts are collected first, but only briefly by a host that has just started.
-    async fn wait(&mut self, signals: &mut Signals, pause: Duration) -> Result<(), Closed> {
+    async fn wait(
+        &mut self,
+        signals: &mut Signals,
+        pause: Duration,
+        has_news: bool,
+    ) -> Result<(), Closed> {
         let shared = Arc::clone(&self.membership.0);
         let merge = merge_time(self.membership.map().entries.len());
-        // A host that lacks CPU time rests after each round. Its steps continue.
-        let rest = merge * (shared.node.slowdown() - 1) / 2;
-        if !self.is_starting && !rest.is_zero() {
-            let ended: Vec<Ended> = self
-                .running
-                .by_ref()
-                .chain(stream::pending())
-                .take_until(sleep(rest))
-                .collect()
-                .await;
-            for it in ended {
-                self.finish(it).await?;
-                shared.wake.notify_one();
-            }
+        let busy = u32::from(has_news || !self.running.is_empty());
+        let rest = match self.is_starting {
+            true => Duration::ZERO,
+            false => merge * (shared.node.slowdown() - 1 + busy),
+        };
+        let due = sleep(pause);
+        if !rest.is_zero() {
+            self.rest(signals, rest.min(REST_MAX)).await?;
         }
         let is_starting = self.is_starting;
         let hosts = async {
@@ -189,7 +194,25 @@ impl Task {
             }
             _ = values => {}
             () = shared.wake.notified() => {}
-            () = sleep(pause) => {}
+            () = due => {}
+        }
+        Ok(())
+    }
+
+    /// Pauses after a round, so that a stream of changes or a lack of CPU time leads to fewer of them. The steps continue.
+    async fn rest(&mut self, signals: &mut Signals, time: Duration) -> Result<(), Closed> {
+        let (mut end, mut is_over) = (pin!(sleep(time)), false);
+        while !is_over {
+            tokio::select! {
+                biased;
+                Some(ended) = self.running.next() => self.finish(ended).await?,
+                changed = signals.networks.changed() => {
+                    changed?;
+                    (self.networks, is_over) = (self.membership.known_networks(), true);
+                }
+                () = &mut end => break,
+            }
+            self.membership.0.wake.notify_one();
         }
         Ok(())
     }

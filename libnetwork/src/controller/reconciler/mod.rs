@@ -17,7 +17,7 @@ use std::time::Duration;
 use networkdb::internal::tasks;
 use networkdb::{Closed, Key, NetworkId};
 use overlay_sync::DataPath;
-use overlay_sync::pace::until_beat;
+use overlay_sync::pace::{until_beat, until_calm_beat};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinError, JoinSet};
@@ -148,14 +148,16 @@ pub(super) async fn run(controller: Controller) {
         if reconciler.round().await.is_err() {
             return;
         }
+        tick = tick.min(next_tick());
         let due = reconciler.schedule.next_due().map(|due| shared.start + due);
         loop {
             tokio::select! {
                 biased;
                 _ = host.db.stopped() => return,
                 () = sleep_until(tick) => {
-                    tick = next_tick();
-                    if !reconciler.tick() {
+                    let needs_plan = reconciler.tick();
+                    tick = now() + reconciler.until_tick();
+                    if !needs_plan {
                         continue;
                     }
                 }
@@ -286,6 +288,20 @@ impl Reconciler {
             false => self
                 .schedule
                 .finish(&key, result, self.controller.0.reconciler.now()),
+        }
+    }
+
+    /// Returns the time until the next tick. Among many hosts it is longer, unless some work is done only at every few ticks.
+    fn until_tick(&self) -> Duration {
+        let (host, shared) = (&self.controller.0, &self.controller.0.reconciler);
+        let has_ports = shared
+            .services
+            .lock()
+            .as_ref()
+            .is_some_and(|(it, _)| !it.published.is_empty());
+        match has_ports || host.endpoints.len() > ENDPOINTS_PER_TICK || host.prune_name_faults() {
+            true => until_beat(host.db.unix_time(), TICK),
+            false => until_calm_beat(&host.db, TICK),
         }
     }
 

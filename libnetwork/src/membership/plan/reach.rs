@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use overlay_sync::pace::host_factor;
 use overlay_sync::relay::is_inner;
 
 use super::search::Search;
@@ -209,7 +210,9 @@ impl Reach {
         let own = outer_addresses(standing.host);
         let has_changed = !self.own.is_empty() && self.own != own;
         self.own = own;
-        if !live.is_empty() && (has_changed || now >= self.tested_at + period) {
+        if !live.is_empty()
+            && (has_changed || now >= self.tested_at + period * host_factor(live.len() + 1))
+        {
             // Hosts begin at different members.
             let first = live.partition_point(|it| it.0 < standing.address);
             self.testing = Some(live[(first + self.tests) % live.len()].1);

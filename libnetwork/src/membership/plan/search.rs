@@ -2,12 +2,14 @@
 //!
 //! It sends join requests to each address and name that it was given, until a live member has answered there. For each host that it misses,
 //! it also tries all addresses that this has, had or was seen at, and its own earlier ones. Other live members make no difference.
-//! In a large cluster these addresses take turns, because all hosts may be searching.
+//! In a large cluster these addresses take turns, and so do the hosts that search.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use networkdb::internal::NodeTag;
 use overlay_sync::pace::host_factor;
 use overlay_sync::relay;
 
@@ -31,6 +33,9 @@ pub(super) const CALM: Pace = Pace {
 
 /// Number of addresses from which the eager pace slows down.
 const EAGER_MAX: usize = 16;
+
+/// Number of live members that search at the same time. Requests of all would overload a host that is only slow.
+const SEARCHERS: usize = 10;
 
 /// Time after a start in which the first probe of a member is answered. Until then, a host among many does not miss the live ones.
 const FIRST_PROBE_TIME: Duration = Duration::from_secs(10);
@@ -109,9 +114,15 @@ impl Search {
         let contacts = facts.addresses_of(facts.contacts).into_iter();
         likely.extend(contacts.filter(|it| misses_hosts(facts) || !self.refused.contains(it)));
         let given = likely.clone();
-        likely.extend(map.lives().down().filter_map(|it| it.1));
+        let searches = searches(map.me.tag(), live.len(), facts.status.uptime);
+        likely.extend(
+            map.lives()
+                .down()
+                .filter_map(|it| it.1)
+                .filter(|_| searches),
+        );
         likely.extend(self.answered.keys());
-        for (peer, site) in missing(facts) {
+        for (peer, site) in missing(facts).filter(|_| searches) {
             let sites = map
                 .neighbours()
                 .iter()
@@ -260,17 +271,21 @@ fn is_large(map: &HostMap) -> bool {
     host_factor(map.entries.len()) > 1
 }
 
+/// Returns true while a host with so many live members searches for the missing ones.
+fn searches(me: NodeTag, live: usize, uptime: Duration) -> bool {
+    let turn =
+        me.0.wrapping_add(uptime.as_secs() / EAGER.longest.as_secs());
+    turn.is_multiple_of((live / SEARCHERS).max(1) as u64)
+}
+
 /// Returns those of some addresses whose turn it is. The turns differ between the hosts.
 fn in_turn(all: BTreeSet<SocketAddr>, facts: &Facts<'_>) -> BTreeSet<SocketAddr> {
     if !is_large(facts.map) || all.len() <= EAGER_MAX {
         return all;
     }
-    let turn = facts
-        .map
-        .me
-        .tag()
-        .0
-        .wrapping_add(facts.status.uptime.as_secs() / EAGER.longest.as_secs());
+    // A counter could be in step with the turns of the hosts, and leave some addresses out for ever.
+    let time = facts.status.uptime.as_secs() / EAGER.longest.as_secs();
+    let turn = BuildHasherDefault::<DefaultHasher>::new().hash_one((facts.map.me.tag().0, time));
     let turn =
         usize::try_from(turn % all.len().div_ceil(EAGER_MAX) as u64).expect("less than a length");
     all.into_iter()
@@ -287,4 +302,23 @@ fn missing<'a>(facts: &Facts<'a>) -> impl Iterator<Item = (&'a Neighbour, &'a Si
         .iter()
         .filter(move |it| is_alone || !it.is_up);
     missing.filter_map(|it| Some((it, it.site.as_ref()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_hosts_search_at_a_time_and_each_has_its_turn() {
+        for (live, at_a_time) in [(1, 1), (19, 19), (100, 10), (300, 10)] {
+            let mut all = BTreeSet::new();
+            for turn in 0..30 {
+                let some = (0..live)
+                    .filter(|it| searches(NodeTag(*it as u64), live, EAGER.longest * turn));
+                assert_eq!(some.clone().count(), at_a_time);
+                all.extend(some);
+            }
+            assert_eq!(all.len(), live);
+        }
+    }
 }
