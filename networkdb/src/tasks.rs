@@ -2,7 +2,7 @@
 //!
 //! The runtime would otherwise discard the panic, and the program would go on without that part.
 //!
-//! A debug build panics at the start of the task that `NETWORKDB_PANIC_IN` names, for tests.
+//! With the feature `simulation`, a process panics at the start of the task that `NETWORKDB_PANIC_IN` names, for tests.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -106,7 +106,7 @@ fn guard<T>(name: &'static str, is_start: bool, run: impl FnOnce() -> T) -> T {
 
 fn start(name: &str) {
     trace!(task = name, "task started");
-    #[cfg(debug_assertions)]
+    #[cfg(feature = "simulation")]
     if std::env::var_os("NETWORKDB_PANIC_IN").is_some_and(|wanted| wanted == name) {
         panic!("NETWORKDB_PANIC_IN names it");
     }
