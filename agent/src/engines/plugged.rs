@@ -15,6 +15,7 @@ use libnetwork::Controller;
 use libnetwork::cluster::Definitions;
 use libnetwork::controller::{DetachError, Endpoint, PlugRequest};
 use libnetwork::engine::RequestError;
+use libnetwork::membership::Membership;
 use libnetwork::services::image::ImageLabels;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -23,7 +24,6 @@ use tracing::{debug, info};
 
 use super::cni;
 use super::podman::Podman;
-use crate::process::until_tick;
 
 /// Socket of the agent.
 pub(crate) const SOCKET: &str = "/run/networkdb/networkdb.sock";
@@ -43,6 +43,7 @@ pub(crate) struct Plugged {
     pub(crate) podman: Podman,
     pub(crate) image_labels: ImageLabels,
     controller: Controller,
+    membership: Membership,
     /// The plugins reach this agent, and not another one of the machine.
     is_reached: bool,
     /// Held while notes are read.
@@ -92,6 +93,7 @@ impl Plugged {
             podman: Podman::new(controller, definitions, is_reached, image_labels),
             image_labels,
             controller: controller.clone(),
+            membership: definitions.membership.clone(),
             reading: Arc::default(),
             is_reached,
         }
@@ -102,7 +104,7 @@ impl Plugged {
         let notes = async {
             loop {
                 self.read_notes().await;
-                sleep(until_tick(PERIOD)).await;
+                sleep(self.membership.until_calm_beat(PERIOD)).await;
             }
         };
         if self.is_reached {

@@ -34,6 +34,7 @@ use super::differences::{Difference, compare};
 use super::firewall::{FirewallFacts, Inspector};
 use super::flapping::Returns;
 use super::history::History;
+use super::newcomers::Newcomers;
 use super::pause::{Check, PAUSE_FACTOR};
 use super::silence::Silence;
 use super::tables::{self, TableFacts};
@@ -151,6 +152,7 @@ pub(super) struct Reader {
     walked: (Vec<Digest>, Vec<(NodeId, MemberState, Epoch)>),
     /// The hosts of the map at that time.
     walked_hosts: Hosts,
+    newcomers: Newcomers,
     walk_due: Option<Instant>,
     source: Option<DataPathParts>,
     data_path: DataPathFacts,
@@ -210,6 +212,7 @@ impl Reader {
             tables: TableFacts::default(),
             walked: Default::default(),
             walked_hosts: Hosts::default(),
+            newcomers: Newcomers::default(),
             walk_due: None,
             data_path: DataPathFacts::default(),
             services_due: None,
@@ -416,21 +419,31 @@ impl Reader {
         if !is_full && self.walk_due.is_some_and(|due| check.start < due) {
             return;
         }
-        let states = members.iter().map(|it| (it.id.clone(), it.state, it.epoch));
+        let state = |it: &MemberStatus| {
+            if is_up(it) {
+                MemberState::Alive
+            } else {
+                it.state
+            }
+        };
+        let states = members
+            .iter()
+            .map(|it| (it.id.clone(), state(it), it.epoch));
         let networks = self.db.networks().into_iter();
         let digests = networks.filter_map(|network| self.db.digest(&network));
         let walked = (digests.collect(), states.collect());
         // The map lags behind the tables, so it may have lacked the record of a host that the last walk has called old.
         let is_confirmed = || self.tables.causes.is_empty() || map.hosts() == self.walked_hosts;
         // Entries of a host without an agent can become visible, which changes no digest.
-        if !is_full && walked == self.walked && is_confirmed() {
+        if !is_full && walked == self.walked && self.newcomers.is_empty() && is_confirmed() {
             return;
         }
         let (db, members, hosts) = (self.db.clone(), members.to_vec(), map.hosts());
         let reports = self.data_path.networks.iter();
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
-        let walk = move || (tables::walk(&db, (&members, &hosts), &running), hosts);
+        let new = self.newcomers.update(&hosts, check.start);
+        let walk = move || (tables::walk(&db, (&members, &hosts, &new), &running), hosts);
         ((self.tables, self.walked_hosts), self.walked) = (tasks::blocking(walk).await, walked);
         self.walk_due = match self.tables.causes.is_empty() {
             true => check.next_by(PAUSE_FACTOR * host_factor(self.db.member_count()).pow(2)),

@@ -6,6 +6,7 @@ use libnetwork::controller::Endpoint;
 use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
+use overlay_sync::pace::host_factor;
 
 use super::codes;
 use super::history::History;
@@ -37,7 +38,7 @@ impl Inspector {
         &mut self,
         source: &DataPathParts,
         users: impl FnOnce() -> (Vec<NetworkId>, Vec<Endpoint>),
-        is_full: bool,
+        (is_full, hosts): (bool, usize),
     ) -> Vec<Cause> {
         let check @ Check { start, .. } = Check::start();
         if is_full || !self.full.is_empty() || self.due.is_none_or(|due| due <= start) {
@@ -58,7 +59,9 @@ impl Inspector {
                 all.filter(|(_, it)| it.is_full()).collect()
             };
             self.full = tasks::blocking(read).await;
-            self.due = check.next(true).max(Some(start + PERIOD));
+            self.due = check
+                .next(true)
+                .max(Some(start + PERIOD * host_factor(hosts)));
         }
         let mut causes = Vec::from_iter(self.full.first().map(full_connections));
         if !is_full && self.neighbours_due.is_some_and(|due| start < due) {
@@ -72,7 +75,11 @@ impl Inspector {
                 codes::neighbours_unreadable(error),
             )),
         }
-        self.neighbours_due = check.next(true).filter(|_| causes.len() == before);
+        let earliest = self.due.filter(|_| host_factor(hosts) > 1);
+        self.neighbours_due = check
+            .next(true)
+            .max(earliest)
+            .filter(|_| causes.len() == before);
         causes
     }
 

@@ -24,6 +24,7 @@ mod located;
 mod losses;
 #[cfg(test)]
 mod manual;
+mod newcomers;
 mod overlap;
 mod pause;
 mod records;
@@ -71,8 +72,9 @@ use libnetwork::membership::address::AddressState;
 /// Interval between two readings of the facts.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The interval grows by one period for so many hosts, up to a limit.
+/// The interval grows by one period for so many hosts, or for so many while all is well, up to a limit.
 const HOSTS_PER_PERIOD: usize = 50;
+const CALM_HOSTS_PER_PERIOD: usize = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Capacity of the queue of requests. When it is full, clients wait.
@@ -194,12 +196,13 @@ impl Watcher {
                         .unwrap_or_default()
                 };
                 let users = || (host.db.networks(), endpoints());
-                causes.extend(self.limits.causes(source, users, is_full).await);
+                let pace = (is_full, facts.members.len());
+                causes.extend(self.limits.causes(source, users, pace).await);
             }
         }
         let score = facts.node.health_score.max(self.reader.slowdown() - 1);
         self.starvation.explain(score, now(), &mut causes);
-        let causes = starvation::with_patience(causes, facts.members.len());
+
         let (noted, mut causes): (Vec<_>, Vec<_>) =
             causes.into_iter().partition(|it| it.coded.code.is_note());
         let is_searching = |it: &Parts| it.definitions.membership.is_searching();
@@ -217,8 +220,8 @@ impl Watcher {
             calm_factor(it.networks.len()).max(host_factor(facts.others().count() + 1))
         };
         // A reading passes over all hosts, and a fault concerns all of them at the same time.
-        let shortest =
-            u32::try_from(facts.members.len().div_ceil(HOSTS_PER_PERIOD)).unwrap_or(u32::MAX);
+        let hosts = networks.map_or(HOSTS_PER_PERIOD, |_| CALM_HOSTS_PER_PERIOD);
+        let shortest = u32::try_from(facts.members.len().div_ceil(hosts)).unwrap_or(u32::MAX);
         self.is_calm = networks.is_some_and(|it| factor(it) > 1);
         self.pause = (PERIOD * networks.map_or(1, factor).max(shortest) * self.reader.slowdown())
             .min(PAUSE_MAX);

@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_sync::pace::host_factor;
-
 use super::codes;
 use super::tracker::Cause;
 
@@ -55,17 +53,6 @@ impl Starvation {
             causes.push(Cause::new("", late).after(after));
         }
     }
-}
-
-/// Waits longer before a host among many is called old. Its record competes with those of all others.
-pub(super) fn with_patience(causes: Vec<Cause>, hosts: usize) -> Vec<Cause> {
-    let patient = |cause: Cause| match cause.coded.code {
-        code if code.function.ends_with(UNRECORDED) => {
-            cause.after(code.after * u64::from(host_factor(hosts)))
-        }
-        _ => cause,
-    };
-    causes.into_iter().map(patient).collect()
 }
 
 #[cfg(test)]

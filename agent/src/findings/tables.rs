@@ -40,15 +40,23 @@ pub(super) struct Owned {
 }
 
 /// Checks the contents of all tables. `running` are the networks with a data path, which reports the conflicts of its rows
-/// itself.
+/// itself. The releases of the `new` hosts are not known yet.
 pub(super) fn walk(
     db: &NetworkDb,
-    (members, hosts): (&[MemberStatus], &Hosts),
+    (members, hosts, new): (&[MemberStatus], &Hosts, &BTreeSet<NodeId>),
     running: &BTreeSet<String>,
 ) -> TableFacts {
     let mut facts = TableFacts::default();
     let (networks, services) = (cluster::networks(db), cluster::services(db));
     directory::update(hosts.clone().into(), &networks);
+    let known = || {
+        hosts
+            .iter()
+            .filter(|it| !new.contains(&it.id))
+            .cloned()
+            .collect()
+    };
+    let hosts: &Hosts = if new.is_empty() { hosts } else { &known() };
     for network in db.networks() {
         let mut records = Records::default();
         let mut owners: BTreeMap<NodeId, Owned> = BTreeMap::new();
@@ -98,7 +106,7 @@ pub(super) fn walk(
     if let Err(old) = hosts.require(Capability::Swarm) {
         definitions::swarm_on_old_hosts(&networks, &old, &mut facts.causes);
     }
-    let is_used = cluster::encrypts_new_networks(db) || networks.iter().any(|it| it.is_encrypted());
+    let is_used = networks.iter().any(|it| it.is_encrypted()) || cluster::encrypts_new_networks(db);
     if is_used && let Err(old) = hosts.require(Capability::Encryption) {
         let cause = codes::encryption_on_old_hosts(old.host_list());
         facts.causes.push(Cause::new("encryption", cause));
@@ -171,6 +179,8 @@ pub(super) fn absent_owners(
             Some(MemberState::Down | MemberState::Heard) => continue,
             Some(MemberState::Alive | MemberState::Suspect) if attached.contains(owner) => continue,
             Some(MemberState::Alive | MemberState::Suspect) => "is not attached to the network",
+            // It has joined since the members were read.
+            None if attached.contains(owner) => continue,
             // It stopped before this node started.
             None => {
                 causes.push(Cause::new(

@@ -411,6 +411,22 @@ fn entries_of_a_stopped_member_are_not_offered_for_deletion() {
 }
 
 #[test]
+fn owner_that_has_joined_since_the_members_were_read_is_not_down() {
+    let (id, example) = (member("n2", 2).id, Default::default());
+    let owners = [(
+        id.clone(),
+        Owned {
+            entries: 2,
+            example,
+        },
+    )]
+    .into();
+    let (network, mut causes) = (NetworkId::new("net").unwrap(), Vec::new());
+    tables::absent_owners(&network, (&[], &[id].into()), &owners, &mut causes);
+    assert!(causes.is_empty());
+}
+
+#[test]
 fn endpoints_with_an_auxiliary_address_or_a_vip_are_found() {
     let network = json!({"name": "app", "vni": 5_000, "subnets": ["10.0.1.0/24"], "options": {"reserved": {"router": "10.0.1.5"}}});
     let network: NetworkDefinition = serde_json::from_value(network).unwrap();

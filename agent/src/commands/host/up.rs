@@ -481,6 +481,7 @@ pub(super) async fn connect_engines(home: &Home) -> Vec<String> {
 /// Waits until the agent can attach containers.
 pub(super) async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
     let (mut start, mut ready) = (pin!(sleep(START_MAX)), pin!(sleep(READY_MAX)));
+    let mut waited = Duration::ZERO;
     loop {
         let Err(error) = home.client().call(&AttachedEndpoints::get()).await else {
             return Ok(());
@@ -502,6 +503,9 @@ pub(super) async fn wait_until_ready(home: &Home, started: &mut Started) -> Resu
             };
             return Err(error).context(format!("the agent {state}; see {log}"));
         }
-        sleep(PERIOD).await;
+        // A slow start must not get slower through these requests.
+        let pause = (waited / 10).clamp(PERIOD, PERIOD * 25);
+        sleep(pause).await;
+        waited += pause;
     }
 }

@@ -207,7 +207,7 @@ impl Docker {
         }
         if self.shim.text(plugin::SOCKET).is_none() {
             while !process::runs_here() {
-                sleep(crate::process::until_tick(SEARCH_PERIOD)).await;
+                sleep(self.definitions.membership.until_calm_beat(SEARCH_PERIOD)).await;
             }
             self.shim.put(listen()?);
         }
