@@ -1,5 +1,6 @@
 //! Walks all tables: addresses that several endpoints have, values that are no records, and entries without an owner.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use diagnostic::UNRESERVED;
@@ -49,14 +50,7 @@ pub(super) fn walk(
     let mut facts = TableFacts::default();
     let (networks, services) = (cluster::networks(db), cluster::services(db));
     directory::update(hosts.clone().into(), &networks);
-    let known = || {
-        hosts
-            .iter()
-            .filter(|it| !new.contains(&it.id))
-            .cloned()
-            .collect()
-    };
-    let hosts: &Hosts = if new.is_empty() { hosts } else { &known() };
+    let hosts = &without(hosts, new);
     for network in db.networks() {
         let mut records = Records::default();
         let mut owners: BTreeMap<NodeId, Owned> = BTreeMap::new();
@@ -120,6 +114,14 @@ pub(super) fn walk(
     definitions::orphans(&networks, &services, &mut facts.causes);
     definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);
     facts
+}
+
+fn without<'a>(hosts: &'a Hosts, some: &BTreeSet<NodeId>) -> Cow<'a, Hosts> {
+    if some.is_empty() {
+        return Cow::Borrowed(hosts);
+    }
+    let others = hosts.iter().filter(|it| !some.contains(&it.id));
+    Cow::Owned(others.cloned().collect())
 }
 
 /// Finds networks in which dead hosts hold most addresses.

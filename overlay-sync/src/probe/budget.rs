@@ -20,7 +20,7 @@ const BACKEND_TURNS: usize = 3;
 const ROUND_TURNS: usize = 10;
 
 /// Turns of [`Lane::Round`] if more hosts than [`ROUND_TURNS`] have working tunnels. No container uses the tunnels that depend on them.
-const SPARSE_TURNS: usize = 2;
+const SPARSE_TURNS: usize = 5;
 
 /// Turns per beat that a host gets from all others together because it has backends.
 const BACKEND_ANSWERS: usize = 20;
@@ -254,7 +254,7 @@ mod tests {
                         usize::try_from(since.min().map_or(0, |at| budget.beat - at)).unwrap()
                     };
                     let waited = budget.beat - last.values().min().unwrap();
-                    prop_assert!(waited < budget.members.div_ceil(if peers > 10 { 2 } else { 10 }) as u64, "{waited} beats");
+                    prop_assert!(waited < budget.members.div_ceil(if peers > 10 { 5 } else { 10 }) as u64, "{waited} beats");
                     prop_assert!(budget.longest_wait() <= waited);
                     for (hosts, last, beats) in [
                         (&faulty, &last_faulty, faulty.len().div_ceil(10)),
