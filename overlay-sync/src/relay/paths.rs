@@ -8,7 +8,7 @@
 //!
 //! In a large cluster a path that works is pinged less often, so that a host sends and answers as many pings as in one of ten. The probes
 //! of the tunnels then watch the paths that carry traffic, and a lost one is a doubt. Paths to relays in use keep the full rate. The search for a relay
-//! has [limits](patience) there too.
+//! has limits there too (`patience`).
 
 mod patience;
 #[cfg(test)]
