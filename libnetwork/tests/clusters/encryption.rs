@@ -284,12 +284,20 @@ async fn node_whose_agent_has_not_started_is_no_founder() {
     simulate(5_501_549_709_078_732_053, steps).await;
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(40))]
+#[test]
+fn only_networks_from_before_the_setting_stay_plain() {
+    simulate_random_steps(10);
+}
 
-    #[test]
-    fn only_networks_from_before_the_setting_stay_plain(seed: u64, steps in prop::collection::vec(step(), 1..12)) {
+#[test]
+#[ignore = "takes long; .ci/full runs it"]
+fn same_holds_for_more_cases() {
+    simulate_random_steps(40);
+}
+
+fn simulate_random_steps(cases: u32) {
+    proptest!(ProptestConfig::with_cases(cases), |(seed: u64, steps in prop::collection::vec(step(), 1..12))| {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_time().start_paused(true).build().unwrap().block_on(simulate(seed, steps));
-    }
+        runtime.enable_time().start_paused(true).build().expect("a runtime").block_on(simulate(seed, steps));
+    });
 }

@@ -7,7 +7,7 @@ use simulate_containers::{Fault, run, run_years};
 /// Operations of a seed.
 const STEPS: usize = 40;
 
-/// Returns true if a seed breaks an invariant. With all rules, none does: `.ci/run` simulates hundreds.
+/// Returns true if a seed breaks an invariant. With all rules, none does: `.ci/full` simulates thousands.
 fn breaks(faults: &[Fault], disabled: Rule) -> bool {
     (1..=100).any(|seed| run(seed, STEPS, faults, &[disabled]).is_err())
 }

@@ -256,7 +256,17 @@ fn address(host: usize) -> IpAddr {
 
 #[test]
 fn hosts_that_can_talk_do_so_within_five_seconds_and_directly_if_possible() {
-    for seed in 0..300 {
+    check_random_faults(0..40);
+}
+
+#[test]
+#[ignore = "takes long; .ci/full runs it"]
+fn same_holds_for_more_seeds() {
+    check_random_faults(40..300);
+}
+
+fn check_random_faults(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = StdRng::seed_from_u64(seed);
         let kinds = (0..rng.random_range(3..=5))
             .map(|_| ['r', 'r', 'i', 'i', 'i', 'R', 'I'][rng.random_range(0..7)]);
