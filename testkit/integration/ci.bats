@@ -1,4 +1,5 @@
-# The record of .ci/full, and the cache of dependencies. The scripts run in a repository of their own, whose steps the tests write.
+# The record of .ci/full, the cache of dependencies, and the lints of a build.
+# The scripts run in a repository of their own, whose steps the tests write.
 # bats file_tags=push
 
 load helpers
@@ -151,4 +152,19 @@ started() {
     [[ $output == *damaged*'Compiling itoa'* ]]
     run -0 build four
     [[ $output != *'Compiling itoa'* ]]
+}
+
+@test "a warning of clippy fails the build of the tests, and no release build" {
+    cp "$BATS_TEST_DIRNAME"/../../.ci/compile checkout/.ci
+    cp "$BATS_TEST_DIRNAME"/../../rust-toolchain.toml checkout
+    printf '[package]\nname = "app"\nedition = "2024"\n[workspace]\n' >checkout/Cargo.toml
+    mkdir checkout/src
+    printf 'fn main() {}\n#[test]\nfn test() { assert!("".len() == 0); }\n' >checkout/src/main.rs
+    cargo_of_ci() {
+        env -u RUSTC_WORKSPACE_WRAPPER bash -c '. checkout/.ci/lib && cargo "$@" --offline' - "$@"
+    }
+    run -0 cargo_of_ci build
+    run -101 cargo_of_ci test
+    [[ $output == *len_zero* ]]
+    run -0 cargo_of_ci test --release
 }
