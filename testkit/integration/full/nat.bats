@@ -132,13 +132,16 @@ works_without() {
     works 1 2 3
 }
 
-@test "two reachable hosts that lose each other use a relay" {
+@test "two reachable hosts that lose each other use a relay, which refills a flushed map" {
     mixed_cluster server plain plain
     containers 1 2 3
     talk 1 2 3
     capture
     gap 2 3 cut_off 10.77.0.3 10.77.0.4
     eventually have_path 2 3 'via host1'
+    transfers 2 3
+    in_tunnel 1 'nft flush map inet networkdb-relay targets'
+    eventually prints '10\.77\.0\.4' in_tunnel 1 'nft list map inet networkdb-relay targets'
     transfers 2 3
     on 2 networkdb network create second
     on 3 networkdb service create --network app web

@@ -8,11 +8,11 @@ use std::fs::File;
 use std::net::IpAddr;
 
 use crate::kernel::nft::netlink::INET;
-use crate::kernel::nft::sets::{AddressMaps, change_maps};
+use crate::kernel::nft::sets::{AddressMaps, Set, change_maps};
 use crate::kernel::nft::table::{self, Table, element_changes, header};
 use crate::kernel::nft::{self, inside};
 use crate::kernel::sys::netns::set_sysctl;
-use crate::kernel::sys::socket::RequestError;
+use crate::kernel::sys::socket::{RequestError, Socket};
 use crate::relay::Number;
 use crate::relay::paths::{Paths, Route};
 
@@ -90,6 +90,24 @@ impl Rules {
             .chain("send", "filter hook postrouting priority filter", send)
     }
 
+    /// Returns true if a map lacks its first element, because another program has flushed it.
+    fn has_flushed_map(&self) -> Result<bool, RequestError> {
+        let mut socket = Socket::open_netfilter()?;
+        for name in MAPS {
+            let map = Set {
+                family: INET,
+                table: TABLE.to_owned(),
+                name: name.to_owned(),
+            };
+            if let Some((_, key)) = self.elements.keys().find(|(of, _)| *of == name)
+                && !map.contains(&mut socket, *key)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns commands that replace all elements.
     fn script(&self) -> String {
         let flush = MAPS.map(|it| format!("flush map inet {TABLE} {it}\n"));
@@ -117,7 +135,7 @@ pub(super) fn repair(
             held.elements == rules.elements
                 || change_maps(TABLE, &held.elements, &rules.elements).is_ok()
         };
-        if !(table.is_intact()? && held.is_some_and(update)) {
+        if !(table.is_intact()? && held.is_some_and(update)) || rules.has_flushed_map()? {
             let script = rules.script();
             table.update(&script, &script)?;
         }
