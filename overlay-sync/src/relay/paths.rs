@@ -254,7 +254,10 @@ impl Paths {
 
     /// Returns the addresses and aliases to ping now.
     pub fn poll(&mut self, now: Instant) -> Vec<IpAddr> {
-        self.patience.lossy = self.links.values().filter(|it| it.losses > 0).count();
+        let links = self.links.values().zip(self.topology.peers.values());
+        let lossy = links.filter(|(link, _)| link.losses > 0);
+        self.patience.lossy_and_up = lossy.clone().filter(|(_, site)| site.is_up).count();
+        self.patience.lossy = lossy.count();
         let is_searching = self.patience.lossy > 0;
         let (mut pings, relays) = (Vec::new(), is_searching.then(|| self.relays()));
         let mut failed = Vec::new();
@@ -482,7 +485,7 @@ impl Link {
         } else {
             PERIOD_MAX
         };
-        Some(last + pause.max(PERIOD * patience.for_pauses(is_crowded)))
+        Some(last + pause.max(PERIOD * patience.for_pauses(is_crowded, site.is_up)))
     }
 
     /// Returns true if the path works, and no better one is in sight.

@@ -16,8 +16,9 @@ const PAUSE_FACTOR_MAX: u32 = 30;
 pub(super) struct Patience {
     /// The slowdown of the node.
     pub(super) slowdown: u32,
-    /// Number of paths that have lost their last ping.
+    /// Number of paths that have lost their last ping, and of those among them whose peer is up.
     pub(super) lossy: usize,
+    pub(super) lossy_and_up: usize,
 }
 
 impl Patience {
@@ -26,12 +27,13 @@ impl Patience {
         self.slowdown.max(1) * if is_crowded { ANSWER_FACTOR } else { 1 }
     }
 
-    /// Returns the factor of the shortest pause between two pings.
-    pub(super) fn for_pauses(self, is_crowded: bool) -> u32 {
+    /// Returns the factor of the shortest pause between two pings. Dead hosts do not slow the search for a peer that `is_up`.
+    pub(super) fn for_pauses(self, is_crowded: bool, is_up: bool) -> u32 {
         if !is_crowded {
             return self.slowdown;
         }
-        let turns = u32::try_from(self.lossy / LOSSY_PER_PERIOD).unwrap_or(u32::MAX);
+        let lossy = if is_up { self.lossy_and_up } else { self.lossy };
+        let turns = u32::try_from(lossy / LOSSY_PER_PERIOD).unwrap_or(u32::MAX);
         turns
             .max(PAUSE_FACTOR * self.slowdown)
             .clamp(PAUSE_FACTOR, PAUSE_FACTOR_MAX)

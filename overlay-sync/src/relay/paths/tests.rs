@@ -470,3 +470,17 @@ fn outage_of_many_reachable_hosts_costs_few_pings_and_leaves_no_relay() {
     world.run(6 * SECOND);
     assert!(world.carries(0, 1) && world.carries(1, 0));
 }
+
+#[test]
+fn dead_hosts_do_not_slow_the_search_for_a_relay() {
+    let mut world = World::new(1, &"r".repeat(24));
+    for dead in 4..24 {
+        world.agents[dead] = None;
+        world.hosts().for_each(|it| world.cut(it, dead));
+        world.set_up(dead, false);
+    }
+    world.run(60 * SECOND);
+    world.cut(0, 1);
+    world.run(6 * SECOND);
+    assert!(world.carries(0, 1) && world.carries(1, 0));
+}
