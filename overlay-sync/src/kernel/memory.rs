@@ -64,6 +64,7 @@ struct State {
     /// Interfaces of other programs in each namespace.
     interfaces: BTreeMap<NetworkId, BTreeMap<u32, Interface>>,
     underlay_mtu: u32,
+    underlay_reads: usize,
     /// MTU of the containers' interfaces.
     port_mtu: Option<u32>,
     /// All applied operations, in order.
@@ -85,6 +86,7 @@ impl Default for MemoryKernel {
             networks: BTreeMap::new(),
             interfaces: BTreeMap::new(),
             underlay_mtu: 1_500,
+            underlay_reads: 0,
             port_mtu: None,
             applied: Vec::new(),
             dump_errors: VecDeque::new(),
@@ -181,6 +183,12 @@ impl MemoryKernel {
     /// Sets the MTU of the underlay, in bytes.
     pub fn set_underlay_mtu(&self, mtu: u32) {
         self.state().underlay_mtu = mtu;
+    }
+
+    /// Returns how often the MTU of the underlay was read since the last call.
+    #[doc(hidden)]
+    pub fn take_underlay_reads(&self) -> usize {
+        std::mem::take(&mut self.state().underlay_reads)
     }
 
     /// Sets the MTU of the containers' interfaces, in bytes.
@@ -310,6 +318,7 @@ impl Kernel for MemoryKernel {
 
     fn underlay_mtu(&mut self, _: IpAddr) -> Result<u32, KernelError> {
         let mut state = self.state();
+        state.underlay_reads += 1;
         match state.underlay_errors.pop_front() {
             Some(error) => Err(error),
             None => Ok(state.underlay_mtu),

@@ -120,12 +120,22 @@ impl<K: Kernel> Reconciler<K> {
         }
     }
 
-    /// Reads the MTU of the underlay again and reconfigures all networks. Those that did not fit may start.
+    /// Reads the MTU of the underlay again, and reconfigures the networks that have another one. Those that did not fit may start.
+    ///
+    /// Each link of the host causes a call, and so does each container with a way out.
     pub(super) fn apply_underlay_change(&mut self) {
         let now = self.clock.now();
-        let mut configs = Vec::new();
+        if self.networks.is_empty() {
+            return;
+        }
+        self.fast.schedule(now);
+        // After an error, each network reports it.
+        let (underlay, mut configs) = (self.underlay().ok(), Vec::new());
         for (id, entry) in &mut self.networks {
             match entry {
+                AttachedNetwork::Running(network)
+                    if network.refused.is_none()
+                        && Some(&network.underlay) == underlay.as_ref() => {}
                 AttachedNetwork::Running(network) => {
                     configs.push((id.clone(), network.config.clone()));
                     if let Some(refused) = &mut network.refused {

@@ -468,6 +468,18 @@ fn devices_follow_the_underlay_mtu_without_losing_rows() {
 }
 
 #[test]
+fn new_link_of_the_host_costs_the_same_with_many_networks() {
+    let mut rig = Rig::synced();
+    for number in 0..10 {
+        let network = NetworkId::new(format!("other{number}")).unwrap();
+        assert!(rig.reconciler.attach(&network, Some(config())));
+    }
+    rig.kernel.take_underlay_reads();
+    rig.reconciler.handle_notification(&Notification::Underlay);
+    assert_eq!(rig.kernel.take_underlay_reads(), 1);
+}
+
+#[test]
 fn invalid_config_leaves_the_data_path_unchanged() {
     let mut rig = Rig::synced();
     let mut large = config();
