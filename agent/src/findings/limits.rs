@@ -1,5 +1,7 @@
 //! Findings about tables of the kernel that are full.
 
+use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use libnetwork::controller::Endpoint;
@@ -7,17 +9,20 @@ use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
 use overlay_sync::pace::host_factor;
+use tracing::warn;
 
 use super::codes;
 use super::history::History;
-use super::pause::Check;
-
+use super::pause::{Check, PAUSE_FACTOR};
 use super::tracker::Cause;
 use crate::names::shown;
 use crate::parts::DataPathParts;
 
 /// Shortest interval between two readings of all namespaces. Entries stay for longer than that.
 const PERIOD: Duration = Duration::from_secs(5);
+
+/// Both readings cost more with each container. One that has found nothing pauses for this multiple of its cost.
+const WELL_FACTOR: u32 = 5 * PAUSE_FACTOR;
 
 /// Reads the tables.
 #[derive(Debug, Default)]
@@ -43,24 +48,13 @@ impl Inspector {
         let check @ Check { start, .. } = Check::start();
         if is_full || !self.full.is_empty() || self.due.is_none_or(|due| due <= start) {
             let (dir, (networks, endpoints)) = (source.dir.clone(), users());
-            let read = move || {
-                let host = [("this host".to_owned(), Connections::of_host())];
-                let networks = networks.iter().map(|id| {
-                    let name = format!("network {}", shown(id.as_str()));
-                    (name, Connections::of_network(&dir, id))
-                });
-                let containers = endpoints.iter().map(|it| {
-                    let name = format!("container {}", it.name);
-                    (name, Connections::of_namespace(&it.namespace))
-                });
-                // A namespace may have ended, and a kernel may track no connections.
-                let all = host.into_iter().chain(networks).chain(containers);
-                let all = all.filter_map(|(name, read)| Some((name, read.ok()?)));
-                all.filter(|(_, it)| it.is_full()).collect()
-            };
-            self.full = tasks::blocking(read).await;
+            let read = move || find_full(&dir, &networks, &endpoints);
+            match tasks::blocking(read).await {
+                Ok(full) => self.full = full,
+                Err(error) => warn!(%error, "cannot count the connections of containers"),
+            }
             self.due = check
-                .next(true)
+                .next_by(WELL_FACTOR)
                 .max(Some(start + PERIOD * host_factor(hosts)));
         }
         let mut causes = Vec::from_iter(self.full.first().map(full_connections));
@@ -77,7 +71,7 @@ impl Inspector {
         }
         let earliest = self.due.filter(|_| host_factor(hosts) > 1);
         self.neighbours_due = check
-            .next(true)
+            .next_by(WELL_FACTOR)
             .max(earliest)
             .filter(|_| causes.len() == before);
         causes
@@ -101,6 +95,25 @@ impl Inspector {
         let cause = codes::neighbours_full(version, table.limit, setting);
         Some(Cause::new(format!("neighbours/{version}"), cause))
     }
+}
+
+/// Returns the namespaces whose table of connections is full, by their descriptions.
+fn find_full(
+    dir: &Path,
+    networks: &[NetworkId],
+    endpoints: &[Endpoint],
+) -> io::Result<Vec<(String, Connections)>> {
+    let paths = endpoints.iter().map(|it| it.namespace.clone());
+    let read = Connections::of_all(dir, networks, paths)?;
+    let networks = networks
+        .iter()
+        .map(|id| format!("network {}", shown(id.as_str())));
+    let containers = endpoints.iter().map(|it| format!("container {}", it.name));
+    let host = [("this host".to_owned(), Connections::of_host())];
+    let all = host.into_iter().chain(networks.chain(containers).zip(read));
+    // A namespace may have ended, and a kernel may track no connections.
+    let all = all.filter_map(|(name, read)| Some((name, read.ok()?)));
+    Ok(all.filter(|(_, it)| it.is_full()).collect())
 }
 
 /// All namespaces have the same limit, so one cause stands for all.

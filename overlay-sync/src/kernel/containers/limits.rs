@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour_table::NeighbourTableMessage;
@@ -14,8 +14,8 @@ use tracing::{debug, info};
 use super::namespace::Namespace;
 use crate::kernel::KernelError;
 use crate::kernel::sys::links::parse_u32;
-use crate::kernel::sys::netns::Namespaces;
-use crate::kernel::sys::socket::{Attributes, Socket, kernel_error};
+use crate::kernel::sys::netns::{self, Namespaces};
+use crate::kernel::sys::socket::{Attributes, Raw, Socket, kernel_error};
 
 /// Entries of each neighbour table: enough for 256 containers that all talk to each other. The kernel's default is 1,024.
 pub const NEIGHBOURS: u32 = 65_536;
@@ -40,6 +40,11 @@ const NDTA_STATS: u16 = 7;
 const TABLE_FULLS: usize = 10;
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
+
+// `NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET_STATS`, and the attributes of its answer (linux/netfilter/nfnetlink_conntrack.h).
+const GET_CONNECTION_STATS: u16 = 0x105;
+const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
+const CTA_STATS_GLOBAL_MAX_ENTRIES: u16 = 2;
 
 /// A neighbour table of the kernel.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -130,6 +135,40 @@ impl Connections {
     /// Reads those of a network, whose namespace is in `dir`.
     pub fn of_network(dir: &Path, network: &NetworkId) -> io::Result<Self> {
         Self::of_namespace(&Namespaces::new(dir).path(network))
+    }
+
+    /// Reads those of some networks, and then those of the namespaces at some paths. That is much faster than a call for each.
+    #[doc(hidden)]
+    pub fn of_all(
+        dir: &Path,
+        networks: &[NetworkId],
+        paths: impl Iterator<Item = PathBuf>,
+    ) -> io::Result<Vec<io::Result<Self>>> {
+        let namespaces = Namespaces::new(dir);
+        let of_networks = networks.iter().map(|it| namespaces.path(it));
+        let paths: Vec<PathBuf> = of_networks.chain(paths).collect();
+        // The kernel searches the files of all namespaces for one below /proc/sys. But it may lack the interface for netlink.
+        match Self::of_host().and_then(|_| Self::request()) {
+            Ok(_) => netns::inside_each(&paths, Self::request),
+            Err(_) => netns::inside_each(&paths, Self::of_host),
+        }
+    }
+
+    /// Same as [`Connections::of_host`], by netlink.
+    fn request() -> io::Result<Self> {
+        let parse = |_, payload: &[u8]| {
+            let number = |wanted| {
+                let (_, value) = Attributes(payload.get(4..)?).find(|it| it.0 == wanted)?;
+                Some(u32::from_be_bytes(value.try_into().ok()?))
+            };
+            Some(Self {
+                count: number(CTA_STATS_GLOBAL_ENTRIES)?,
+                limit: number(CTA_STATS_GLOBAL_MAX_ENTRIES)?,
+            })
+        };
+        let answer = Socket::open_netfilter()?.get(Raw(GET_CONNECTION_STATS, vec![0; 4]), parse);
+        let answer = answer.map_err(|error| io::Error::other(error.to_string()))?;
+        answer.ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
     /// Returns true if new connections are dropped, or displace others. A table under load stays a little below its limit.

@@ -300,6 +300,17 @@ pub(in crate::kernel) fn inside<T: Send>(
     })
 }
 
+/// Runs `work` in the namespace at each path. All share one thread, which takes most of the time of [`inside`].
+pub(in crate::kernel) fn inside_each<T: Send>(
+    paths: &[PathBuf],
+    work: impl Fn() -> io::Result<T> + Send,
+) -> io::Result<Vec<io::Result<T>>> {
+    on_thread(move || {
+        let run = |path| enter_network(&File::open(path)?).and_then(|()| work());
+        Ok(paths.iter().map(run).collect())
+    })
+}
+
 /// Makes an ordinary user root of new user, network and mount namespaces, which end with this process.
 ///
 /// Call it before the process has a second thread.

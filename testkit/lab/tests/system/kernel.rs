@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use lab::e2e::process::{SOON, stays, until};
 use lab::hosts::{self, Hosts, run_in};
 use networkdb::NetworkId;
 use overlay_sync::kernel::check::check;
+use overlay_sync::kernel::limits::Connections;
 use overlay_sync::kernel::netlink::NetlinkKernel;
 use overlay_sync::kernel::{
     Actual, ActualSegment, Device, DeviceFault, FdbRow, Flavour, Kernel as _, KernelError,
@@ -37,6 +38,28 @@ const VTEP: &str = "192.0.2.9";
 
 /// Addresses of the bridge.
 const GATEWAYS: [&str; 2] = ["10.0.1.1/24", "fd00:1::1/64"];
+
+#[test]
+fn connections_of_many_namespaces_are_counted_like_those_of_one() -> Result<()> {
+    if hosts::is_skipped()? {
+        return Ok(());
+    }
+    let hosts = Hosts::up(&format!("e2e-kcount-{}", std::process::id()), 2, 0)?;
+    let track = "nft 'table ip t { chain c { type filter hook output priority 0; udp dport 1-9 ct state new counter; }; }'";
+    run_in(&hosts.namespace(2), track)?;
+    let socket = hosts.enter(2, || UdpSocket::bind("127.0.0.1:0"))??;
+    for port in 1..=3 {
+        socket.send_to(&[], ("127.0.0.1", port))?;
+    }
+    let paths = [hosts.namespace(1), "/none".into(), hosts.namespace(2)];
+    let read = Connections::of_all("/none".as_ref(), &[], paths.clone().into_iter())?;
+    let read = Vec::from_iter(read.into_iter().map(Result::ok));
+    let expected = paths.map(|it| Connections::of_namespace(&it).ok());
+    ensure!(read == expected, "{read:?} instead of {expected:?}");
+    let counts = expected.map(|it| Some(it?.count));
+    ensure!(counts == [Some(0), None, Some(3)], "{counts:?}");
+    Ok(())
+}
 
 #[test]
 fn kernel_matches_the_model() -> Result<()> {
