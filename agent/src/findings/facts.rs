@@ -443,7 +443,13 @@ impl Reader {
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
         let new = self.newcomers.update(&hosts, check.start);
-        let walk = move || (tables::walk(&db, (&members, &hosts, &new), &running), hosts);
+        let encrypts = self.membership.encrypts_new_networks();
+        let walk = move || {
+            (
+                tables::walk(&db, (&members, &hosts, &new), &running, encrypts),
+                hosts,
+            )
+        };
         ((self.tables, self.walked_hosts), self.walked) = (tasks::blocking(walk).await, walked);
         self.walk_due = match self.tables.causes.is_empty() {
             true => check.next_by(PAUSE_FACTOR * host_factor(self.db.member_count()).pow(2)),

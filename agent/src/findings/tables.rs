@@ -46,6 +46,7 @@ pub(super) fn walk(
     db: &NetworkDb,
     (members, hosts, new): (&[MemberStatus], &Hosts, &BTreeSet<NodeId>),
     running: &BTreeSet<String>,
+    encrypts_new_networks: bool,
 ) -> TableFacts {
     let mut facts = TableFacts::default();
     let (networks, services) = (cluster::networks(db), cluster::services(db));
@@ -100,7 +101,7 @@ pub(super) fn walk(
     if let Err(old) = hosts.require(Capability::Swarm) {
         definitions::swarm_on_old_hosts(&networks, &old, &mut facts.causes);
     }
-    let is_used = networks.iter().any(|it| it.is_encrypted()) || cluster::encrypts_new_networks(db);
+    let is_used = networks.iter().any(|it| it.is_encrypted()) || encrypts_new_networks;
     if is_used && let Err(old) = hosts.require(Capability::Encryption) {
         let cause = codes::encryption_on_old_hosts(old.host_list());
         facts.causes.push(Cause::new("encryption", cause));

@@ -224,7 +224,8 @@ impl Membership {
     }
 
     /// Same as [`encrypts_new_networks`], without decoding the records again.
-    pub(crate) fn encrypts_new_networks(&self) -> bool {
+    #[must_use]
+    pub fn encrypts_new_networks(&self) -> bool {
         encrypts(&self.0.node, &mut self.0.decoded.lock())
     }
 
