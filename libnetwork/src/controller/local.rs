@@ -281,8 +281,39 @@ impl Host {
 
 #[cfg(test)]
 mod tests {
+    use networkdb::test::Cluster;
+
     use super::*;
     use crate::released::assert_kept;
+
+    /// Returns the addresses of containers that each end before the next one starts.
+    async fn addresses_in_turn(name: &str) -> Vec<String> {
+        let cluster = Cluster::new(1);
+        let db = cluster.start("a").await.into_node();
+        let networks = LocalNetworks::open(&db).await.unwrap();
+        let network = Network {
+            id: NetworkId::new("id").unwrap(),
+            name: name.to_owned().try_into().unwrap(),
+            driver: "bridge".to_owned(),
+            subnets: Subnets::new(["172.28.0.0/24".parse().unwrap()]).ok(),
+            internal: false,
+            icc: true,
+        };
+        let (endpoint, mut all) = (Key::new("container").unwrap(), Vec::new());
+        for _ in 0..3 {
+            let assigned = networks.assign(&network, &endpoint, None).await.unwrap();
+            all.push(assigned[0].addr().to_string());
+            networks.release(&network.id, &endpoint).await.unwrap();
+        }
+        all
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_gateway_network_skips_the_address_that_was_just_freed() {
+        let [first, second] = ["172.28.0.2", "172.28.0.3"];
+        assert_eq!(addresses_in_turn(GATEWAY).await, [first, second, first]);
+        assert_eq!(addresses_in_turn("app").await, [first; 3]);
+    }
 
     #[test]
     fn released_networks_are_read_whole() {
