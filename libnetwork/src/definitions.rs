@@ -349,9 +349,9 @@ pub struct InUse {
     pub users: Vec<String>,
 }
 
-/// All networks that a host knows, by id.
+/// All networks that a host knows, by id. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Networks(BTreeMap<NetworkId, Arc<NetworkDefinition>>);
+pub struct Networks(Arc<BTreeMap<NetworkId, Arc<NetworkDefinition>>>);
 
 impl FromIterator<NetworkDefinition> for Networks {
     fn from_iter<T: IntoIterator<Item = NetworkDefinition>>(definitions: T) -> Self {
@@ -362,7 +362,7 @@ impl FromIterator<NetworkDefinition> for Networks {
 
 impl FromIterator<(NetworkId, Arc<NetworkDefinition>)> for Networks {
     fn from_iter<T: IntoIterator<Item = (NetworkId, Arc<NetworkDefinition>)>>(all: T) -> Self {
-        Self(all.into_iter().collect())
+        Self(Arc::new(all.into_iter().collect()))
     }
 }
 
@@ -370,6 +370,11 @@ impl Networks {
     /// Returns all networks, sorted by id.
     pub fn iter(&self) -> impl Iterator<Item = &NetworkDefinition> {
         self.0.values().map(Arc::as_ref)
+    }
+
+    /// Returns the network with an id.
+    pub(crate) fn get(&self, id: &NetworkId) -> Option<&NetworkDefinition> {
+        self.0.get(id).map(Arc::as_ref)
     }
 
     /// Returns the network with an id or a name. If several networks have the name, it means the one with the lowest id.
@@ -435,7 +440,7 @@ impl Networks {
     #[must_use]
     pub fn conflicts(&self) -> Vec<(NetworkId, Conflict)> {
         let mut conflicts = Vec::new();
-        for (id, network) in &self.0 {
+        for (id, network) in self.0.iter() {
             let lower = || self.0.range::<NetworkId, _>(..id).map(|(_, other)| other);
             let name = lower().find_map(|other| network.name_conflict(other));
             let vni = lower().find_map(|other| network.vni_conflict(other));

@@ -105,7 +105,7 @@ impl Definitions {
     /// Returns the networks that this host knows, without waiting for the others.
     #[must_use]
     pub fn known_networks(&self) -> Networks {
-        self.decoded.networks(self.networks.iter())
+        self.decoded.stored(&self.node)
     }
 
     /// Returns a copy of the records of networks. Wait for its changes, and read the networks again.

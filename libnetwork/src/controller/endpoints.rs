@@ -1,15 +1,18 @@
 //! The endpoints of this host, on disk and decoded in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use networkdb::internal::NetworkDb;
 use networkdb::{Key, NetworkId, Table, WriteError};
+use overlay_sync::kernel::netns::NamespaceId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Endpoint;
 use crate::cluster::leases::disk;
+use crate::drivers::port_name;
 use crate::tables::delete;
 
 /// State of an endpoint.
@@ -27,6 +30,8 @@ pub(super) enum Stored {
 pub(super) struct Endpoints {
     table: Table<Stored>,
     known: Mutex<BTreeMap<String, Stored>>,
+    /// The endpoints that were compared with the kernel after the last change of their container, with its namespace. Locked after `known`.
+    checked: Mutex<BTreeMap<String, NamespaceId>>,
     changes: watch::Sender<()>,
 }
 
@@ -39,6 +44,7 @@ impl Endpoints {
             .map(|entry| (entry.key.to_string(), entry.value));
         Self {
             known: Mutex::new(stored.collect()),
+            checked: Mutex::default(),
             changes: watch::Sender::new(()),
             table,
         }
@@ -69,8 +75,49 @@ impl Endpoints {
     }
 
     fn insert(&self, key: &str, stored: Stored) {
-        self.known.lock().insert(key.to_owned(), stored);
+        self.change(key, Some((key, stored)));
+    }
+
+    /// Removes an endpoint and adds one. Readers see exactly one of the two.
+    fn change(&self, old: &str, new: Option<(&str, Stored)>) {
+        let mut known = self.known.lock();
+        let mut changed = Vec::from_iter(known.remove(old));
+        if let Some((key, stored)) = new {
+            changed.push(stored.clone());
+            changed.extend(known.insert(key.to_owned(), stored));
+        }
+        // The names and the way out of a container depend on all its endpoints.
+        for endpoint in changed.iter().filter_map(Stored::attached) {
+            self.checked.lock().retain(|_, it| !endpoint.is_in(it));
+        }
         self.changes.send_replace(());
+    }
+
+    /// Returns false if an endpoint was checked before, and has one of the `ports`. Otherwise it counts as checked from now on.
+    pub(super) fn begin_check(&self, key: &str, ports: &BTreeSet<String>) -> bool {
+        let known = self.known.lock();
+        let attached = known.get(key).and_then(Stored::attached);
+        let Some(endpoint) = attached.filter(|it| !it.is_starting) else {
+            return true;
+        };
+        let mut checked = self.checked.lock();
+        let is_new = checked
+            .insert(key.to_owned(), endpoint.namespace_id)
+            .is_none();
+        is_new || !ports.contains(&port_name(&endpoint.id))
+    }
+
+    /// Has the next inspection check an endpoint, also if it has its port.
+    pub(super) fn forget_check(&self, key: &str) {
+        self.checked.lock().remove(key);
+    }
+
+    /// Does the same for all endpoints of a network.
+    pub(super) fn forget_checks_in(&self, network: &NetworkId) {
+        let mut checked = self.checked.lock();
+        checked
+            .extract_if(keys_of(network), |_, _| true)
+            .for_each(drop);
     }
 
     pub(super) fn get(&self, key: &str) -> Option<Stored> {
@@ -91,13 +138,7 @@ impl Endpoints {
         new: &str,
         stored: Stored,
     ) -> Result<(), WriteError> {
-        {
-            // Readers see exactly one of the keys.
-            let mut known = self.known.lock();
-            known.remove(old);
-            known.insert(new.to_owned(), stored.clone());
-        }
-        self.changes.send_replace(());
+        self.change(old, Some((new, stored.clone())));
         let table = self.table.unsynced();
         table.put(new, &stored).await?;
         match old == new {
@@ -116,8 +157,7 @@ impl Endpoints {
     }
 
     pub(super) async fn remove(&self, key: &str) -> Result<(), WriteError> {
-        self.known.lock().remove(key);
-        self.changes.send_replace(());
+        self.change(key, None);
         delete(&self.table, key).await
     }
 
@@ -167,17 +207,22 @@ impl Endpoints {
 
     /// Returns the keys of a network's endpoints, incomplete ones included.
     pub(super) fn keys_in(&self, network: &NetworkId) -> Vec<String> {
-        let mut keys = Vec::new();
-        self.each(|key, _| {
-            if key
-                .split_once('/')
-                .is_some_and(|(of, _)| of == network.as_str())
-            {
-                keys.push(key.to_owned());
-            }
-        });
-        keys
+        let known = self.known.lock();
+        known
+            .range(keys_of(network))
+            .map(|(key, _)| key.clone())
+            .collect()
     }
+
+    /// Returns true if a network has such keys.
+    pub(super) fn has_any_in(&self, network: &NetworkId) -> bool {
+        self.known.lock().range(keys_of(network)).next().is_some()
+    }
+}
+
+/// Returns the range of the keys of a network's endpoints. `0` follows `/`.
+fn keys_of(network: &NetworkId) -> Range<String> {
+    format!("{network}/")..format!("{network}0")
 }
 
 impl Stored {

@@ -290,7 +290,7 @@ impl Host {
     }
 
     fn is_used(&self, network: &NetworkId) -> bool {
-        !self.endpoints.keys_in(network).is_empty()
+        self.endpoints.has_any_in(network)
     }
 
     /// Returns the driver of a network that has endpoints. Its definition may have been removed from the cluster.

@@ -499,10 +499,15 @@ async fn follow(
         is_known.send_replace(true);
         let count = published.as_ref().map_or(0, Lines::len);
         sleep(LINE_PAUSE * u32::try_from(count).unwrap_or(u32::MAX)).await;
+        // With records, the endpoints matter only when the last one has ended.
+        let has_records = records.is_some();
+        let own_changed = async {
+            while endpoints.changed().await.is_ok() && has_records && host.is_used(&network.id) {}
+        };
         tokio::select! {
             () = changed(records.as_mut()) => {}
             () = changed(services.as_mut()) => of_services = lines_of_services(services.as_ref()),
-            _ = endpoints.changed() => {}
+            () = own_changed => {}
             _ = near.changed(), if records.is_some() => {}
             () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() || published.is_none() => {
                 if let Some(kept) = driver.unrecorded(&network.id).await {

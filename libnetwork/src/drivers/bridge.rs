@@ -14,7 +14,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use tracing::warn;
 
 use super::stale_flows::StaleFlows;
-use super::{Driver, Gateway, Network, RefusedPorts, blocking, is_port_name, port_name};
+use super::{Change, Driver, Gateway, Network, RefusedPorts, blocking, is_port_name, port_name};
 use crate::addresses::Subnets;
 use crate::attach_error::{AttachError, DetachError};
 use crate::endpoint::{Endpoint, HOST};
@@ -177,6 +177,10 @@ impl Driver for Bridge {
     async fn set_mtu(&self, endpoint: &Endpoint, mtu: u32) -> Result<bool, AttachError> {
         super::set_pair_mtu(HOST.into(), endpoint, mtu).await?;
         Ok(true)
+    }
+
+    async fn next_change(&self) -> Option<Change> {
+        self.changed().await.then_some(Change::Links)
     }
 
     async fn changed(&self) -> bool {

@@ -216,6 +216,25 @@ pub trait Driver: fmt::Debug + Send + Sync {
     async fn changed(&self) -> bool {
         std::future::pending().await
     }
+
+    /// Does the same, and returns what has changed, so that the controller checks nothing else.
+    #[doc(hidden)]
+    async fn next_change(&self) -> Option<Change> {
+        self.changed().await.then_some(Change::Anything)
+    }
+}
+
+/// A change that a driver reports.
+#[doc(hidden)]
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum Change {
+    /// The links of these networks have changed. An endpoint that still has its port is not affected.
+    LinksOf(BTreeSet<NetworkId>),
+    /// The same in any of its networks, or their rules have changed.
+    Links,
+    /// Any endpoint may need a repair.
+    Anything,
 }
 
 /// The answer of a container to the first packet of a connection.

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
 use networkdb::{Closed, Key, Mirror, NetworkId, Raw, Table, TableName, Watch, WriteError};
-use overlay_sync::driver::{Balancing, DataPathError, RegisterError};
+use overlay_sync::driver::{Balancing, DataPathError, InterfaceWatch, RegisterError};
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::ForwardedPort;
 use overlay_sync::kernel::{bridge_name, exposed};
@@ -23,11 +23,11 @@ use overlay_sync::service::source::is_balancer;
 use overlay_sync::service::source::record_key;
 use overlay_sync::{DataPath, PeerRecord};
 use tokio::net::TcpSocket;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::Knock;
-use super::{Driver, Gateway, Network, RefusedPorts, blocking, open, port_name};
+use super::{Change, Driver, Gateway, Network, RefusedPorts, blocking, open, port_name};
 use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::{Addresses, Disconnected, disk};
 use crate::cluster::{ChangeError, Definitions};
@@ -63,7 +63,7 @@ pub struct Overlay {
     path: DataPath,
     /// Networks that this host has joined for its endpoints, and leaves after the last one.
     joined: Table<()>,
-    changes: Mutex<(watch::Receiver<u64>, Watch<Disconnected>)>,
+    changes: Mutex<(InterfaceWatch, Watch<Disconnected>)>,
 }
 
 impl Overlay {
@@ -85,7 +85,7 @@ impl Overlay {
             definitions: definitions.clone(),
             addresses: addresses.clone(),
             path: path.clone(),
-            changes: Mutex::new((path.watch_interfaces(), lost)),
+            changes: Mutex::new((path.follow_interfaces(), lost)),
         })
     }
 
@@ -427,10 +427,14 @@ impl Driver for Overlay {
     }
 
     async fn changed(&self) -> bool {
+        self.next_change().await.is_some()
+    }
+
+    async fn next_change(&self) -> Option<Change> {
         let (interfaces, lost) = &mut *self.changes.lock().await;
         tokio::select! {
-            changed = interfaces.changed() => changed.is_ok(),
-            lost = lost.next() => lost.is_some(),
+            changed = interfaces.changed() => changed.map(Change::LinksOf),
+            lost = lost.next() => lost.map(|_| Change::Anything),
         }
     }
 }

@@ -59,7 +59,7 @@ use crate::fault::Registry;
 use crate::hosts::Underlay;
 use crate::life::Lives;
 use crate::sites::Site;
-use crate::tables::{CLUSTER, Decoded, NETWORKS, cluster, table};
+use crate::tables::{CLUSTER, Decoded, cluster};
 
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -277,8 +277,6 @@ impl Membership {
     }
 
     fn known_networks(&self) -> Networks {
-        self.0
-            .networks
-            .networks(table(&self.0.node, NETWORKS).iter())
+        self.0.networks.stored(&self.0.node)
     }
 }

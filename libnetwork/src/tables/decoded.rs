@@ -1,15 +1,17 @@
 //! Networks that were decoded before.
 //!
 //! A request about a network needs all others, and decoding each of them takes some microseconds. So a host decodes only the
-//! records that have changed since it last read them.
+//! records that have changed since it last read them, and reads none while the digest of their table is the same.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use networkdb::internal::NetworkDb;
+use networkdb::internal::engine::Digest;
 use networkdb::{Entry, Key, NetworkId};
 use parking_lot::Mutex;
 
-use super::network_in;
+use super::{NETWORKS, cluster, network_in, table, table_name};
 use crate::definitions::{NetworkDefinition, Networks};
 
 /// A record, with the network that was decoded from it.
@@ -21,12 +23,33 @@ struct Record {
 
 /// The records that were read last.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Decoded(Arc<Mutex<BTreeMap<Key, Record>>>);
+pub(crate) struct Decoded {
+    records: Arc<Mutex<BTreeMap<Key, Record>>>,
+    /// The networks in the table, and its digest at that time.
+    stored: Arc<Mutex<Option<(Digest, Networks)>>>,
+}
 
 impl Decoded {
+    /// Returns the networks that a node has in its table.
+    pub(crate) fn stored(&self, db: &NetworkDb) -> Networks {
+        let digest = || db.table_digest(&cluster(), &table_name(NETWORKS));
+        let before = digest();
+        if let Some((known, networks)) = &*self.stored.lock()
+            && Some(*known) == before
+        {
+            return networks.clone();
+        }
+        let networks = self.networks(table(db, NETWORKS).iter());
+        // The table may have changed while it was read.
+        if let Some(digest) = digest().filter(|it| Some(*it) == before) {
+            *self.stored.lock() = Some((digest, networks.clone()));
+        }
+        networks
+    }
+
     /// Returns the networks in these records. Ignores invalid ones.
     pub(crate) fn networks(&self, records: impl IntoIterator<Item = Entry<Vec<u8>>>) -> Networks {
-        let mut last = self.0.lock();
+        let mut last = self.records.lock();
         let mut before = std::mem::take(&mut *last);
         for entry in records {
             let same = before.remove(&entry.key);

@@ -5,6 +5,7 @@
 //! the kernel keeps its state, so a restart or an upgrade of the daemon loses no packet.
 
 mod hosts;
+mod interfaces;
 pub(crate) mod probes;
 mod registration;
 mod tcp_limit;
@@ -26,6 +27,9 @@ use tokio::runtime::Builder;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tracing::error;
 
+use self::interfaces::InterfaceChanges;
+#[doc(hidden)]
+pub use self::interfaces::InterfaceWatch;
 use self::probes::{SharedTargets, TunnelReports};
 use self::registration::Registration;
 use self::thread::Driver;
@@ -88,6 +92,7 @@ pub struct DataPath {
     balancing: Balancing,
     /// Counts the changes of containers' interfaces.
     interfaces: watch::Receiver<u64>,
+    networks_of_interfaces: InterfaceWatch,
     source_needs: watch::Receiver<SourceNeeds>,
 }
 
@@ -202,7 +207,7 @@ impl DataPath {
             balancing,
         } = access;
         let (requests, received) = mpsc::channel(REQUESTS_MAX);
-        let (changed, interfaces) = watch::channel(0);
+        let changed = InterfaceChanges::default();
         let (needs, source_needs) = watch::channel(SourceNeeds::new());
         let path = Self {
             db: db.clone(),
@@ -212,7 +217,8 @@ impl DataPath {
             tunnels: None,
             losses: broadcast::Sender::new(LOSSES_MAX),
             balancing: balancing.clone(),
-            interfaces,
+            interfaces: changed.count.subscribe(),
+            networks_of_interfaces: changed.subscribe(),
             source_needs,
         };
         let targets = SharedTargets::clone(&path.targets);
@@ -330,6 +336,13 @@ impl DataPath {
     #[must_use]
     pub fn watch_interfaces(&self) -> watch::Receiver<u64> {
         self.interfaces.clone()
+    }
+
+    /// Returns a watch for the networks in which that happens.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn follow_interfaces(&self) -> InterfaceWatch {
+        self.networks_of_interfaces.clone()
     }
 
     /// Replaces the local configurations. Returns the networks that do not use their latest one, with the reasons.

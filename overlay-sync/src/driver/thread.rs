@@ -9,6 +9,7 @@ use networkdb::internal::node::Closed;
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, error, warn};
 
+use super::interfaces::InterfaceChanges;
 use super::probes::{ProbeTargets, SharedTargets};
 use super::watcher::TableWatcher;
 use super::{Request, peers};
@@ -28,8 +29,7 @@ pub(super) struct Driver<K> {
     pub(super) targets: SharedTargets,
     /// The targets that were passed to the probes last.
     pub(super) passed_targets: BTreeMap<NetworkId, ProbeTargets>,
-    /// Counts the changes of containers' interfaces.
-    pub(super) changed: watch::Sender<u64>,
+    pub(super) changed: InterfaceChanges,
     pub(super) needs: watch::Sender<SourceNeeds>,
 }
 
@@ -72,8 +72,8 @@ impl<K: Kernel> Driver<K> {
                             Ok(()) = members.changed() => self.targets.wake(),
             notice = notices.recv() => match notice {
                                 Some(notice) => {
-                                    if matches!(notice, Notification::Interfaces(_) | Notification::Network(_)) {
-                                        self.changed.send_modify(|count| *count += 1);
+                                    if let Notification::Interfaces(network) | Notification::Network(network) = &notice {
+                                        self.changed.report(network, |it| self.db.is_attached(it));
                                     }
                                     self.reconciler.handle_notification(&notice);
                                     self.watcher.load_started(&mut self.reconciler);

@@ -30,7 +30,7 @@ use super::services::{Backend, Counter, HOLDER, Known};
 use super::{Controller, ENDPOINTS, Host, NAMES};
 use crate::cluster::leases::disk;
 use crate::cluster::{Definitions, services_of};
-use crate::drivers::Driver;
+use crate::drivers::{Change, Driver};
 use crate::schedule::Schedule;
 
 /// Interval between two looks at what nothing reports: ended containers, and the records of other hosts.
@@ -47,6 +47,9 @@ const ENDPOINTS_PER_TICK: usize = 32;
 
 /// Pause after a driver has reported a change. Changes in the meantime lead to one inspection.
 const CHANGE_PAUSE: Duration = Duration::from_millis(100);
+
+/// Pause after a plan, for each endpoint beyond [`ENDPOINTS_PER_TICK`]. A plan passes over all of them, so changes in the meantime share one.
+const PLAN_PAUSE: Duration = Duration::from_micros(100);
 
 /// Number of steps of one sort that use the kernel at the same time.
 const PARALLEL: usize = 4;
@@ -148,6 +151,10 @@ pub(super) async fn run(controller: Controller) {
         if reconciler.round().await.is_err() {
             return;
         }
+        let many = host.endpoints.len().saturating_sub(ENDPOINTS_PER_TICK);
+        if many > 0 {
+            sleep(PLAN_PAUSE * u32::try_from(many).unwrap_or(u32::MAX)).await;
+        }
         tick = tick.min(next_tick());
         let due = reconciler.schedule.next_due().map(|due| shared.start + due);
         loop {
@@ -171,12 +178,16 @@ pub(super) async fn run(controller: Controller) {
     }
 }
 
-/// Has the networks of a driver inspected, now and after each change that it reports.
+/// Has the networks of a driver inspected, and then those in which it reports a change.
 pub(super) async fn follow_driver(host: Arc<Host>, driver: Arc<dyn Driver>) {
     let follow = async {
-        loop {
-            let mut own = Vec::new();
-            for network in host.used_networks() {
+        let mut next = Some(Change::Anything);
+        while let Some(change) = next {
+            let (mut own, mut used) = (Vec::new(), host.used_networks());
+            if let Change::LinksOf(networks) = &change {
+                used.retain(|it| networks.contains(it));
+            }
+            for network in used {
                 let found = host.driver_of(&network).await;
                 own.extend(
                     found
@@ -184,11 +195,13 @@ pub(super) async fn follow_driver(host: Arc<Host>, driver: Arc<dyn Driver>) {
                         .then_some(network),
                 );
             }
+            if change == Change::Anything {
+                own.iter()
+                    .for_each(|it| host.endpoints.forget_checks_in(it));
+            }
             host.reconciler.report(|it| it.uninspected.extend(own));
             sleep(CHANGE_PAUSE).await;
-            if !driver.changed().await {
-                return;
-            }
+            next = driver.next_change().await;
         }
     };
     tokio::select! {
@@ -333,7 +346,10 @@ impl Reconciler {
             .extend(ended.iter().map(super::Endpoint::key));
         if is_due {
             self.inspected = self.ticks;
-            memory.uninspected.extend(host.used_networks());
+            for network in host.used_networks() {
+                host.endpoints.forget_checks_in(&network);
+                memory.uninspected.insert(network);
+            }
         }
         // An older host may have joined.
         let has_features = is_slow && memory.has_features;

@@ -146,7 +146,7 @@ impl Host {
         let outside = local.outside_mtu.unwrap_or(ETHERNET).min(ETHERNET);
         let (mut wanted, mut limits) = (Vec::new(), BTreeMap::new());
         for endpoint in endpoints.clone() {
-            let Some(network) = defined.find(endpoint.network.as_str()) else {
+            let Some(network) = defined.get(&endpoint.network) else {
                 continue;
             };
             // A smaller MTU would remove the IPv6 addresses of the container.

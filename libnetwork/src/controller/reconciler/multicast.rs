@@ -46,8 +46,7 @@ impl Host {
         let candidates = endpoints
             .iter()
             .filter(|it| !it.is_starting && !it.is_exposed);
-        let candidates =
-            candidates.filter_map(|it| Some((networks.find(it.network.as_str())?, it)));
+        let candidates = candidates.filter_map(|it| Some((networks.get(&it.network)?, it)));
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_by_key(|(network, _)| (!network.has_multicast(), &network.name));
         let mut senders = BTreeMap::new();

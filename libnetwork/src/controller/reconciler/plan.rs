@@ -332,7 +332,7 @@ fn plan_members(
                 Action::Announce(id.clone(), services),
             );
         }
-        let network = facts.networks.find(endpoint.network.as_str());
+        let network = facts.networks.get(&endpoint.network);
         let network = network.filter(|_| !memory.displaced.contains(id));
         let Some(backend) = network.and_then(|it| Backend::new(endpoint, &services, it)) else {
             continue;

@@ -1,6 +1,6 @@
 //! Compares networks and endpoints with the kernel, and repairs them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ enum Step {
 }
 
 impl Host {
-    /// Repairs a network and its endpoints. Those that cannot be repaired become suspects.
+    /// Repairs a network, and those of its endpoints that are unchecked or have lost their port. Those that cannot be repaired
+    /// become suspects.
     pub(super) async fn inspect(self: &Arc<Self>, id: &NetworkId) -> Result<(), AttachError> {
         if self.clear_incomplete_network(id).await? {
             return Ok(());
@@ -49,9 +50,15 @@ impl Host {
             // First, so that a container that is connected again gets the same interface name.
             let ports = self.remove_unknown_ports(&network, &*driver).await?;
             for key in keys {
+                if !self.endpoints.begin_check(&key, &ports) {
+                    continue;
+                }
                 let checked = self
                     .repair_endpoint((&network, &*driver), &key, &ports)
                     .await;
+                if checked.is_err() {
+                    self.endpoints.forget_check(&key);
+                }
                 let suspects = &mut self.reconciler.memory.lock().suspects;
                 match checked {
                     Ok(()) => suspects.remove(&key),
@@ -226,14 +233,15 @@ impl Host {
         driver: &dyn Driver,
     ) -> Result<BTreeSet<String>, AttachError> {
         let ports = driver.ports(network).await?;
-        let mut known = BTreeSet::new();
+        let own = ports.iter().filter(|it| is_port_name(it));
+        let mut unknown: BTreeSet<&String> = own.collect();
         self.endpoints.each(|_, stored| {
-            known.insert(port_name(stored.id()));
-        });
-        for port in &ports {
-            if is_port_name(port) && !known.contains(port) {
-                driver.remove_port(network, port).await?;
+            if !unknown.is_empty() {
+                unknown.remove(&port_name(stored.id()));
             }
+        });
+        for port in unknown {
+            driver.remove_port(network, port).await?;
         }
         Ok(ports)
     }
@@ -247,7 +255,7 @@ impl Host {
         network: &NetworkId,
         wanted: Option<IpAddr>,
     ) -> Result<(), DetachError> {
-        let mut stale = BTreeSet::new();
+        let mut stale = BTreeMap::new();
         let table = TableName::new(PEER_TABLE).expect("a short name");
         self.db.walk(network, &table, |key, value, owner| {
             let is_wanted = || {
@@ -255,16 +263,18 @@ impl Host {
                 let is_id = key.len() == 32 && key.bytes().all(|it| it.is_ascii_hexdigit());
                 is_id && address.is_ok_and(|address| Some(address) == wanted)
             };
-            if owner == self.db.id() && (is_own_id(key) || is_wanted()) {
-                stale.extend(Key::new(key));
+            if owner == self.db.id() {
+                stale.extend(Key::new(key).map(|it| (it, wanted.is_some() && is_wanted())));
             }
         });
         // An endpoint is stored before its records are written, so this order misses none.
         self.endpoints.each(|_, stored| {
             stale.remove(stored.id());
         });
-        for id in stale {
-            driver.disconnect(network, &id).await?;
+        for (id, is_wanted) in stale {
+            if is_wanted || is_own_id(id.as_str()) {
+                driver.disconnect(network, &id).await?;
+            }
         }
         Ok(())
     }

@@ -60,12 +60,7 @@ impl World {
                 format!("the engine changes the health of {}", container.name)
             }
             (5, Some((container, path))) => {
-                engine
-                    .kernel
-                    .links
-                    .lock()
-                    .retain(|_, it| it.namespace != *path);
-                engine.kernel.changed.notify_one();
+                engine.kernel.delete_links(path);
                 self.has_lost_interfaces = true;
                 format!(
                     "another program deletes the interfaces of {}",

@@ -1,7 +1,7 @@
 //! A host with an engine, and the runs of its agent.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Container, Reconciler};
@@ -124,8 +124,12 @@ impl Drop for Host {
 
 impl Run {
     async fn start(db: Db, engine: &MemoryEngine, mtu: u32) -> Self {
+        let agent = Agent::start(db).await.expect("the node runs");
+        let lost = agent.addresses.watch_disconnected().await;
         let driver = Arc::new(Overlay {
-            agent: Agent::start(db).await.expect("the node runs"),
+            agent,
+            lost: lost.expect("the node runs").into(),
+            checks: AtomicUsize::default(),
             kernel: Arc::clone(&engine.kernel),
             has_crashed: AtomicBool::default(),
         });

@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
+use libnetwork::cluster::leases::Disconnected;
 use libnetwork::controller::{AttachError, DetachError, Endpoint, Inside, Namespaces, Sender};
 use libnetwork::discovery;
 use libnetwork::drivers::{
-    Driver, Gateway, Knock, Network, RefusedPorts, port_name, publish_names,
+    Change, Driver, Gateway, Knock, Network, RefusedPorts, port_name, publish_names,
 };
-use networkdb::{BoxError, Key, NetworkId, Raw, Table, TableName, WriteError};
+use networkdb::{BoxError, Key, NetworkId, Raw, Table, TableName, Watch, WriteError};
 use overlay_sync::Mac;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
@@ -47,7 +48,9 @@ pub(super) struct Kernel {
     pub(super) deaf: Mutex<BTreeSet<PathBuf>>,
     /// The MTUs of the interfaces to the outside that were changed, by namespace.
     outside: Mutex<BTreeMap<PathBuf, u32>>,
-    pub(super) changed: Notify,
+    /// The networks whose links have changed since the driver has last reported that.
+    unreported: Mutex<BTreeSet<NetworkId>>,
+    changed: Notify,
     /// The network that gets the multicast of each namespace.
     pub(super) multicast: Mutex<BTreeMap<PathBuf, NetworkId>>,
     /// The connection to the other kernels, if the simulation has one.
@@ -77,6 +80,10 @@ pub(super) struct Overlay {
     pub(super) kernel: Arc<Kernel>,
     /// Tasks of a crashed agent must not change the kernel.
     pub(super) has_crashed: AtomicBool,
+    /// The endpoints that lose their addresses.
+    pub(super) lost: tokio::sync::Mutex<Watch<Disconnected>>,
+    /// Number of times that the controller has announced an endpoint, or has listed the ports of a network.
+    pub(super) checks: AtomicUsize,
 }
 
 impl Kernel {
@@ -99,7 +106,23 @@ impl Kernel {
     /// Ends a namespace with its interfaces.
     pub(super) fn end_namespace(&self, path: &Path) {
         self.abandon_namespace(path);
-        self.links.lock().retain(|_, link| link.namespace != path);
+        self.delete_links(path);
+    }
+
+    /// Deletes the interfaces of a namespace.
+    pub(super) fn delete_links(&self, path: &Path) {
+        self.change_links(|links| links.retain(|_, link| link.namespace != path));
+    }
+
+    /// Adds or removes links, and reports their networks.
+    fn change_links(&self, change: impl FnOnce(&mut BTreeMap<String, Link>)) {
+        let mut links = self.links.lock();
+        let before = links.clone();
+        change(&mut links);
+        let added = links.iter().filter(|(port, _)| !before.contains_key(*port));
+        let removed = before.iter().filter(|(port, _)| !links.contains_key(*port));
+        let networks = added.chain(removed).map(|(_, link)| link.network.clone());
+        self.unreported.lock().extend(networks);
         self.changed.notify_one();
     }
 
@@ -146,8 +169,7 @@ impl Overlay {
         change: impl FnOnce(&mut BTreeMap<String, Link>),
     ) -> Result<(), WriteError> {
         self.check_running()?;
-        change(&mut self.kernel.links.lock());
-        self.kernel.changed.notify_one();
+        self.kernel.change_links(change);
         Ok(())
     }
 }
@@ -343,6 +365,7 @@ impl Driver for Overlay {
     }
 
     async fn announce(&self, endpoint: &Endpoint) -> Result<bool, AttachError> {
+        self.checks.fetch_add(1, Ordering::Relaxed);
         let (network, id) = (&endpoint.network, &endpoint.id);
         if self.agent.addresses.is_disconnected(network, id) {
             return Ok(false);
@@ -386,6 +409,7 @@ impl Driver for Overlay {
     }
 
     async fn ports(&self, network: &Network) -> Result<BTreeSet<String>, AttachError> {
+        self.checks.fetch_add(1, Ordering::Relaxed);
         let links = self.kernel.links.lock();
         let ports = links.iter().filter(|(_, link)| link.network == network.id);
         Ok(ports.map(|(port, _)| port.clone()).collect())
@@ -423,8 +447,14 @@ impl Driver for Overlay {
         Some(self.kernel.port.get()?.knock(network, to).await)
     }
 
-    async fn changed(&self) -> bool {
-        self.kernel.changed.notified().await;
-        true
+    async fn next_change(&self) -> Option<Change> {
+        let mut lost = self.lost.lock().await;
+        tokio::select! {
+            biased;
+            lost = lost.next() => lost.map(|_| Change::Anything),
+            () = self.kernel.changed.notified() => {
+                Some(Change::LinksOf(std::mem::take(&mut self.kernel.unreported.lock())))
+            }
+        }
     }
 }

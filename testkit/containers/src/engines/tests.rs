@@ -1,5 +1,10 @@
 //! Orders of events that few seeds have.
 
+use std::sync::atomic::Ordering;
+
+use networkdb::{Raw, TableName};
+use overlay_sync::record::PEER_TABLE;
+
 use super::*;
 
 /// Time in which the engines and the cluster agree.
@@ -125,4 +130,72 @@ fn lists_follow_the_balancer_in_the_first_seeds() {
     for seed in 1..=2 {
         assert_eq!(run_programs(seed, 20).err().map(|it| it.why), None);
     }
+}
+
+/// Returns a host with some networks, and as many containers in each.
+async fn filled_host(cluster: &Cluster, count: usize) -> Host {
+    let host = Host::start(cluster, "one".to_owned()).await;
+    for network in 0..count {
+        let (name, subnet) = (format!("n{network}"), format!("172.28.{network}.0/24"));
+        let subnet = Some((subnet.parse().unwrap(), true));
+        host.engine.create(&name, subnet).await.unwrap();
+        for number in 0..count {
+            let id = container(&host, &format!("c{network}-{number}"), &name);
+            host.engine.start(&id, None).await.unwrap();
+        }
+    }
+    sleep(SETTLED).await;
+    host
+}
+
+/// Returns the fewest checks that the start of a container causes. Other starts meet the periodic inspection.
+async fn checks_for_a_container(count: usize) -> usize {
+    let cluster = Cluster::new(1);
+    let (host, mut fewest) = (filled_host(&cluster, count).await, usize::MAX);
+    let checks = &host.run.as_ref().unwrap().driver.checks;
+    for number in 0..3 {
+        checks.store(0, Ordering::Relaxed);
+        let id = container(&host, &format!("new{number}"), "n0");
+        host.engine.start(&id, None).await.unwrap();
+        sleep(Duration::from_secs(3)).await;
+        fewest = fewest.min(checks.load(Ordering::Relaxed));
+    }
+    fewest
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_container_causes_no_checks_of_other_containers_and_networks() {
+    let among_few = checks_for_a_container(1).await;
+    assert!(among_few > 0);
+    assert_eq!(checks_for_a_container(4).await, among_few);
+}
+
+#[tokio::test(start_paused = true)]
+async fn container_that_was_checked_gets_a_deleted_interface_back_at_once() {
+    let cluster = Cluster::new(1);
+    let host = filled_host(&cluster, 2).await;
+    let kernel = &host.engine.kernel;
+    for path in host.containers().into_iter().filter_map(|it| it.namespace) {
+        kernel.delete_links(&path);
+        assert_eq!(kernel.links.lock().len(), 3);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(kernel.links.lock().len(), 4);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_that_another_program_has_deleted_returns_with_the_periodic_inspection() {
+    let cluster = Cluster::new(1);
+    let host = filled_host(&cluster, 1).await;
+    let run = host.run.as_ref().unwrap();
+    let endpoint = run.controller.endpoints().remove(0);
+    let table = TableName::new(PEER_TABLE).unwrap();
+    let peers = run
+        .driver
+        .agent
+        .db
+        .typed_table::<Raw>(&endpoint.network, &table);
+    peers.delete(endpoint.id.as_str()).await.unwrap();
+    sleep(SETTLED + Duration::from_secs(2)).await;
+    assert!(peers.get(endpoint.id.as_str()).unwrap().is_some());
 }

@@ -1,0 +1,82 @@
+//! Tells other tasks in which networks the interfaces of containers have changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use networkdb::NetworkId;
+use tokio::sync::watch;
+
+/// The number of each network's last change.
+type LastChanges = BTreeMap<NetworkId, u64>;
+
+/// The end of the data path's thread.
+#[derive(Debug, Default)]
+pub(super) struct InterfaceChanges {
+    /// The number of the last change in any network.
+    pub(super) count: watch::Sender<u64>,
+    networks: watch::Sender<LastChanges>,
+}
+
+/// Follows the changes.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct InterfaceWatch {
+    networks: watch::Receiver<LastChanges>,
+    seen: u64,
+}
+
+impl InterfaceChanges {
+    /// Reports a change. For a new network, it forgets those that this host has left.
+    pub(super) fn report(&self, network: &NetworkId, is_attached: impl Fn(&NetworkId) -> bool) {
+        self.count.send_modify(|count| *count += 1);
+        let count = *self.count.borrow();
+        self.networks.send_modify(|all| {
+            if !all.contains_key(network) {
+                all.retain(|id, _| is_attached(id));
+            }
+            all.insert(network.clone(), count);
+        });
+    }
+
+    pub(super) fn subscribe(&self) -> InterfaceWatch {
+        InterfaceWatch {
+            networks: self.networks.subscribe(),
+            seen: *self.count.borrow(),
+        }
+    }
+}
+
+impl InterfaceWatch {
+    /// Waits for changes, and returns their networks; `None` if the data path has ended. It is safe to cancel.
+    pub async fn changed(&mut self) -> Option<BTreeSet<NetworkId>> {
+        self.networks.changed().await.ok()?;
+        let (all, before) = (self.networks.borrow_and_update(), self.seen);
+        self.seen = all.values().copied().fold(before, u64::max);
+        let changed = all.iter().filter(|(_, number)| **number > before);
+        Some(changed.map(|(id, _)| id.clone()).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn reader_gets_each_changed_network_once() {
+        let [a, b, c] = ["a", "b", "c"].map(|it| NetworkId::new(it).unwrap());
+        let changes = InterfaceChanges::default();
+        let mut watch = changes.subscribe();
+        for network in [&a, &b, &a] {
+            changes.report(network, |_| true);
+        }
+        assert_eq!(watch.changed().await, Some([a.clone(), b.clone()].into()));
+        changes.report(&b, |_| true);
+        assert_eq!(watch.changed().await, Some([b].into()));
+        // The host leaves a network, and returns to it.
+        changes.report(&c, |it| *it != a);
+        assert!(!changes.networks.borrow().contains_key(&a));
+        changes.report(&a, |_| true);
+        assert_eq!(watch.changed().await, Some([a, c].into()));
+        drop(changes);
+        assert_eq!(watch.changed().await, None);
+    }
+}
