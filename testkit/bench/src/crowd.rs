@@ -1,4 +1,4 @@
-//! Cost of an idle agent with many networks or many containers.
+//! Cost of an agent with many networks or many containers: while it is idle, and for a further one.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -37,9 +37,10 @@ pub(super) fn networks(mode: Mode, report: Report) -> Result<()> {
     let mut containers = add_network(&bed, 0)?;
     // Multiples of 4 s, in which there is one probe of each size.
     let one = measure(&bed, 1, mode.pick([0, 4], [1, 8], [5, 32]))?;
-    for number in 1..count {
+    fill(&bed, (count, "network"), report, |number| {
         containers.extend(add_network(&bed, number)?);
-    }
+        Ok(())
+    })?;
     let many = measure(&bed, count, mode.pick([0, 4], [4, 12], [40, 120]))?;
     for (what, cost) in [("1 network", &one), (&format!("{count} networks"), &many)] {
         cost.report(what, report);
@@ -57,11 +58,34 @@ pub(super) fn networks(mode: Mode, report: Report) -> Result<()> {
 pub(super) fn containers(mode: Mode, report: Report) -> Result<()> {
     let (bed, count) = (start("benchct", 134)?, mode.pick(2, 300, 300));
     let mut containers = add_network(&bed, 0)?;
-    for number in 1..count {
+    fill(&bed, (count, "container"), report, |number| {
         containers.push(bed.attached_container(1, "n0", &format!("c{number}"))?);
-    }
+        Ok(())
+    })?;
     let cost = measure(&bed, 1, mode.pick([0, 1], [4, 12], [40, 120]))?;
     cost.report(&format!("{count} containers"), report);
+    Ok(())
+}
+
+/// Adds objects of some kind until there are `count`. Reports the CPU time of host 1 for one of the first tenth, and of the last.
+fn fill(
+    bed: &Overlay,
+    (count, kind): (usize, &str),
+    report: Report,
+    mut add: impl FnMut(usize) -> Result<()>,
+) -> Result<()> {
+    let agent = bed.agent(1)?.id();
+    let mut spent = vec![cpu_seconds(agent)?];
+    for number in 1..count {
+        add(number)?;
+        spent.push(cpu_seconds(agent)?);
+    }
+    let tenth = count.div_ceil(10);
+    for (what, end) in [("first", tenth), ("last", count - 1)] {
+        let each = (spent[end] - spent[end - tenth]) / tenth as f64;
+        let what = format!("CPU time for a {kind} of the {what} tenth");
+        report.add(what, Unit::Seconds, &[each]);
+    }
     Ok(())
 }
 
