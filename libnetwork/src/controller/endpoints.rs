@@ -12,7 +12,6 @@ use tokio::sync::watch;
 
 use super::Endpoint;
 use crate::cluster::leases::disk;
-use crate::drivers::port_name;
 use crate::tables::delete;
 
 /// State of an endpoint.
@@ -93,8 +92,8 @@ impl Endpoints {
         self.changes.send_replace(());
     }
 
-    /// Returns false if an endpoint was checked before, and has one of the `ports`. Otherwise it counts as checked from now on.
-    pub(super) fn begin_check(&self, key: &str, ports: &BTreeSet<String>) -> bool {
+    /// Returns false if an endpoint was checked before, and its id `is_intact`. Otherwise it counts as checked from now on.
+    pub(super) fn begin_check(&self, key: &str, is_intact: impl FnOnce(&Key) -> bool) -> bool {
         let known = self.known.lock();
         let attached = known.get(key).and_then(Stored::attached);
         let Some(endpoint) = attached.filter(|it| !it.is_starting) else {
@@ -104,10 +103,10 @@ impl Endpoints {
         let is_new = checked
             .insert(key.to_owned(), endpoint.namespace_id)
             .is_none();
-        is_new || !ports.contains(&port_name(&endpoint.id))
+        is_new || !is_intact(&endpoint.id)
     }
 
-    /// Has the next inspection check an endpoint, also if it has its port.
+    /// Has the next inspection check an endpoint, also if it seems intact.
     pub(super) fn forget_check(&self, key: &str) {
         self.checked.lock().remove(key);
     }

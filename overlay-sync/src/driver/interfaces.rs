@@ -1,9 +1,12 @@
-//! Tells other tasks in which networks the interfaces of containers have changed.
+//! Reports the networks in which the interfaces of containers have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use networkdb::NetworkId;
 use tokio::sync::watch;
+
+/// Number of later changes after which a network is forgotten that this host has left. A reader may have to join it again.
+const KEPT_CHANGES: u64 = 10_000;
 
 /// The number of each network's last change.
 type LastChanges = BTreeMap<NetworkId, u64>;
@@ -25,13 +28,13 @@ pub struct InterfaceWatch {
 }
 
 impl InterfaceChanges {
-    /// Reports a change. For a new network, it forgets those that this host has left.
+    /// Reports a change. For a new network, it forgets those that this host has left long ago.
     pub(super) fn report(&self, network: &NetworkId, is_attached: impl Fn(&NetworkId) -> bool) {
         self.count.send_modify(|count| *count += 1);
         let count = *self.count.borrow();
         self.networks.send_modify(|all| {
             if !all.contains_key(network) {
-                all.retain(|id, _| is_attached(id));
+                all.retain(|id, last| *last + KEPT_CHANGES > count || is_attached(id));
             }
             all.insert(network.clone(), count);
         });
@@ -71,11 +74,14 @@ mod tests {
         assert_eq!(watch.changed().await, Some([a.clone(), b.clone()].into()));
         changes.report(&b, |_| true);
         assert_eq!(watch.changed().await, Some([b].into()));
-        // The host leaves a network, and returns to it.
-        changes.report(&c, |it| *it != a);
-        assert!(!changes.networks.borrow().contains_key(&a));
+        // The host has left a network before the reader has seen its change.
         changes.report(&a, |_| true);
-        assert_eq!(watch.changed().await, Some([a, c].into()));
+        changes.report(&c, |it| *it != a);
+        assert_eq!(watch.changed().await, Some([a.clone(), c].into()));
+        changes.count.send_modify(|count| *count += KEPT_CHANGES);
+        changes.report(&NetworkId::new("d").unwrap(), |it| *it != a);
+        assert_eq!(changes.networks.borrow().len(), 3);
+        assert_eq!(watch.changed().await.unwrap().len(), 1);
         drop(changes);
         assert_eq!(watch.changed().await, None);
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use networkdb::{Key, NetworkId, TableName};
+use networkdb::{Key, NetworkId, Raw, TableName};
 use overlay_sync::record::{PEER_TABLE, PeerRecord};
 use tokio::sync::MutexGuard;
 use tracing::info;
@@ -26,7 +26,7 @@ enum Step {
 }
 
 impl Host {
-    /// Repairs a network, and those of its endpoints that are unchecked or have lost their port. Those that cannot be repaired
+    /// Repairs a network, and those of its endpoints that are unchecked or have lost their port or their record. Those that cannot be repaired
     /// become suspects.
     pub(super) async fn inspect(self: &Arc<Self>, id: &NetworkId) -> Result<(), AttachError> {
         if self.clear_incomplete_network(id).await? {
@@ -49,8 +49,13 @@ impl Host {
         let checked = async {
             // First, so that a container that is connected again gets the same interface name.
             let ports = self.remove_unknown_ports(&network, &*driver).await?;
+            let records = self.db.typed_table::<Raw>(id, &peer_table());
+            // A network of this host has no such table.
+            let is_intact = |id: &Key| {
+                ports.contains(&port_name(id)) && !matches!(records.get(id.as_str()), Ok(None))
+            };
             for key in keys {
-                if !self.endpoints.begin_check(&key, &ports) {
+                if !self.endpoints.begin_check(&key, is_intact) {
                     continue;
                 }
                 let checked = self
@@ -256,8 +261,7 @@ impl Host {
         wanted: Option<IpAddr>,
     ) -> Result<(), DetachError> {
         let mut stale = BTreeMap::new();
-        let table = TableName::new(PEER_TABLE).expect("a short name");
-        self.db.walk(network, &table, |key, value, owner| {
+        self.db.walk(network, &peer_table(), |key, value, owner| {
             let is_wanted = || {
                 let address = PeerRecord::decode(value).map(|it| it.endpoint.addr());
                 let is_id = key.len() == 32 && key.bytes().all(|it| it.is_ascii_hexdigit());
@@ -278,6 +282,10 @@ impl Host {
         }
         Ok(())
     }
+}
+
+fn peer_table() -> TableName {
+    TableName::new(PEER_TABLE).expect("a short name")
 }
 
 /// Returns what an endpoint needs.

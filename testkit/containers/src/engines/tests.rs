@@ -184,7 +184,7 @@ async fn container_that_was_checked_gets_a_deleted_interface_back_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn record_that_another_program_has_deleted_returns_with_the_periodic_inspection() {
+async fn record_that_another_program_has_deleted_returns_with_the_next_inspection() {
     let cluster = Cluster::new(1);
     let host = filled_host(&cluster, 1).await;
     let run = host.run.as_ref().unwrap();
@@ -198,4 +198,12 @@ async fn record_that_another_program_has_deleted_returns_with_the_periodic_inspe
     peers.delete(endpoint.id.as_str()).await.unwrap();
     sleep(SETTLED + Duration::from_secs(2)).await;
     assert!(peers.get(endpoint.id.as_str()).unwrap().is_some());
+    // One of these starts cannot meet the periodic one.
+    for name in ["second", "third"] {
+        peers.delete(endpoint.id.as_str()).await.unwrap();
+        let id = container(&host, name, "n0");
+        host.engine.start(&id, None).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        assert!(peers.get(endpoint.id.as_str()).unwrap().is_some());
+    }
 }
