@@ -1,6 +1,5 @@
 # The record of .ci/full, the cache of dependencies, and the lints of a build.
 # The scripts run in a repository of their own, whose steps the tests write.
-# bats file_tags=push
 
 load helpers
 
@@ -129,6 +128,7 @@ started() {
     run -2 full --status --again
 }
 
+# bats test_tags=push
 @test "a second checkout compiles its own crates, and takes the dependencies from an intact cache" {
     cp "$BATS_TEST_DIRNAME"/../../{.ci/cached,rust-toolchain.toml} checkout/.ci
     mv checkout/.ci/rust-toolchain.toml checkout
@@ -154,6 +154,7 @@ started() {
     [[ $output != *'Compiling itoa'* ]]
 }
 
+# bats test_tags=push
 @test "a warning of clippy fails the build of the tests, and no release build" {
     cp "$BATS_TEST_DIRNAME"/../../.ci/compile checkout/.ci
     cp "$BATS_TEST_DIRNAME"/../../rust-toolchain.toml checkout

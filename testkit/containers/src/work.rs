@@ -269,6 +269,7 @@ async fn compare(sizes: [usize; 2]) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes long; .ci/full runs it"]
 async fn work_for_an_event_does_not_grow_from_12_to_24_hosts() {
     compare([12, 24]).await;
 }

@@ -55,6 +55,7 @@ const ANSWERS: &str = "
     };";
 
 #[test]
+#[ignore = "takes long; .ci/full runs it"]
 fn page_loads_from_its_node_only() -> Result<()> {
     let Some(mut rig) = Rig::start(1, &["--network", "net1"])? else {
         return Ok(());
@@ -288,6 +289,7 @@ fn hostile_names_are_shown_as_text() -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes long; .ci/full runs it"]
 fn token_is_requested_and_sent() -> Result<()> {
     let Some(browser) = Browser::start()? else {
         return Ok(());
