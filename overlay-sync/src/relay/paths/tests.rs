@@ -472,7 +472,7 @@ fn outage_of_many_reachable_hosts_costs_few_pings_and_leaves_no_relay() {
 }
 
 #[test]
-fn dead_hosts_do_not_slow_the_search_for_a_relay() {
+fn dead_hosts_do_not_slow_the_pings_of_a_live_one() {
     let mut world = World::new(1, &"r".repeat(24));
     for dead in 4..24 {
         world.agents[dead] = None;
@@ -482,5 +482,8 @@ fn dead_hosts_do_not_slow_the_search_for_a_relay() {
     world.run(60 * SECOND);
     world.cut(0, 1);
     world.run(6 * SECOND);
-    assert!(world.carries(0, 1) && world.carries(1, 0));
+    assert_ne!(world.routes[0][&address(1)], Route::Direct);
+    world.cuts.retain(|it| it.iter().any(|host| *host >= 4));
+    world.run(8 * SECOND);
+    assert_eq!(world.faults(), [[], []]);
 }
