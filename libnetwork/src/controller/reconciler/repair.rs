@@ -183,7 +183,8 @@ impl Host {
             || driver.is_connected(network, &endpoint).await?;
         let lost = || AttachError::Other("another host has its address".into());
         match plan(self.phase(&endpoint), endpoint.is_of_engine, is_connected) {
-            Step::Wait => {}
+            // Its namespace can appear without a change of the endpoint.
+            Step::Wait => self.endpoints.forget_check(&key),
             Step::Announce => {
                 self.open_queries(network, &endpoint).await;
                 self.update_scope(&endpoint).await;
