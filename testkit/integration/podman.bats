@@ -49,6 +49,12 @@ start_task() {
         --cpu-shares 0 --label networkdb.service=web --rootfs /srv/box "$1" /bin/sh -c "$(server "$1")"
 }
 
+# Has `ctr` on host 3 run a script before it describes a container: before_query SCRIPT
+before_query() {
+    printf '#!/bin/sh\ncase $* in *"containers info"*) %s\nesac\nexec /usr/bin/ctr "$@"\n' "$1" |
+        in_system 3 sh -c 'cat >/usr/local/bin/ctr && chmod +x /usr/local/bin/ctr'
+}
+
 # Prints the page that a container of Podman gets: fetch CONTAINER ADDRESS
 fetch() {
     podman exec "$1" wget -qO- "http://$2"
@@ -98,6 +104,21 @@ answers() {
     in_system 3 ctr task rm --force c1
     in_system 3 ctr container rm c1
     eventually prints 'd1:docker p1:podman' listed
+}
+
+# bats test_tags=push
+@test "a task gets its name from a slow containerd, and does not start without it" {
+    in_system 3 networkdb engine cni app --default
+    before_query 'echo ctr: unavailable >&2; exit 1'
+    fails_with 'containerd does not describe the container: ctr: unavailable' start_task refused
+    local pid
+    pid=$(in_system 3 systemctl show --value --property MainPID containerd)
+    before_query "kill -STOP $pid; (sleep 2; kill -CONT $pid) >/dev/null 2>&1 &"
+    # The plugin first looks for the container b-slow in the namespace a.
+    in_system 3 ctr --namespace a-b run -d --cni --cpu-shares 0 --rootfs /srv/box slow /bin/httpd -f
+    eventually prints slow:cni listed
+    in_system 3 sh -ec 'rm /usr/local/bin/ctr; ctr --namespace a-b task rm --force slow'
+    eventually prints '' listed
 }
 
 @test "aliases, fixed addresses and published ports work from the first instruction" {

@@ -1,13 +1,16 @@
 //! Finds the name, the labels and the image of a container of `ctr` or `nerdctl`. They pass none of these to a plugin.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::process::Stdio;
 use std::time::Duration;
 
 use agent::api::plugins::Image;
+use anyhow::{Context as _, Result, ensure};
 use libnetwork::services::LABEL_PREFIX;
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -15,7 +18,13 @@ use super::request::Target;
 use crate::engines::podman::network::or_default;
 
 /// Longest wait for all answers of containerd.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const ANSWER_MAX: Duration = Duration::from_secs(30);
+
+/// Socket of containerd, unless `CONTAINERD_ADDRESS` names another one.
+const SOCKET: &str = "/run/containerd/containerd.sock";
+
+/// Parts of the errors with which `ctr` says that an object does not exist, or cannot have such a name.
+const ABSENT: [&str; 2] = ["not found", "invalid argument"];
 
 /// Label in which `nerdctl` has the name.
 const NAME: &str = "nerdctl/name";
@@ -35,45 +44,55 @@ pub(super) struct Described {
 }
 
 /// Describes the container of a request. The description is empty for other runtimes.
-pub(super) async fn describe(target: &Target) -> Described {
-    // Those programs pass the namespace of a process, and the id `NAMESPACE-CONTAINER`. Both parts can contain the separator.
-    let id = &target.container;
-    let splits = id
-        .match_indices('-')
-        .filter(|_| target.namespace.starts_with("/proc"));
-    let find = async {
-        for (at, _) in splits {
-            let Some(output) = ctr(&id[..at], &["containers", "info", "--", &id[at + 1..]]).await
-            else {
-                continue;
-            };
-            let mut found: Described = serde_json::from_slice(&output).ok()?;
-            if !found.image_name.is_empty()
-                && found.labels.keys().any(|it| it.starts_with(LABEL_PREFIX))
-            {
-                let mut image = Image::default();
-                image.labels = labels_of(&id[..at], &found.image_name).await;
-                image.name.clone_from(&found.image_name);
-                // An agent of an earlier release refuses a request with an image.
-                found.image =
-                    Some(image).filter(|it| it.labels.as_ref().is_none_or(|all| !all.is_empty()));
-            }
-            return Some(found);
+///
+/// Fails if containerd runs and gives no answer. The container would lack its name and its services for as long as it runs.
+pub(super) async fn describe(target: &Target) -> Result<Described> {
+    // Those programs pass the namespace of a process.
+    if !target.namespace.starts_with("/proc") || !is_running().await {
+        return Ok(Described::default());
+    }
+    let found = timeout(ANSWER_MAX, find(&target.container)).await;
+    let found = found.ok().context("timed out").flatten();
+    found.context("containerd does not describe the container")
+}
+
+/// Returns false if nothing listens at the socket. `ctr` would wait for that.
+async fn is_running() -> bool {
+    let socket = std::env::var("CONTAINERD_ADDRESS").unwrap_or_else(|_| SOCKET.to_owned());
+    let connected = UnixStream::connect(socket.trim_start_matches("unix://")).await;
+    !connected
+        .is_err_and(|it| [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&it.kind()))
+}
+
+/// Describes the container with the id `NAMESPACE-CONTAINER`. Both parts can contain the separator.
+async fn find(id: &str) -> Result<Described> {
+    for (at, _) in id.match_indices('-') {
+        let Some(output) = ctr(&id[..at], &["containers", "info", "--", &id[at + 1..]]).await?
+        else {
+            continue;
+        };
+        let mut found: Described = serde_json::from_slice(&output)?;
+        if !found.image_name.is_empty()
+            && found.labels.keys().any(|it| it.starts_with(LABEL_PREFIX))
+        {
+            let mut image = Image::default();
+            image.labels = labels_of(&id[..at], &found.image_name).await;
+            image.name.clone_from(&found.image_name);
+            // An agent of an earlier release refuses a request with an image.
+            found.image =
+                Some(image).filter(|it| it.labels.as_ref().is_none_or(|all| !all.is_empty()));
         }
-        None
-    };
-    let mut found = timeout(ANSWER_MAX, find)
-        .await
-        .ok()
-        .flatten()
-        .unwrap_or_default();
-    found.name = found.labels.remove(NAME).or(found.name);
-    found
+        found.name = found.labels.remove(NAME).or(found.name);
+        return Ok(found);
+    }
+    Ok(Described::default())
 }
 
 /// Returns the labels for services that an image has on any platform of this host, `None` if they are unknown.
 async fn labels_of(namespace: &str, image: &str) -> Option<BTreeMap<String, String>> {
-    let listed = ctr(namespace, &["images", "list", &format!("name=={image:?}")]).await?;
+    let listed = ctr(namespace, &["images", "list", &format!("name=={image:?}")])
+        .await
+        .ok()??;
     let digest = str::from_utf8(&listed)
         .ok()?
         .lines()
@@ -83,7 +102,10 @@ async fn labels_of(namespace: &str, image: &str) -> Option<BTreeMap<String, Stri
     let (mut unread, mut all) = (vec![digest.to_owned()], None::<BTreeMap<_, _>>);
     while let Some(digest) = unread.pop() {
         // Other platforms have not been pulled.
-        let Some(content) = ctr(namespace, &["content", "get", "--", &digest]).await else {
+        let Some(content) = ctr(namespace, &["content", "get", "--", &digest])
+            .await
+            .ok()?
+        else {
             continue;
         };
         let content: Value = serde_json::from_slice(&content).ok()?;
@@ -116,16 +138,21 @@ fn member<'a>(object: &'a Value, name: &'a str) -> impl Iterator<Item = &'a Valu
         .map(|(_, it)| it)
 }
 
-/// Runs `ctr`, and returns its output if it succeeds.
-async fn ctr(namespace: &str, args: &[&str]) -> Option<Vec<u8>> {
-    let mut ctr = Command::new("ctr");
-    ctr.args(["--connect-timeout", "500ms", "--namespace", namespace])
+/// Runs `ctr`, and returns its output. Returns `None` if the object does not exist, or `ctr` is not installed.
+async fn ctr(namespace: &str, args: &[&str]) -> Result<Option<Vec<u8>>> {
+    let (mut ctr, limit) = (Command::new("ctr"), format!("{}s", ANSWER_MAX.as_secs()));
+    ctr.args(["--connect-timeout", &limit, "--namespace", namespace])
         .args(args);
-    let output = ctr
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output()
-        .await
-        .ok()?;
-    output.status.success().then_some(output.stdout)
+    let output = match ctr.stdin(Stdio::null()).kill_on_drop(true).output().await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        output => output.context("cannot run ctr")?,
+    };
+    let (status, errors) = (output.status, String::from_utf8_lossy(&output.stderr));
+    // Warnings come first.
+    let error = errors.lines().last().unwrap_or_default();
+    ensure!(
+        status.success() || ABSENT.iter().any(|it| error.contains(it)),
+        "{error:.300} ({status})"
+    );
+    Ok(status.success().then_some(output.stdout))
 }

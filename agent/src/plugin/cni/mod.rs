@@ -117,6 +117,7 @@ async fn add(config: &Config, target: &Target, version: &str) -> Result<Value, E
         return Err(Code::UnknownContainer.with("CNI_NETNS does not exist"));
     }
     let described = containerd::describe(target).await;
+    let described = described.map_err(|error| Code::TryAgain.with(format!("{error:#}")))?;
     let new = config.endpoint(target, described)?;
     await_agent(ENGINE).await?;
     // The agent explains why it cannot use a namespace.
