@@ -208,6 +208,7 @@ libnetwork::codes! {
     neighbours_unreadable(error: Text) in "kernel" after 5: "this host cannot {error}", RETRIED;
     neighbours_full(version: Number, limit: Number, setting: Command) in "kernel":
         "the kernel's table of IPv{version} neighbours overflows at {limit} entries, so containers lose packets", RAISE;
+    connections_unreadable(error: Text) in "kernel" after 5: "this host cannot count its tracked connections: {error}", RETRIED;
     connections_full(namespace: Text, limit: Number, setting: Command) in "kernel":
         "the kernel's table of tracked connections is full for {namespace}, at {limit} entries, so new connections time out", RAISE;
 

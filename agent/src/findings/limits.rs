@@ -9,7 +9,6 @@ use networkdb::NetworkId;
 use networkdb::internal::tasks;
 use overlay_sync::kernel::limits::{self, Connections, NeighbourTable};
 use overlay_sync::pace::host_factor;
-use tracing::warn;
 
 use super::codes;
 use super::history::History;
@@ -32,6 +31,8 @@ pub(super) struct Inspector {
     last: [(u64, u32); 2],
     /// Namespaces whose table of connections is full, by their descriptions.
     full: Vec<(String, Connections)>,
+    /// The last reading of the namespaces has failed.
+    has_failed: bool,
     due: Option<Instant>,
     /// Time of the next reading of the neighbour tables. The kernel lists all links with them.
     neighbours_due: Option<Instant>,
@@ -46,18 +47,27 @@ impl Inspector {
         (is_full, hosts): (bool, usize),
     ) -> Vec<Cause> {
         let check @ Check { start, .. } = Check::start();
-        if is_full || !self.full.is_empty() || self.due.is_none_or(|due| due <= start) {
+        let mut causes = Vec::new();
+        if is_full
+            || self.has_failed
+            || !self.full.is_empty()
+            || self.due.is_none_or(|due| due <= start)
+        {
             let (dir, (networks, endpoints)) = (source.dir.clone(), users());
             let read = move || find_full(&dir, &networks, &endpoints);
             match tasks::blocking(read).await {
                 Ok(full) => self.full = full,
-                Err(error) => warn!(%error, "cannot count the connections of containers"),
+                Err(error) => causes.push(Cause::new(
+                    "uncounted",
+                    codes::connections_unreadable(error),
+                )),
             }
+            self.has_failed = !causes.is_empty();
             self.due = check
                 .next_by(WELL_FACTOR)
                 .max(Some(start + PERIOD * host_factor(hosts)));
         }
-        let mut causes = Vec::from_iter(self.full.first().map(full_connections));
+        causes.extend(self.full.first().map(full_connections));
         if !is_full && self.neighbours_due.is_some_and(|due| start < due) {
             return causes;
         }
