@@ -1,6 +1,5 @@
 //! Findings about the cluster and about the database of this node.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -290,15 +289,14 @@ fn silent(facts: &Facts, causes: &mut Vec<Cause>) {
 /// Finds live members that have the same id.
 fn shared_ids(others: &[&MemberStatus], facts: &Facts, causes: &mut Vec<Cause>) {
     let me = facts.members.iter().filter(|member| member.id == facts.me);
-    let mut by_name: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for member in others.iter().copied().chain(me) {
-        if !is_silent(member) {
-            let addr = member.addr.map(|addr| addr.to_string());
-            let addrs = by_name.entry(member.id.as_str()).or_default();
-            addrs.push(addr.unwrap_or_default());
-        }
-    }
-    for (name, mut addrs) in by_name.into_iter().filter(|(_, addrs)| addrs.len() > 1) {
+    let mut up = Vec::from_iter(others.iter().copied().chain(me).filter(|it| !is_silent(it)));
+    up.sort_by_key(|it| it.id.as_str());
+    let by_name = up.chunk_by(|one, other| one.id.name() == other.id.name());
+    for same in by_name.filter(|it| it.len() > 1) {
+        let addrs = same
+            .iter()
+            .map(|it| it.addr.map(|addr| addr.to_string()).unwrap_or_default());
+        let (name, mut addrs) = (same[0].id.as_str(), Vec::from_iter(addrs));
         addrs.sort();
         causes.push(Cause::new(
             name,
