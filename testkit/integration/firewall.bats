@@ -75,8 +75,10 @@ for port in range($1):
     container 1 app old --publish 5002:5000/udp
     answer old 5000
     eventually ends_with "$answers" old
-    # The next container gets the same address in the gateway network.
+    on 1 conntrack -L -p udp | grep 'sport=5000 '
     on 1 networkdb detach --agent "$AGENT" --network app old
+    # A later container gets the same address in the gateway network.
+    prints_no 'sport=5000 ' on 1 conntrack -L -p udp
     container 1 other bystander
     answer bystander 5000
     grows "$answers" 3
@@ -99,6 +101,24 @@ for port in range($1):
     on 1 networkdb detach --agent "$AGENT" --network app old
     eventually prints_no 'dport=5002 ' on 1 conntrack -L -p udp
     on 1 conntrack -L -p udp | grep 'dport=5001 '
+}
+
+@test "a container inherits no flows from one that an earlier agent has connected" {
+    start_agent 1
+    create 1 app
+    container 1 app old
+    on 1 sysctl -qw net.netfilter.nf_conntrack_udp_timeout=600
+    container 1 app second
+    inside second bash -c 'echo >/dev/udp/10.77.0.3/5002'
+    restart_agent 1 KILL
+    for name in old second; do eventually on 1 networkdb detach --agent "$AGENT" --network app $name; done
+    restart_agent 1 KILL
+    eventually container 1 app new
+    on 1 conntrack -L -p udp | grep 'dport=5002 '
+    container 1 app heir
+    prints_no 'dport=5002 ' on 1 conntrack -L -p udp
+    # For each address of a port, the kernel searches all flows when the container ends.
+    prints_no '^ndb' on 1 ip -brief -6 address
 }
 
 @test "a flow of datagrams follows its published port" {

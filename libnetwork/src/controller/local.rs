@@ -1,6 +1,6 @@
 //! Networks that only this host has, and the addresses of their endpoints.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -65,8 +65,8 @@ pub(super) struct LocalNetworks {
     addresses: Table<Key>,
     /// Held while a network is created, so that no two have one name or one subnet.
     creation: Mutex<()>,
-    /// The offset that each network has freed last.
-    freed: parking_lot::Mutex<BTreeMap<NetworkId, u32>>,
+    /// The offsets that each network has freed last.
+    freed: parking_lot::Mutex<BTreeMap<NetworkId, VecDeque<u32>>>,
 }
 
 impl LocalNetworks {
@@ -141,18 +141,17 @@ impl LocalNetworks {
         let id = &network.id;
         let layout = Layout::plain(subnets);
         let wanted = ip.map(|ip| layout.offset_of(ip)).transpose()?;
-        // The kernel may still search for its flows, and the container would have to wait. No user sees the gateway's addresses.
-        let recent = self
-            .freed
-            .lock()
-            .get(id)
-            .copied()
-            .filter(|_| network.name.as_str() == GATEWAY);
+        // Their flows may not be deleted yet, and the container would have to wait. No user sees the gateway's addresses.
+        let recent = self.freed.lock().get(id).cloned();
+        let recent = recent
+            .filter(|_| network.name.as_str() == GATEWAY)
+            .unwrap_or_default();
         loop {
             let used: BTreeSet<u32> = self.offsets(id).map(|(offset, _)| offset).collect();
             let free = || {
                 let free = layout.automatic().filter(|offset| !used.contains(offset));
-                free.take(2).min_by_key(|it| Some(*it) == recent)
+                free.take(recent.len() + 1)
+                    .min_by_key(|it| recent.contains(it))
             };
             let offset = wanted.or_else(free).ok_or(AssignError::Exhausted)?;
             match self
@@ -182,12 +181,21 @@ impl LocalNetworks {
         match found {
             // The endpoint is removed next, which waits for the disk.
             Some((offset, _)) => {
-                self.freed.lock().insert(network.clone(), offset);
+                self.note_freed(network, offset);
                 let addresses = self.addresses.unsynced();
                 delete(&addresses, &format!("{network}/{offset}")).await
             }
             None => Ok(()),
         }
+    }
+
+    fn note_freed(&self, network: &NetworkId, offset: u32) {
+        /// More containers than end one after the other before their flows are deleted.
+        const FREED_MAX: usize = 32;
+        let mut all = self.freed.lock();
+        let freed = all.entry(network.clone()).or_default();
+        freed.push_front(offset);
+        freed.truncate(FREED_MAX);
     }
 
     /// Returns the offsets in use, with their endpoints.
@@ -300,7 +308,7 @@ mod tests {
             icc: true,
         };
         let (endpoint, mut all) = (Key::new("container").unwrap(), Vec::new());
-        for _ in 0..3 {
+        for _ in 0..34 {
             let assigned = networks.assign(&network, &endpoint, None).await.unwrap();
             all.push(assigned[0].addr().to_string());
             networks.release(&network.id, &endpoint).await.unwrap();
@@ -309,10 +317,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_gateway_network_skips_the_address_that_was_just_freed() {
-        let [first, second] = ["172.28.0.2", "172.28.0.3"];
-        assert_eq!(addresses_in_turn(GATEWAY).await, [first, second, first]);
-        assert_eq!(addresses_in_turn("app").await, [first; 3]);
+    async fn only_the_gateway_network_skips_the_addresses_that_were_just_freed() {
+        let turns = (2..35).chain([2]).map(|it| format!("172.28.0.{it}"));
+        assert_eq!(addresses_in_turn(GATEWAY).await, Vec::from_iter(turns));
+        assert_eq!(addresses_in_turn("app").await, ["172.28.0.2"; 34]);
     }
 
     #[test]

@@ -119,7 +119,7 @@ impl Driver for Bridge {
     }
 
     async fn tear_down(&self, network: &NetworkId) -> Result<(), DetachError> {
-        self.flows.remove(network);
+        self.flows.remove(network).await;
         let (bridge, bridges) = (bridge_name(network), Arc::clone(&self.bridges));
         blocking(move || {
             bridges.lock().remove(&bridge);
@@ -157,10 +157,10 @@ impl Driver for Bridge {
         .await
     }
 
-    async fn disconnect(&self, _: &NetworkId, endpoint: &Key) -> Result<(), DetachError> {
+    async fn disconnect(&self, network: &NetworkId, endpoint: &Key) -> Result<(), DetachError> {
         let port = port_name(endpoint);
         blocking(move || Namespace::host()?.disconnect(&port)).await?;
-        self.flows.free(endpoint);
+        self.flows.free(network, endpoint).await;
         Ok(())
     }
 

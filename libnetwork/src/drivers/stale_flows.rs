@@ -1,27 +1,40 @@
-//! Deletes the tracked flows of a container on a bridge before the next one gets its address.
+//! Deletes the tracked flows of a container on a bridge before the next one gets its address. Their replies would pass the firewall.
 //!
-//! The kernel walks all its flows for that, which takes a tenth of a second on a busy host. So the walk begins when the container
-//! ends, and a start walks only for an address that this process has not seen end.
+//! The kernel walks all its flows for that, which takes a tenth of a second on a busy host. So one walk serves all containers that
+//! have just ended, and also shows which other addresses have flows. A start walks only for an address that may have some.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::IpNet;
-use networkdb::internal::tasks::{blocking, joined};
+use networkdb::internal::tasks::{blocking, spawn};
 use networkdb::{Key, NetworkId};
 use overlay_sync::kernel::KernelError;
-use overlay_sync::kernel::host_bridge::forget_flows;
+use overlay_sync::kernel::host_bridge::sweep_flows;
 use parking_lot::Mutex;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::time::sleep;
+use tracing::warn;
 
-/// The addresses that containers have had since their networks were set up.
+/// Time for which ended containers are collected for one walk.
+const MERGE_TIME: Duration = Duration::from_secs(2);
+
+/// The addresses of each network. They stay locked during a walk.
 #[derive(Debug, Default)]
-pub(super) struct StaleFlows(Mutex<BTreeMap<IpAddr, (NetworkId, State)>>);
+pub(super) struct StaleFlows(Mutex<BTreeMap<NetworkId, Arc<AsyncMutex<Addresses>>>>);
 
-#[derive(Debug)]
-enum State {
-    UsedBy(Key),
-    Freed(JoinHandle<Result<(), KernelError>>),
+/// The addresses of one network that may have flows.
+#[derive(Debug, Default)]
+struct Addresses {
+    subnets: BTreeSet<IpNet>,
+    /// Those that this process has given to endpoints.
+    used: BTreeMap<IpAddr, Key>,
+    /// Those whose flows the next walk deletes.
+    stale: BTreeSet<IpAddr>,
+    /// Those that had flows after the last walk; `None` if any address may have some.
+    with_flows: Option<BTreeSet<IpAddr>>,
 }
 
 impl StaleFlows {
@@ -32,30 +45,148 @@ impl StaleFlows {
         endpoint: &Key,
         addresses: &[IpNet],
     ) -> Result<(), KernelError> {
-        let mut unknown = Vec::new();
-        for address in addresses {
-            let used = (network.clone(), State::UsedBy(endpoint.clone()));
-            let before = self.0.lock().insert(address.addr(), used);
-            let is_clear = match before {
-                Some((_, State::Freed(walk))) => joined(walk.await).await.is_ok(),
-                Some((_, State::UsedBy(_))) | None => false,
-            };
-            unknown.extend((!is_clear).then_some(*address));
+        let shared = Arc::clone(self.0.lock().entry(network.clone()).or_default());
+        let mut known = shared.lock_owned().await;
+        if known.take(endpoint, addresses) {
+            blocking(move || known.walk(sweep_flows)).await?;
         }
-        blocking(move || forget_flows(&unknown)).await
+        Ok(())
     }
 
-    /// Begins to delete the flows of an endpoint whose interface was removed.
-    pub(super) fn free(&self, endpoint: &Key) {
-        for (&ip, (_, state)) in self.0.lock().iter_mut() {
-            if matches!(state, State::UsedBy(user) if user == endpoint) {
-                *state = State::Freed(spawn_blocking(move || forget_flows(&[ip.into()])));
-            }
+    /// Has the flows of an endpoint deleted soon. Its interface was removed.
+    pub(super) async fn free(&self, network: &NetworkId, endpoint: &Key) {
+        let Some(shared) = self.0.lock().get(network).cloned() else {
+            return;
+        };
+        if shared.lock().await.free(endpoint) {
+            spawn("flows", async move {
+                sleep(MERGE_TIME).await;
+                delete_stale(shared).await;
+            });
         }
     }
 
     /// Forgets the addresses of a network, which other programs may use from now on.
-    pub(super) fn remove(&self, network: &NetworkId) {
-        self.0.lock().retain(|_, (of, _)| of != network);
+    pub(super) async fn remove(&self, network: &NetworkId) {
+        let removed = self.0.lock().remove(network);
+        if let Some(shared) = removed {
+            delete_stale(shared).await;
+        }
+    }
+}
+
+impl Addresses {
+    /// Returns true if the endpoint must wait for a walk.
+    fn take(&mut self, endpoint: &Key, addresses: &[IpNet]) -> bool {
+        for address in addresses {
+            if self.subnets.insert(address.trunc()) {
+                self.with_flows = None;
+            }
+            let ip = address.addr();
+            let was_used = self.used.insert(ip, endpoint.clone()).is_some();
+            if was_used || self.with_flows.as_ref().is_none_or(|it| it.contains(&ip)) {
+                self.stale.insert(ip);
+            }
+        }
+        addresses.iter().any(|it| self.stale.contains(&it.addr()))
+    }
+
+    /// Returns true if no walk was due before.
+    fn free(&mut self, endpoint: &Key) -> bool {
+        let is_first = self.stale.is_empty();
+        let freed = Vec::from_iter(self.used.extract_if(.., |_, user| user == endpoint));
+        // The addresses of a container of an earlier run are not known.
+        if freed.is_empty() {
+            self.with_flows = None;
+        }
+        self.stale.extend(freed.into_iter().map(|(ip, _)| ip));
+        is_first
+    }
+
+    /// Deletes the stale flows with a function like [`sweep_flows`].
+    fn walk<E>(
+        &mut self,
+        sweep: impl FnOnce(&BTreeSet<IpAddr>, &BTreeSet<IpNet>) -> Result<BTreeSet<IpAddr>, E>,
+    ) -> Result<(), E> {
+        let stale = std::mem::take(&mut self.stale);
+        if !stale.is_empty() {
+            self.with_flows = None;
+            self.with_flows = Some(sweep(&stale, &self.subnets)?);
+        }
+        Ok(())
+    }
+}
+
+async fn delete_stale(addresses: Arc<AsyncMutex<Addresses>>) {
+    let mut known = addresses.lock_owned().await;
+    // The next container with such an address repeats the walk, and fails with it.
+    if let Err(error) = blocking(move || known.walk(sweep_flows)).await {
+        warn!(%error, "the flows of ended containers remain");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_set, vec};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn container(number: u8) -> (Key, IpNet) {
+        let address = format!("172.28.{}.{number}/24", number / 100);
+        (
+            Key::new(number.to_string().as_str()).unwrap(),
+            address.parse().unwrap(),
+        )
+    }
+
+    fn numbers() -> impl Strategy<Value = u8> {
+        prop_oneof![2..5_u8, 100..102_u8]
+    }
+
+    proptest! {
+        #[test]
+        fn container_inherits_no_flows_and_keeps_its_own(
+            left in btree_set(numbers(), 0..3),
+            steps in vec((0..12, numbers(), prop::bool::weighted(0.1)), 0..80),
+        ) {
+            let mut flows: BTreeSet<IpAddr> = left.into_iter().map(|it| container(it).1.addr()).collect();
+            let (mut known, mut running) = (Addresses::default(), BTreeSet::new());
+            for (step, number, fails) in steps {
+                let (key, address) = container(number);
+                let sweep = |stale: &BTreeSet<IpAddr>, subnets: &BTreeSet<IpNet>| {
+                    assert!(stale.is_disjoint(&running));
+                    flows.retain(|it| fails || !stale.contains(it));
+                    let inside = flows.iter().filter(|ip| subnets.iter().any(|it| it.contains(*ip)));
+                    if fails { Err(()) } else { Ok(inside.copied().collect()) }
+                };
+                match (step, running.contains(&address.addr())) {
+                    (0, _) => known = Addresses::default(),
+                    (1 | 2, _) => prop_assert!(known.walk(sweep).is_ok() || fails),
+                    (3..8, true) => flows.extend([address.addr()]),
+                    (_, true) => {
+                        running.remove(&address.addr());
+                        known.free(&key);
+                    }
+                    (_, false) => if !known.take(&key, &[address]) || known.walk(sweep).is_ok() {
+                        prop_assert!(!flows.contains(&address.addr()));
+                        running.insert(address.addr());
+                    },
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn many_containers_share_a_walk_before_them_and_one_after_them() {
+        let mut known = Addresses::default();
+        for number in 2..50 {
+            let (key, address) = container(number);
+            assert_eq!(known.take(&key, &[address]), number == 2);
+            if number == 2 {
+                known.walk(|_, _| Ok::<_, ()>(BTreeSet::new())).unwrap();
+            }
+            assert_eq!(known.free(&key), number == 2);
+        }
     }
 }

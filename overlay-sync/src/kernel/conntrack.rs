@@ -129,7 +129,7 @@ pub(super) fn delete_udp(
 /// Deletes the flows of the calling thread's namespace that `is_stale` selects. Each of them must be in one of the `selections`.
 pub(super) fn delete_on_host(
     selections: &[Selection],
-    is_stale: impl Fn(&Flow) -> bool,
+    mut is_stale: impl FnMut(&Flow) -> bool,
 ) -> Result<(), RequestError> {
     let (mut connections, mut stale) = (Connections::open()?, Vec::new());
     let listed = connections.dump(selections, |payload| {

@@ -2,7 +2,9 @@
 //!
 //! Their rules are in [`firewall`].
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
@@ -26,6 +28,16 @@ const BRIDGE_FILTER: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 pub fn forget_flows(addresses: &[IpNet]) -> Result<(), KernelError> {
     let deleted = flows::forget(addresses);
     deleted.map_err(|error| kernel_error("delete the flows of an address".to_owned(), error))
+}
+
+/// Deletes the masqueraded flows of the `stale` addresses. Returns the other addresses in the `subnets` that have some.
+#[doc(hidden)]
+pub fn sweep_flows(
+    stale: &BTreeSet<IpAddr>,
+    subnets: &BTreeSet<IpNet>,
+) -> Result<BTreeSet<IpAddr>, KernelError> {
+    let swept = flows::sweep(stale, subnets);
+    swept.map_err(|error| kernel_error("delete the flows of an address".to_owned(), error))
 }
 
 impl Namespace {

@@ -21,6 +21,9 @@ const SOURCE: u32 = 1;
 const PROTOCOL: u32 = 1 << 3;
 const DESTINATION_PORT: u32 = 1 << 5;
 
+/// Status of a connection whose source is translated (`IPS_SRC_NAT`).
+const MASQUERADED: u32 = 1 << 4;
+
 /// Status of a connection whose destination is translated (`IPS_DST_NAT`).
 const TRANSLATED: u32 = 1 << 5;
 
@@ -41,6 +44,8 @@ pub(in crate::kernel) enum Selection {
     All,
     /// An address has opened them.
     From(IpAddr),
+    /// A rule has changed their source.
+    Masqueraded,
     /// A rule has changed their destination.
     Translated,
     /// They have a protocol, and perhaps a destination port.
@@ -66,12 +71,8 @@ impl Selection {
         let mut fields = Vec::new();
         match self {
             Self::All => (ANY, fields),
-            Self::Translated => {
-                for kind in [CTA_STATUS, CTA_STATUS_MASK] {
-                    push_attribute(&mut fields, kind, &TRANSLATED.to_be_bytes());
-                }
-                (ANY, fields)
-            }
+            Self::Masqueraded => (ANY, status_filter(MASQUERADED)),
+            Self::Translated => (ANY, status_filter(TRANSLATED)),
             // The kernel's comparison of these addresses is inverted (`ctnetlink_filter_match_tuple`).
             Self::From(IpAddr::V6(_)) => (IPV6, fields),
             Self::From(IpAddr::V4(ip)) => {
@@ -93,6 +94,14 @@ impl Selection {
             }
         }
     }
+}
+
+fn status_filter(status: u32) -> Vec<u8> {
+    let mut all = Vec::new();
+    for kind in [CTA_STATUS, CTA_STATUS_MASK] {
+        push_attribute(&mut all, kind, &status.to_be_bytes());
+    }
+    all
 }
 
 fn tuple_filter(part: u16, fields: &[u8], compared: u32) -> Vec<u8> {

@@ -159,6 +159,11 @@ impl Namespace {
         };
         self.socket
             .request(links::connect_container(&interface.port, &bridge, &end))?;
+        // The port has no carrier yet. For each address that it loses, the kernel would search all tracked connections.
+        if let Some(port) = links::get_named(&mut self.socket, &interface.port)? {
+            self.socket
+                .request(addresses::without_link_local(port.index))?;
+        }
         container.configure(&name, &interface.addresses, &interface.gateways, Vec::new())?;
         Ok(name)
     }

@@ -38,6 +38,24 @@ pub(in crate::kernel) fn forget(addresses: &[IpNet]) -> Result<(), RequestError>
     conntrack::delete_on_host(&Vec::from_iter(selections), |flow| has(flow.source))
 }
 
+/// Deletes the masqueraded flows of the `stale` addresses, and returns the other addresses in the `subnets` that have some.
+///
+/// All flows that leave a bridge are masqueraded, except those to this host. That reaches the containers without a flow, too.
+pub(in crate::kernel) fn sweep(
+    stale: &BTreeSet<IpAddr>,
+    subnets: &BTreeSet<IpNet>,
+) -> Result<BTreeSet<IpAddr>, RequestError> {
+    let mut others = BTreeSet::new();
+    conntrack::delete_on_host(&[Selection::Masqueraded], |Flow { source, .. }| {
+        let is_stale = stale.contains(source);
+        if !is_stale && subnets.iter().any(|net| net.contains(source)) {
+            others.insert(*source);
+        }
+        is_stale
+    })?;
+    Ok(others)
+}
+
 fn by_number(ports: &[ForwardedPort]) -> Ports<'_> {
     let mut all = Ports::new();
     for port in ports {
