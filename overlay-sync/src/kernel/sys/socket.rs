@@ -52,7 +52,7 @@ const ERROR_TEXT: u16 = 1;
 pub(crate) const NESTED: u16 = 0x8000;
 
 thread_local! {
-    /// Room for the largest message. Each network has sockets, which keep only as much as they have received.
+    /// Room for the largest message. Each network has sockets, so they keep no buffer for that.
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; RECEIVE_BYTES]);
 }
 
@@ -142,7 +142,6 @@ pub(crate) struct Socket {
     inner: netlink_sys::Socket,
     sequence: u32,
     send_buffer: Vec<u8>,
-    receive_buffer: Vec<u8>,
 }
 
 impl Socket {
@@ -176,7 +175,6 @@ impl Socket {
             inner,
             sequence: 0,
             send_buffer: Vec::new(),
-            receive_buffer: Vec::new(),
         })
     }
 
@@ -246,7 +244,7 @@ impl Socket {
         // The first answer is an error or the acknowledgement.
         loop {
             let received = self.receive()?;
-            let mut frames = Frames(&self.receive_buffer[..received]);
+            let mut frames = Frames(&received);
             if let Some(answer) = frames.find(|frame| frame.kind == NLMSG_ERROR) {
                 return parse_error(answer.payload).map_or(Ok(()), Err);
             }
@@ -285,7 +283,7 @@ impl Socket {
         self.send()?;
         loop {
             let received = self.receive()?;
-            for frame in Frames(&self.receive_buffer[..received]) {
+            for frame in Frames(&received) {
                 if [NLMSG_DONE, NLMSG_ERROR].contains(&frame.kind) {
                     return parse_error(frame.payload).map_or(Ok(()), Err);
                 } else if is_enough(frame.payload) {
@@ -308,7 +306,7 @@ impl Socket {
         let mut found = None;
         loop {
             let received = self.receive()?;
-            for frame in Frames(&self.receive_buffer[..received]) {
+            for frame in Frames(&received) {
                 match frame.kind {
                     _ if frame.sequence != sequence => {}
                     NLMSG_ERROR => return parse_error(frame.payload).map_or(Ok(found), Err),
@@ -346,12 +344,10 @@ impl Socket {
         Ok(())
     }
 
-    fn receive(&mut self) -> Result<usize, RequestError> {
+    fn receive(&self) -> Result<Vec<u8>, RequestError> {
         SCRATCH.with_borrow_mut(|scratch| {
             let received = receive_into(&self.inner, scratch)?;
-            self.receive_buffer.clear();
-            self.receive_buffer.extend_from_slice(&scratch[..received]);
-            Ok(received)
+            Ok(scratch[..received].to_vec())
         })
     }
 
@@ -365,7 +361,7 @@ impl Socket {
         let last = sent.len() - 1;
         loop {
             let received = self.receive()?;
-            for frame in Frames(&self.receive_buffer[..received]) {
+            for frame in Frames(&received) {
                 // Answers to earlier requests are out of range.
                 let at = usize::try_from(frame.sequence.wrapping_sub(first)).unwrap_or(usize::MAX);
                 if frame.kind != NLMSG_ERROR {
@@ -397,7 +393,7 @@ impl Socket {
         let mut is_whole = true;
         loop {
             let received = self.receive()?;
-            for frame in Frames(&self.receive_buffer[..received]) {
+            for frame in Frames(&received) {
                 if frame.sequence != sequence {
                     continue;
                 }
