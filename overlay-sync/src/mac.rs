@@ -1,5 +1,6 @@
 //! Hardware addresses of endpoints.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
@@ -63,6 +64,23 @@ impl Mac {
     #[must_use]
     pub fn bytes(self) -> [u8; 6] {
         self.0
+    }
+}
+
+/// Results of [`Mac::of_bridge`]. Each probe needs two of these hashes.
+#[derive(Debug, Default)]
+pub(crate) struct BridgeMacs(BTreeMap<(Vni, IpAddr), Mac>);
+
+impl BridgeMacs {
+    pub(crate) fn get(&mut self, vni: Vni, host: IpAddr) -> Mac {
+        *self
+            .0
+            .entry((vni, host))
+            .or_insert_with(|| Mac::of_bridge(vni, host))
+    }
+
+    pub(crate) fn retain(&mut self, is_kept: impl Fn(&IpAddr) -> bool) {
+        self.0.retain(|(_, host), _| is_kept(host));
     }
 }
 

@@ -22,7 +22,7 @@ use super::probes::{Prober, Tunnel};
 use super::{BrokenTunnels, Request};
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
-use crate::mac::Mac;
+use crate::mac::BridgeMacs;
 use crate::pace::{host_factor, until_calm_beat};
 use crate::probe::packet::{PAYLOAD_MIN, PacketKind, subject};
 use crate::probe::solicitation::{ADVERTISEMENT_BYTES, advertiser, solicitation};
@@ -66,6 +66,7 @@ pub(crate) type Owners = BTreeMap<IpAddr, BTreeSet<NodeId>>;
 #[derive(Debug, Default)]
 pub(super) struct HostProber {
     pub(super) packets: Option<PacketSocket>,
+    pub(super) macs: BridgeMacs,
     /// Hosts that have not answered the last probe, with the nodes that it was sent for.
     waiting: Owners,
     /// Time of the first probe since the last answer of any host.
@@ -115,6 +116,7 @@ impl HostProber {
 
     /// Forgets the hosts that no row leads to.
     pub(super) fn retain(&mut self, hosts: &Owners) {
+        self.macs.retain(|it| hosts.contains_key(it));
         self.answers.retain(|it, _| hosts.contains_key(it));
         self.answering.retain(|it| hosts.contains_key(it));
         self.confirmed.retain(|it| hosts.contains_key(it));
@@ -181,7 +183,7 @@ impl HostProber {
             return;
         };
         for (host, nodes) in hosts {
-            let [to, from] = [host, local].map(|host| Mac::of_bridge(vni, host));
+            let [to, from] = [host, local].map(|host| self.macs.get(vni, host));
             // An unsent probe counts as lost.
             if let Err(error) = packets.send(&solicitation(to, from)) {
                 debug!(%host, %error, "could not send neighbour solicitation");
@@ -208,7 +210,7 @@ impl HostProber {
             };
             let mut waiting = self.waiting.keys();
             let Some(host) = waiting
-                .find(|host| Some(Mac::of_bridge(vni, **host)) == sender)
+                .find(|host| Some(self.macs.get(vni, **host)) == sender)
                 .copied()
             else {
                 continue;

@@ -31,7 +31,6 @@ use super::{Request, clock};
 use crate::desired::earlier_run;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::kernel::traffic::TrafficReader;
-use crate::mac::Mac;
 use crate::pace::{host_factor, until_beat, until_calm_beat};
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{Coverage, TunnelReport, TunnelState};
@@ -523,7 +522,10 @@ impl Tunnel {
             mtu: self.mtu,
             host: from,
         };
-        let frame = packet.encode([to, from].map(|host| Mac::of_bridge(self.vni, host)), bytes);
+        let frame = packet.encode(
+            [to, from].map(|host| self.hosts.macs.get(self.vni, host)),
+            bytes,
+        );
         if let Some(Err(error)) = self.packets.as_ref().map(|packets| packets.send(&frame)) {
             debug!(host = %to, %error, "could not send probe");
             // The device was removed.

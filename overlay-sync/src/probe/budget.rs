@@ -57,9 +57,12 @@ pub(super) struct Budget {
     seed: u64,
     beat: u64,
     peers: BTreeMap<IpAddr, Peer>,
+    /// The hosts in the order in which their working tunnels have waited: with the beat of the last turn, and the rank.
+    queue: BTreeSet<(u64, u64, IpAddr)>,
     /// Number of other members of the cluster.
     pub(super) members: usize,
     /// The hosts of some lanes. The suspects are forgotten after the turn of a working tunnel.
+    pub(super) faulty: BTreeSet<IpAddr>,
     pub(super) suspects: BTreeSet<IpAddr>,
     pub(super) with_traffic: BTreeSet<IpAddr>,
     pub(super) with_backends: BTreeSet<IpAddr>,
@@ -87,6 +90,7 @@ impl Budget {
     /// Sets the hosts that tunnels lead to.
     pub(super) fn set_hosts(&mut self, hosts: BTreeSet<IpAddr>) {
         self.peers.retain(|host, _| hosts.contains(host));
+        self.queue.retain(|(.., host)| hosts.contains(host));
         self.suspects.retain(|host| hosts.contains(host));
         for host in hosts {
             self.peers.entry(host).or_insert_with(|| {
@@ -95,6 +99,7 @@ impl Budget {
                 let rank = hasher.finish();
                 // The count decides the size of a probe, so each beat has some of each size.
                 let turns = [(self.beat, rank.to_le_bytes()[0].into()); 2];
+                self.queue.insert((self.beat, rank, host));
                 Peer { rank, turns }
             });
         }
@@ -130,8 +135,8 @@ impl Budget {
             total / size
         };
         let for_backends = (BACKEND_ANSWERS * self.with_backends.len()).min(BACKEND_TURNS * size);
-        let working = self.peers.keys().filter(|host| rests(**host, false));
-        let turns = if working.count() > ROUND_TURNS {
+        let mut working = self.peers.keys().filter(|host| rests(**host, false));
+        let turns = if working.nth(ROUND_TURNS).is_some() {
             SPARSE_TURNS
         } else {
             ROUND_TURNS
@@ -170,29 +175,46 @@ impl Budget {
     ) -> Vec<Turn> {
         let is_faulty = lane == Lane::Faulty;
         let (kind, beat) = (usize::from(is_faulty), self.beat);
-        let is_in_lane = |host: &IpAddr| match lane {
-            Lane::Suspect => self.suspects.contains(host),
-            Lane::Traffic => self.with_traffic.contains(host),
-            Lane::Backends => self.with_backends.contains(host),
-            Lane::Faulty | Lane::Round => true,
+        let waits = |(last, _, host): &(u64, u64, IpAddr)| *last < beat && rests(*host, is_faulty);
+        let place = |host: &IpAddr| {
+            self.peers
+                .get(host)
+                .map(|it| (it.turns[kind].0, it.rank, *host))
         };
-        let waiting = self.peers.iter_mut().filter(|(host, peer)| {
-            peer.turns[kind].0 < beat && is_in_lane(host) && rests(**host, is_faulty)
-        });
-        let mut waiting: Vec<(&IpAddr, &mut Peer)> = waiting.collect();
-        waiting.sort_unstable_by_key(|(_, peer)| (peer.turns[kind].0, peer.rank));
-        let turns = waiting.into_iter().take(count).map(|(host, peer)| {
-            let (host, (_, count)) = (*host, peer.turns[kind]);
-            peer.turns[kind] = (beat, count.wrapping_add(1));
-            if !is_faulty {
-                self.suspects.remove(&host);
-            }
-            Turn {
-                host,
-                is_faulty,
-                count,
-            }
-        });
+        let of =
+            |hosts: &BTreeSet<IpAddr>| Vec::from_iter(hosts.iter().filter_map(place).filter(waits));
+        let mut waiting = match lane {
+            Lane::Faulty => of(&self.faulty),
+            Lane::Suspect => of(&self.suspects),
+            Lane::Traffic => of(&self.with_traffic),
+            Lane::Backends => of(&self.with_backends),
+            Lane::Round => self
+                .queue
+                .iter()
+                .copied()
+                .filter(waits)
+                .take(count)
+                .collect(),
+        };
+        waiting.sort_unstable();
+        let turns = waiting
+            .into_iter()
+            .take(count)
+            .filter_map(|(last, rank, host)| {
+                let turn = &mut self.peers.get_mut(&host)?.turns[kind];
+                let (_, count) = *turn;
+                *turn = (beat, count.wrapping_add(1));
+                if !is_faulty {
+                    self.suspects.remove(&host);
+                    self.queue.remove(&(last, rank, host));
+                    self.queue.insert((beat, rank, host));
+                }
+                Some(Turn {
+                    host,
+                    is_faulty,
+                    count,
+                })
+            });
         turns.collect()
     }
 }
@@ -238,6 +260,7 @@ mod tests {
             for (beats, lanes) in phases {
                 let [faulty, suspects, with_traffic, with_backends] = lanes.map(|it| range(it, peers));
                 (budget.with_traffic, budget.with_backends) = (with_traffic, with_backends);
+                budget.faulty.clone_from(&faulty);
                 let (start, mut last_faulty) = (budget.beat, BTreeMap::new());
                 for _ in 0..beats {
                     budget.suspects.clone_from(&suspects);
@@ -286,6 +309,21 @@ mod tests {
                 "{hosts} hosts: {turns}"
             );
         }
+    }
+
+    #[test]
+    fn beat_looks_at_as_many_tunnels_among_300_hosts_as_among_30() {
+        let [few, many] = [30, 300].map(|hosts| {
+            let (mut budget, looks) = (Budget::new(1), std::cell::Cell::new(0));
+            budget.set_hosts(range((0, hosts), hosts));
+            let turns = budget.beat(|_, is_faulty| {
+                looks.update(|it| it + 1);
+                !is_faulty
+            });
+            assert_eq!(turns.len(), SPARSE_TURNS);
+            looks.get()
+        });
+        assert_eq!(few, many);
     }
 
     #[test]

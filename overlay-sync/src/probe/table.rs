@@ -31,6 +31,8 @@ pub(crate) struct ProbeTable {
     hosts: BTreeMap<IpAddr, Host>,
     /// The hosts that do not rest.
     active: BTreeSet<IpAddr>,
+    /// The hosts whose tunnels did not pass at their last result.
+    pub(super) faulty: BTreeSet<IpAddr>,
     /// No probes can be sent.
     pub(super) is_paused: bool,
     /// Factor of the timeouts of new probes.
@@ -103,6 +105,7 @@ impl ProbeTable {
             mtu,
             hosts: BTreeMap::new(),
             active: BTreeSet::new(),
+            faulty: BTreeSet::new(),
             is_paused: false,
             slowdown: 1,
             news: Vec::new(),
@@ -129,6 +132,7 @@ impl ProbeTable {
             });
             self.hosts.insert(host, known);
         }
+        self.faulty.retain(|host| self.hosts.contains_key(host));
         let active = self.hosts.iter().filter(|(_, it)| it.deadline().is_some());
         self.active = active.map(|(ip, _)| *ip).collect();
     }
@@ -233,6 +237,10 @@ impl ProbeTable {
         };
         self.changed.insert(ip);
         let state = host.state(self.mtu);
+        match state == TunnelState::Passing {
+            true => self.faulty.remove(&ip),
+            false => self.faulty.insert(ip),
+        };
         let largest = host.largest_passed;
         let is_new = |(before, passed): &mut (TunnelState, u32)| {
             (*before != state || largest < *passed) && state != TunnelState::Unknown

@@ -187,6 +187,8 @@ impl Probes {
         self.next_beat = Some(now + INTERVAL * self.slowdown);
         self.budget
             .skip(std::mem::replace(&mut self.skipped, self.slowdown - 1));
+        let faulty = self.tables.values().flat_map(|table| &table.faulty);
+        self.budget.faulty = faulty.copied().collect();
         for turn in self.budget.beat(any_rests(&self.tables)) {
             let size = match turn.count % 2 {
                 0 => Size::Small,
