@@ -84,6 +84,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Demo(args)) => demo::run(&args)?,
         Some(Command::Hello(args)) => demo::hello(&args)?,
         Some(Command::Agent(flags)) => {
+            process::heap::limit_arenas();
             let identity = duplicate::Identity::read(&flags);
             match block_on(daemon::run(&flags)) {
                 Ok(daemon::End::Stopped) => return Ok(ExitCode::SUCCESS),

@@ -31,6 +31,17 @@ impl Heap {
     }
 }
 
+/// Has all threads share two heaps. By default glibc gives each thread its own, whose free memory the others cannot use.
+#[cfg(target_env = "gnu")]
+#[expect(unsafe_code, reason = "no crate has a safe form")]
+pub(crate) fn limit_arenas() {
+    // SAFETY: takes no pointers, and locks the settings that it changes.
+    unsafe { nix::libc::mallopt(nix::libc::M_ARENA_MAX, 2) };
+}
+
+#[cfg(not(target_env = "gnu"))]
+pub(crate) fn limit_arenas() {}
+
 #[cfg(test)]
 mod tests {
     use super::*;
