@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::process::{note, until};
-use lab::hosts::Hosts;
+use lab::hosts::{Hosts, run_in};
 use lab::overlay::Container;
 
 use super::crowd::cpu_seconds;
@@ -22,6 +22,10 @@ pub(super) const REPLICAS: usize = 3;
 
 /// Hosts that join at the same time.
 const AT_ONCE: usize = 4;
+
+/// A real host keeps its neighbours, because it has fewer than `gc_thresh1`. These hosts share one table, so the kernel would drop
+/// them after a minute, and each probe would pay for a broadcast to all hosts.
+const KEEP_NEIGHBOURS: &str = "echo 3600 >/proc/sys/net/ipv4/neigh/eth0/gc_stale_time";
 
 /// A cluster, and further hosts that can join it.
 pub(super) struct Fleet {
@@ -83,6 +87,7 @@ impl Fleet {
 
     /// Lets a host join, unless it is the first, and attaches its container.
     fn add(&self, host: usize) -> Result<()> {
+        run_in(&self.hosts.namespace(host), KEEP_NEIGHBOURS)?;
         // On a busy machine, the members may not answer in time.
         let attempt = |args: &[&str]| {
             self.run(host, args)
