@@ -103,6 +103,21 @@ for port in range($1):
     on 1 conntrack -L -p udp | grep 'dport=5001 '
 }
 
+@test "a flow that began without our rules starts again when they return" {
+    start_agent 1
+    create 1 app
+    container 1 app client
+    on 1 sysctl -qw net.netfilter.nf_conntrack_udp_timeout=600
+    inside client bash -c 'echo >/dev/udp/10.77.0.3/5001'
+    kill -STOP "$(cat "$BATS_FILE_TMPDIR/1/pid")"
+    on 1 nft 'flush ruleset; table inet other { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }'
+    inside client bash -c 'echo >/dev/udp/10.77.0.3/5002'
+    on 1 conntrack -L -p udp | grep 'dport=5002 '
+    kill -CONT "$(cat "$BATS_FILE_TMPDIR/1/pid")"
+    eventually prints_no 'dport=5002 ' on 1 conntrack -L -p udp
+    on 1 conntrack -L -p udp | grep 'dport=5001 '
+}
+
 @test "a container inherits no flows from one that an earlier agent has connected" {
     start_agent 1
     create 1 app

@@ -109,10 +109,17 @@ impl Addresses {
         sweep: impl FnOnce(&BTreeSet<IpAddr>, &BTreeSet<IpNet>) -> Result<BTreeSet<IpAddr>, E>,
     ) -> Result<(), E> {
         let stale = std::mem::take(&mut self.stale);
-        if !stale.is_empty() {
-            self.with_flows = None;
-            self.with_flows = Some(sweep(&stale, &self.subnets)?);
+        if stale.is_empty() {
+            return Ok(());
         }
+        self.with_flows = Some(match self.with_flows.take() {
+            // For one address, the kernel leaves out the flows of the other containers.
+            Some(known) if stale.len() == 1 => {
+                sweep(&stale, &BTreeSet::new())?;
+                &known - &stale
+            }
+            Some(_) | None => sweep(&stale, &self.subnets)?,
+        });
         Ok(())
     }
 }

@@ -92,6 +92,7 @@ pub(super) struct Flow {
     /// The destination after its translation.
     pub(super) answered_by: SocketAddr,
     pub(super) is_answered: bool,
+    pub(super) is_masqueraded: bool,
 }
 
 #[derive(Debug, Default)]
@@ -342,6 +343,7 @@ impl Connection {
             destination: (original.destination?, original.destination_port).into(),
             answered_by: (reply.source?, reply.source_port).into(),
             is_answered: self.is_answered,
+            is_masqueraded: reply.destination != original.source,
         })
     }
 

@@ -15,6 +15,9 @@ use crate::kernel::sys::socket::RequestError;
 const INTERNAL: &str = "internal";
 const PUBLISHED: &str = "prerouting";
 
+/// The chain that translates the source.
+const MASQUERADING: &str = "postrouting";
+
 /// A bridge of the host.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct HostBridge {
@@ -32,7 +35,11 @@ pub struct HostBridge {
 
 /// Creates or replaces the rules of a bridge, unless they are complete. Tracked flows follow its published ports.
 pub(in crate::kernel) fn set(bridge: &HostBridge) -> Result<(), RequestError> {
+    let held = count_rules(&table_name(&bridge.name))?.remove(MASQUERADING);
     table_of(bridge).set()?;
+    if held < Some(masquerading(bridge).len()) {
+        flows::forget_unmasqueraded(&bridge.gateways)?;
+    }
     let ports: Vec<ForwardedPort> = translated(bridge).copied().collect();
     flows::follow(&ports, &bridge.gateways)?;
     host::reconcile()
@@ -67,19 +74,6 @@ fn table_of(bridge: &HostBridge) -> Table {
     let name = &bridge.name;
     let leaves = format!("iifname \"{name}\" oifname != \"{name}\"");
     let forward = guard(name, bridge.is_isolating);
-    let mut postrouting = vec![format!(
-        "oifname \"{name}\" ip saddr 127.0.0.0/8 masquerade"
-    )];
-    for net in &bridge.gateways {
-        let subnet = format!("{} saddr {}", header(net.addr()), net.trunc());
-        // Replies have to pass the host, which translates the address back.
-        postrouting.push(format!(
-            "{subnet} oifname \"{name}\" ct status dnat masquerade"
-        ));
-        if !bridge.is_internal {
-            postrouting.push(format!("{subnet} oifname != \"{name}\" masquerade"));
-        }
-    }
     let internal = format!("{leaves} reject with icmpx type admin-prohibited");
     let internal = Vec::from_iter(bridge.is_internal.then_some(internal));
     // `route_localnet` would let containers reach programs that listen on 127.0.0.1 only, and pose as the host.
@@ -111,10 +105,29 @@ fn table_of(bridge: &HostBridge) -> Table {
         .chain("forward", filter, forward)
         .chain_if_used(INTERNAL, filter, &internal)
         .chain(
-            "postrouting",
+            MASQUERADING,
             "nat hook postrouting priority srcnat",
-            postrouting,
+            masquerading(bridge),
         )
+}
+
+/// Returns the rules that translate the source.
+fn masquerading(bridge: &HostBridge) -> Vec<String> {
+    let name = &bridge.name;
+    let mut rules = vec![format!(
+        "oifname \"{name}\" ip saddr 127.0.0.0/8 masquerade"
+    )];
+    for net in &bridge.gateways {
+        let subnet = format!("{} saddr {}", header(net.addr()), net.trunc());
+        // Replies have to pass the host, which translates the address back.
+        rules.push(format!(
+            "{subnet} oifname \"{name}\" ct status dnat masquerade"
+        ));
+        if !bridge.is_internal {
+            rules.push(format!("{subnet} oifname != \"{name}\" masquerade"));
+        }
+    }
+    rules
 }
 
 /// Returns the rules of a forward chain that keep others out of a bridge. If it is isolating, its own containers are others, too.

@@ -18,8 +18,7 @@ type Ports<'a> = BTreeMap<(u8, u16), Vec<&'a ForwardedPort>>;
 
 /// Deletes the flows that the rules would now translate in another way. `ports` are all that lead into `subnets`.
 pub(super) fn follow(ports: &[ForwardedPort], subnets: &[IpNet]) -> Result<(), RequestError> {
-    let local = addresses::list(&mut Socket::open()?, None)?;
-    let local: Vec<IpAddr> = local.iter().map(|(_, net)| net.addr()).collect();
+    let local = local_addresses()?;
     let to_ports = ports.iter().map(|it| Selection::To {
         is_v6: it.to.is_ipv6(),
         protocol: it.protocol.number(),
@@ -45,8 +44,12 @@ pub(in crate::kernel) fn sweep(
     stale: &BTreeSet<IpAddr>,
     subnets: &BTreeSet<IpNet>,
 ) -> Result<BTreeSet<IpAddr>, RequestError> {
+    let selections = match subnets.is_empty() {
+        true => stale.iter().copied().map(Selection::From).collect(),
+        false => vec![Selection::Masqueraded],
+    };
     let mut others = BTreeSet::new();
-    conntrack::delete_on_host(&[Selection::Masqueraded], |Flow { source, .. }| {
+    conntrack::delete_on_host(&selections, |Flow { source, .. }| {
         let is_stale = stale.contains(source);
         if !is_stale && subnets.iter().any(|net| net.contains(source)) {
             others.insert(*source);
@@ -54,6 +57,21 @@ pub(in crate::kernel) fn sweep(
         is_stale
     })?;
     Ok(others)
+}
+
+/// Deletes the flows that have left the `subnets` while their rules were missing. The kernel cannot select them.
+pub(super) fn forget_unmasqueraded(subnets: &[IpNet]) -> Result<(), RequestError> {
+    let local = local_addresses()?;
+    let is_inside = |ip: IpAddr| subnets.iter().any(|net| net.contains(&ip));
+    conntrack::delete_on_host(&[Selection::All], |flow| {
+        let to = flow.answered_by.ip();
+        !flow.is_masqueraded && is_inside(flow.source) && !is_inside(to) && !local.contains(&to)
+    })
+}
+
+fn local_addresses() -> Result<Vec<IpAddr>, RequestError> {
+    let all = addresses::list(&mut Socket::open()?, None)?;
+    Ok(all.iter().map(|(_, net)| net.addr()).collect())
 }
 
 fn by_number(ports: &[ForwardedPort]) -> Ports<'_> {
@@ -121,6 +139,7 @@ mod tests {
                 destination: destination.parse().unwrap(),
                 answered_by: answered_by.parse().unwrap(),
                 is_answered,
+                is_masqueraded: false,
             };
             let found = is_stale(&flow, &by_number(&ports), &subnets, &local);
             assert_eq!(found, expected, "{flow:?}");
