@@ -133,7 +133,7 @@ for port in range($1):
     container 1 app heir
     prints_no 'dport=5002 ' on 1 conntrack -L -p udp
     # For each address of a port, the kernel searches all flows when the container ends.
-    prints_no '^ndb' on 1 ip -brief -6 address
+    prints_no 0 on 1 sh -c 'cat /proc/sys/net/ipv6/conf/nd*/addr_gen_mode'
 }
 
 @test "a flow of datagrams follows its published port" {
