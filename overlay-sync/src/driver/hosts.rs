@@ -109,9 +109,11 @@ impl HostProber {
         answered.is_some_and(|at| now.saturating_duration_since(*at) < ANSWER_AGE_MAX)
     }
 
-    /// Returns the hosts that have ever answered.
-    pub(super) fn answered(&self) -> BTreeSet<IpAddr> {
-        self.answers.keys().copied().collect()
+    /// Returns the hosts for which that may have changed since the last call.
+    pub(super) fn take_answered(&mut self, now: Instant) -> BTreeSet<IpAddr> {
+        let hosts = self.answers.keys().copied().collect();
+        self.answers.retain(|_, at| now < *at + ANSWER_AGE_MAX);
+        hosts
     }
 
     /// Forgets the hosts that no row leads to.
@@ -478,6 +480,16 @@ mod tests {
         let took = removed_after(20 * second, never);
         assert!((20 * second..26 * second).contains(&took), "{took:?}");
         assert_eq!(removed_after(never, 5 * second), 15 * second);
+    }
+
+    #[test]
+    fn answer_is_reported_once_more_after_it_has_expired() {
+        #[expect(clippy::disallowed_methods, reason = "start of simulated time")]
+        let start = Instant::now();
+        let mut prober = HostProber::default();
+        prober.answers.insert(HOST, start);
+        let counts = [0, 0, 1, 1].map(|it| prober.take_answered(start + ANSWER_AGE_MAX * it).len());
+        assert_eq!(counts, [1, 1, 1, 0]);
     }
 
     #[test]

@@ -346,7 +346,7 @@ impl Prober {
                 let place = (self.dir.as_path(), network);
                 tunnel.tcp_limit.follow(place, path, count, now);
             }
-            let answered = tunnel.hosts.answered();
+            let answered = tunnel.hosts.take_answered(now);
             if limit != tunnel.tcp_limit.get() || !answered.is_empty() {
                 changed.insert(network.clone(), answered);
             }
