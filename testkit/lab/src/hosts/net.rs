@@ -8,6 +8,7 @@ use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use rustix::process::{Pid, Signal, kill_process};
@@ -155,7 +156,9 @@ pub fn remove(group: &str) -> Result<()> {
     let hosts = members(group)?;
     let mut names: Vec<String> = hosts.iter().map(|host| namespace(group, *host)).collect();
     names.push(format!("tk-{group}-sw"));
-    until("processes of the hosts to exit", SOON, || {
+    // The hosts that still run react to the end of the others, which slows each pass.
+    let limit = SOON + Duration::from_secs(hosts.len() as u64);
+    until("processes of the hosts to exit", limit, || {
         Ok(signal(&names, Signal::KILL)? == 0)
     })?;
     for name in names {
