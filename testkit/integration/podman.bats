@@ -347,23 +347,6 @@ END
     in_system 2 sh -c 'systemctl stop site; rm -r /etc/containers/systemd/site.container /etc/systemd/system/networkdb.service.d'
 }
 
-@test "engine remove and leave take everything back" {
-    podman run -d --name user --network app box sleep 1000
-    fails_with 'network app' in_system 2 networkdb engine remove podman
-    podman rm -f user
-    in_system 2 networkdb engine remove podman
-    run -1 podman network exists app
-    in_system 2 networkdb engine status | grep 'podman.*not connected'
-    in_system 2 networkdb up
-    podman network exists app
-    for host in 2 3; do
-        in_system $host networkdb leave
-        run -1 in_system $host podman network exists app
-        prints '' in_system $host find /etc /opt /usr/lib/cni /usr/local/libexec /run -xdev -name '*networkdb*' \
-            -not -name '*.lock' -not -name resolv.networkdb -not -type d
-    done
-}
-
 @test "the labels of an image are a note, and have no effect on a host that ignores them" {
     image | in_system 3 podman import --change 'ENV PATH=/bin' --change 'LABEL networkdb.publish=8443:80' - eager
     in_system 3 sh -ec 'podman save eager | ctr images import -; networkdb engine cni app --default'
@@ -380,5 +363,23 @@ END
         eventually at 1 networkdb service inspect eager
         if $trusts; then eventually on 3 curl -s -m 2 127.0.0.1:8443; else prints_no 8443 at 1 networkdb service ls; fi
         in_system 3 sh -ec "podman rm -f pod-$trusts; ctr task rm -f ctr-$trusts; ctr container rm ctr-$trusts"
+    done
+}
+
+# It must be the last test, because the hosts leave.
+@test "engine remove and leave take everything back" {
+    podman run -d --name user --network app box sleep 1000
+    fails_with 'network app' in_system 2 networkdb engine remove podman
+    podman rm -f user
+    in_system 2 networkdb engine remove podman
+    run -1 podman network exists app
+    in_system 2 networkdb engine status | grep 'podman.*not connected'
+    in_system 2 networkdb up
+    podman network exists app
+    for host in 2 3; do
+        in_system $host networkdb leave
+        run -1 in_system $host podman network exists app
+        prints '' in_system $host find /etc /opt /usr/lib/cni /usr/local/libexec /run -xdev -name '*networkdb*' \
+            -not -name '*.lock' -not -name resolv.networkdb -not -type d
     done
 }
