@@ -75,10 +75,10 @@ for port in range($1):
     container 1 app old --publish 5002:5000/udp
     answer old 5000
     eventually ends_with "$answers" old
-    on 1 conntrack -L -p udp | grep 'sport=5000 '
+    on 1 conntrack -L -p udp | grep 'dport=5002 .* sport=5000 '
     on 1 networkdb detach --agent "$AGENT" --network app old
     # A later container gets the same address in the gateway network.
-    prints_no 'sport=5000 ' on 1 conntrack -L -p udp
+    prints_no 'dport=5002 .* sport=5000 ' on 1 conntrack -L -p udp
     container 1 other bystander
     answer bystander 5000
     grows "$answers" 3
