@@ -3,6 +3,7 @@
 load helpers
 load profiles
 load engine
+load remedies
 load services
 load swarm
 
@@ -48,9 +49,9 @@ start_client() {
     run -0 at 1 networkdb network create --swarm --subnet 10.60.0.0/24 --aux-address router=10.60.0.9 app
     [[ $output == *'--network app-local` does not'* ]]
     fails_with 'network app has the name app-local in Docker' at 2 networkdb network create app-local
-    # Swarm spreads the tasks only over the nodes whose plugin it knows.
+    # Swarm spreads the tasks only over the nodes whose plugin it knows. Docker first compresses the program, which can take minutes on busy cores.
     for host in 1 2; do
-        at_last at 1 sh -c "docker node inspect host$host | grep networkdb-swarm"
+        PATIENCE=300 patiently at 1 sh -c "docker node inspect host$host | grep networkdb-swarm"
     done
     service create --name web --network app --replicas 2 --hostname 'web{{.Task.Slot}}' --update-monitor 1s \
         --container-label networkdb.publish=8080:80 box sh -c "$SERVER"
