@@ -236,6 +236,14 @@ pub fn binary() -> Result<PathBuf> {
     program("networkdb", "NETWORKDB_BIN")
 }
 
+/// Copies `networkdb`. If this process wrote the copy, a child of another test could inherit the open file, and the kernel would
+/// refuse to run it.
+pub fn copy_binary(to: &Path) -> Result<()> {
+    let copied = Command::new("install").arg(binary()?).arg(to).status()?;
+    ensure!(copied.success(), "install {}: {copied}", to.display());
+    Ok(())
+}
+
 /// Returns the path of `networkdb-test`, or the path in `NETWORKDB_TEST_BIN`.
 pub fn networkdb_test_binary() -> Result<PathBuf> {
     program("networkdb-test", "NETWORKDB_TEST_BIN")

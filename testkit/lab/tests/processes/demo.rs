@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::e2e::http;
-use lab::e2e::process::{Process, SOON, Signal, binary, note, until};
+use lab::e2e::process::{Process, SOON, Signal, binary, copy_binary, note, until};
 use lab::hosts::check_root;
 use lab::skip;
 
@@ -78,10 +78,7 @@ fn demo_connects_containers_for_an_ordinary_user_and_leaves_nothing() -> Result<
     let dir = tempfile::tempdir()?;
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755))?;
     let program = dir.path().join("networkdb");
-    // If this process wrote it, a child of another test could inherit the open file. The kernel would then refuse to run it.
-    let copied = Command::new("cp").arg(binary()?).arg(&program).status()?;
-    ensure!(copied.success(), "cp: {copied}");
-    fs::set_permissions(&program, Permissions::from_mode(0o755))?;
+    copy_binary(&program)?;
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
         let mut command = as_ordinary_user(&program);
         command.args(["--network-diagnostic-port", "0"]);

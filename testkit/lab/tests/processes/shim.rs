@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::e2e::process::{SOON, Signal, binary, until};
+use lab::e2e::process::{SOON, Signal, binary, copy_binary, until};
 use overlay_sync::shim::{Entry, Shim};
 use rustix::process::{Pid, kill_process, test_kill_process};
 
@@ -74,7 +74,7 @@ fn descriptors_outlive_the_client_the_shim_and_its_version() -> Result<()> {
     // The shim outlives the client and continues with the program of the next one.
     drop(shim);
     let next = dir.join("next");
-    fs::copy(&program, &next)?;
+    copy_binary(&next)?;
     let other = Shim::open(dir, None)?;
     let (shim, found) = Shim::open(dir, Some(&next))?;
     let found: Vec<_> = found.iter().map(content).collect::<Result<_>>()?;

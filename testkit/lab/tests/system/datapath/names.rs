@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::process::Command;
 
 use agent::api::definitions::NetworkDefinition;
+use lab::e2e::process::copy_binary;
 use lab::overlay::{Queries, Resolver};
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Packet, ResourceRecord};
@@ -100,7 +101,7 @@ fn containers_find_others_by_name() -> Result<()> {
 /// Installs a copy of the program on a host. For the shim this is a new version.
 fn replace_program(bed: &Overlay, host: usize, version: &str) -> Result<()> {
     let (program, copy) = (binary()?, bed.state_dir(host).join(version));
-    fs::copy(&program, &copy)?;
+    copy_binary(&copy)?;
     let mut mount: Command = bed.on(host)?;
     mount.args(["mount", "--bind"]).args([copy, program]);
     ensure!(mount.status()?.success());
