@@ -450,13 +450,22 @@ fn row_changes_are_notified() -> Result<()> {
         bed.run(&line.replace("DEV", &format!("dev vxlan{VNI}")))?;
         wait_for_notification(&mut notifications, &notification).context(change)?;
     }
-    // Interfaces of containers cause no notification.
-    bed.run(&format!(
-        "ip link add veth0 type veth peer name veth1
-        bridge fdb del {} dev vxlan{VNI} self",
-        mac(1)
-    ))?;
-    ensure!(notifications.blocking_recv() == Some(fdb(None)));
+    // A late report about our own devices can come in between, but not each time.
+    until(
+        "an interface of a container to cause no notification",
+        SOON,
+        || {
+            let row_of = format!("{} dev vxlan{VNI}", mac(1));
+            bed.run(&format!(
+                "bridge fdb replace {row_of} dst {VTEP} self permanent"
+            ))?;
+            wait_for_notification(&mut notifications, &fdb(Some(row(VTEP, false, true))))?;
+            bed.run(&format!(
+                "ip link add type veth; bridge fdb del {row_of} self"
+            ))?;
+            Ok(notifications.blocking_recv() == Some(fdb(None)))
+        },
+    )?;
     // The thread ends with the kernel and closes the queue.
     bed.kernel = bed.open()?;
     while notifications.blocking_recv().is_some() {}
