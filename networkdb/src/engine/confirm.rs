@@ -217,9 +217,8 @@ impl Engine {
     ///
     /// Returns true if there are no peers, so that tombstones were released at once.
     fn request_confirmation(&mut self, network: &NetworkId, now: Instant) -> bool {
-        let attached = self.io.roster.attached(network);
         let is_wanted = self.tables.tombstones(network) >= self.confirmations.config.confirm_from;
-        let is_leader = attached.first() == Some(&self.io.me);
+        let is_leader = self.io.roster.first_attached(network).as_ref() == Some(&self.io.me);
         if !is_wanted || !is_leader || self.cluster.awaits_attached(network) {
             return false;
         }

@@ -456,6 +456,18 @@ impl NetworkDb {
         self.roster.count_members()
     }
 
+    /// Returns the number of live nodes that are attached to a network, this one included.
+    #[must_use]
+    pub fn peer_count(&self, network: &NetworkId) -> usize {
+        self.roster.count_attached(network)
+    }
+
+    /// Returns the one of them with the lowest id.
+    #[must_use]
+    pub fn first_peer(&self, network: &NetworkId) -> Option<NodeId> {
+        self.roster.first_attached(network)
+    }
+
     /// Returns the factor, up to 9, by which periodic work should slow down, because this node gets too little CPU time. It is 1 among
     /// up to ten members.
     #[doc(hidden)]

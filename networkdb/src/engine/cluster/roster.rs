@@ -34,12 +34,36 @@ struct Inner {
     /// The member at each address.
     tags: BTreeMap<SocketAddr, NodeTag>,
     attached: BTreeMap<NetworkId, BTreeSet<NodeId>>,
-    /// The nodes of a scope as a list, from which random ones are drawn. Removed when it is outdated.
+    /// The nodes of a scope as a list, from which random ones are drawn. Sorted by id, and made at its first use.
     lists: BTreeMap<Scope, Vec<(NodeId, SocketAddr)>>,
     /// The members that pass on writes along broadcast trees.
     with_trees: BTreeSet<NodeTag>,
-    /// The broadcast trees of a network. Removed when they are outdated.
+    /// The broadcast trees of a network. Made at their first use.
     trees: BTreeMap<NetworkId, Arc<Trees>>,
+}
+
+impl Inner {
+    /// Brings a node up to date in the list and in the trees of a scope. It has an `addr` if it belongs there.
+    fn update(&mut self, scope: &Scope, node: &NodeId, addr: Option<SocketAddr>) {
+        if let Some(list) = self.lists.get_mut(scope) {
+            let found = list.binary_search_by(|(id, _)| id.cmp(node));
+            let entry = addr.map(|addr| (node.clone(), addr));
+            list.splice(found.map_or_else(|at| at..at, |at| at..at + 1), entry);
+        }
+        if let Scope::Network(network) = scope
+            && let Some(trees) = self.trees.get_mut(network)
+        {
+            let (tag, has_trees) = (node.tag(), self.with_trees.contains(&node.tag()));
+            Arc::make_mut(trees).set(
+                tag,
+                addr.map(|addr| Peer {
+                    tag,
+                    addr,
+                    has_trees,
+                }),
+            );
+        }
+    }
 }
 
 impl Roster {
@@ -69,6 +93,11 @@ impl Roster {
         let inner = self.inner.read();
         let nodes = inner.attached.get(network);
         nodes.map_or(Vec::new(), |nodes| nodes.iter().cloned().collect())
+    }
+
+    /// Returns the first of these nodes.
+    pub(crate) fn first_attached(&self, network: &NetworkId) -> Option<NodeId> {
+        self.inner.read().attached.get(network)?.first().cloned()
     }
 
     /// Returns the number of nodes in a scope, this node included.
@@ -180,16 +209,21 @@ impl Roster {
             true => inner.with_trees.insert(node),
             false => inner.with_trees.remove(&node),
         };
-        if is_changed {
-            inner.trees.clear();
+        for trees in inner.trees.values_mut().filter(|_| is_changed) {
+            if let Some(peer) = trees.get(node) {
+                Arc::make_mut(trees).set(node, Some(Peer { has_trees, ..peer }));
+            }
         }
     }
 
     /// Adds a member that is up, or removes it when `addr` is `None`.
     pub(super) fn set_member(&self, node: &NodeId, addr: Option<SocketAddr>) {
         let mut inner = self.inner.write();
-        inner.lists.clear();
-        inner.trees.clear();
+        let attached = inner.attached.iter().filter(|(_, it)| it.contains(node));
+        let scopes = attached.map(|(network, _)| Scope::Network(network.clone()));
+        for scope in Vec::from_iter(scopes.chain([Scope::Cluster])) {
+            inner.update(&scope, node, addr);
+        }
         let before = match addr {
             Some(addr) => inner.members.insert(node.clone(), addr),
             None => inner.members.remove(node),
@@ -207,16 +241,21 @@ impl Roster {
     /// Adds a node to the live attached nodes of a network, or removes it.
     pub(super) fn set_attached(&self, network: &NetworkId, node: &NodeId, is_live: bool) {
         let mut inner = self.inner.write();
-        inner.lists.remove(&Scope::Network(network.clone()));
-        inner.trees.remove(network);
-        if is_live {
-            let nodes = inner.attached.entry(network.clone()).or_default();
-            nodes.insert(node.clone());
-        } else if let Some(nodes) = inner.attached.get_mut(network) {
-            nodes.remove(node);
-            if nodes.is_empty() {
-                inner.attached.remove(network);
-            }
+        let (scope, addr) = (
+            Scope::Network(network.clone()),
+            inner.members.get(node).copied(),
+        );
+        let nodes = inner.attached.entry(network.clone()).or_default();
+        let is_changed = match is_live {
+            true => nodes.insert(node.clone()),
+            false => nodes.remove(node),
+        };
+        if nodes.is_empty() {
+            inner.attached.remove(network);
+            inner.lists.remove(&scope);
+            inner.trees.remove(network);
+        } else if is_changed {
+            inner.update(&scope, node, addr.filter(|_| is_live));
         }
     }
 
@@ -238,6 +277,28 @@ mod tests {
 
     fn addr(number: u8) -> SocketAddr {
         ([127, 0, 0, number], 1).into()
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn updated_lists_and_trees_equal_new_ones(steps in proptest::collection::vec((0..3, 1..6_u8, 0..3_u8), 0..60)) {
+            let (roster, network) = (Roster::default(), NetworkId::new("net").unwrap());
+            let read = || {
+                let draw = |scope| roster.draw(&scope, 9, &node(0), &mut StdRng::seed_from_u64(1));
+                (roster.trees(&network), [Scope::Cluster, Scope::Network(network.clone())].map(draw))
+            };
+            for (kind, number, value) in steps {
+                match kind {
+                    0 => roster.set_member(&node(number), (value > 0).then(|| addr(10 * value + number))),
+                    1 => roster.set_attached(&network, &node(number), value > 0),
+                    _ => roster.set_has_trees(node(number).tag(), value > 0),
+                }
+                let updated = read();
+                roster.inner.write().lists.clear();
+                roster.inner.write().trees.clear();
+                assert_eq!(updated, read());
+            }
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //!
 //! Bounded by the known nodes. Implements `docs/internals/protocol.md`, section "Round trips".
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -73,6 +73,8 @@ pub(super) struct RoundTrips {
     /// Number of pings in a row that were not answered.
     unanswered: u32,
     ways: BTreeMap<NodeTag, Way>,
+    /// The ways on which a probe and the call after it got no answer.
+    cut: BTreeSet<NodeTag>,
     /// Round trip of the last exchange that this node has opened. It is expected of nodes that were not measured.
     of_exchange: Duration,
 }
@@ -95,8 +97,6 @@ struct Way {
     smoothed: Option<Duration>,
     /// The node has answered a repeated ping. Unlike a call, a ping is answered only by a node that has this one as a member.
     has_answered_repeat: bool,
-    /// A probe and the call after it got no answer.
-    is_cut: bool,
 }
 
 impl RoundTrips {
@@ -135,7 +135,8 @@ impl RoundTrips {
             let known = self.record(from, measured).smoothed.get_or_insert(measured);
             *known = (*known * SMOOTHING + measured) / (SMOOTHING + 1);
         } else if let Some(way) = self.ways.get_mut(&from) {
-            (way.has_answered_repeat, way.is_cut) = (true, false);
+            way.has_answered_repeat = true;
+            self.cut.remove(&from);
         }
         true
     }
@@ -151,29 +152,29 @@ impl RoundTrips {
             samples: [measured; SAMPLES],
             smoothed: None,
             has_answered_repeat: false,
-            is_cut: false,
         });
         way.samples.rotate_left(1);
         way.samples[SAMPLES - 1] = measured;
-        way.is_cut = false;
+        self.cut.remove(&node);
         way
     }
 
     /// Records that the direct way to a member passes nothing.
     pub(super) fn set_cut(&mut self, node: NodeTag) {
-        if let Some(way) = self.ways.get_mut(&node) {
-            way.is_cut = true;
+        if self.ways.contains_key(&node) {
+            self.cut.insert(node);
         }
     }
 
     /// Forgets the way to a node.
     pub(super) fn remove(&mut self, node: NodeTag) {
         self.ways.remove(&node);
+        self.cut.remove(&node);
     }
 
     /// Returns the average round trip of a member that answers this node's probes itself.
     pub(super) fn smoothed(&self, node: NodeTag) -> Option<Duration> {
-        let way = self.ways.get(&node).filter(|way| !way.is_cut)?;
+        let way = self.ways.get(&node).filter(|_| !self.cut.contains(&node))?;
         let of_calls = way.has_answered_repeat.then(|| self.expected(node));
         way.smoothed.or(of_calls)
     }
@@ -183,19 +184,17 @@ impl RoundTrips {
     #[cfg(feature = "node")]
     pub(super) fn summary(&self) -> (usize, u64) {
         const FIRST: usize = 10;
-        let measured = self
-            .ways
-            .iter()
-            .filter(|(_, way)| way.smoothed.is_some() || way.has_answered_repeat);
-        let (count, cut) = measured.fold((0, 0), |(count, cut), (tag, way)| {
-            (count + 1, if way.is_cut { cut ^ tag.0 } else { cut })
-        });
-        (FIRST.min(count), cut)
+        let is_measured = |way: &&Way| way.smoothed.is_some() || way.has_answered_repeat;
+        let cut = self.cut.iter().filter(|it| is_measured(&&self.ways[it]));
+        (
+            self.ways.values().filter(is_measured).take(FIRST).count(),
+            cut.fold(0, |sum, tag| sum ^ tag.0),
+        )
     }
 
     /// Returns the shortest of the last round trips of a member. Unlike their average, it ignores a moment of load.
     pub(super) fn shortest(&self, node: NodeTag) -> Option<Duration> {
-        let way = self.ways.get(&node).filter(|way| !way.is_cut)?;
+        let way = self.ways.get(&node).filter(|_| !self.cut.contains(&node))?;
         way.samples.into_iter().min()
     }
 

@@ -38,7 +38,7 @@ pub(crate) struct Branch {
 }
 
 /// The nodes of one network, in the order of each tree.
-#[derive(Debug)]
+#[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Trees {
     first: Vec<Peer>,
     second: Vec<Peer>,
@@ -57,6 +57,25 @@ impl Trees {
         }
     }
 
+    /// Adds a node, replaces it, or removes it.
+    pub(super) fn set(&mut self, tag: NodeTag, peer: Option<Peer>) {
+        for (tree, order) in [
+            (Tree::First, &mut self.first),
+            (Tree::Second, &mut self.second),
+        ] {
+            let found =
+                order.binary_search_by_key(&position(tree, tag), |it| position(tree, it.tag));
+            order.splice(found.map_or_else(|at| at..at, |at| at..at + 1), peer);
+        }
+        self.has_old_nodes = self.first.iter().any(|peer| !peer.has_trees);
+    }
+
+    /// Returns a node if it is live and attached.
+    pub(super) fn get(&self, tag: NodeTag) -> Option<Peer> {
+        let found = self.first.binary_search_by_key(&tag, |peer| peer.tag);
+        found.ok().map(|at| self.first[at])
+    }
+
     /// Returns true if a node does not pass messages on.
     pub(crate) fn has_old_nodes(&self) -> bool {
         self.has_old_nodes
@@ -64,8 +83,7 @@ impl Trees {
 
     /// Returns true if a node is live and attached.
     pub(crate) fn contains(&self, tag: NodeTag) -> bool {
-        let found = self.first.binary_search_by_key(&tag, |peer| peer.tag);
-        found.is_ok()
+        self.get(tag).is_some()
     }
 
     /// Splits a route into about `fanout_max` parts at most, and chooses a receiver for each.

@@ -154,6 +154,7 @@ impl Network {
             // Tombstones of the same owner may be kept longer. They have their own expiry and share the owner.
             let before = self.owners.len();
             self.owners.remove(&(owner.node.clone(), owner.stamp));
+            self.tables.end_standing(owner.standing());
             self.tables.count_owners(before, self.owners.len());
         }
         if removed > 0 {

@@ -343,6 +343,7 @@ impl Tables {
         let before = network.owners.len();
         let owner = network.owners.entry((node.clone(), stamp));
         let owner = owner.or_insert_with(|| {
+            network.tables.begin_standing(state.standing);
             let known = KnownOwner::new(node, stamp, state.standing);
             let expires = self.retention.owner_expires(state, residual, now);
             known.shared.set_expires(expires);
@@ -465,7 +466,10 @@ impl Tables {
         for (network, held) in &self.networks {
             let owners = held.owners.values().map(|owner| &owner.shared);
             let owners = owners.filter(|owner| owner.standing() == Standing::Hidden);
-            hidden.extend(owners.map(|owner| (network.clone(), owner.node.clone())));
+            debug_assert_eq!(owners.clone().count() > 0, held.tables.has_hidden_owners());
+            if held.tables.has_hidden_owners() {
+                hidden.extend(owners.map(|owner| (network.clone(), owner.node.clone())));
+            }
         }
         hidden
     }
@@ -485,7 +489,9 @@ impl Tables {
             return;
         };
         let standing = state.standing;
+        held.tables.begin_standing(standing);
         let before = owner.shared.set_standing(standing);
+        held.tables.end_standing(before);
         if before == standing {
             return;
         }

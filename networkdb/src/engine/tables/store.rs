@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::memory::{Memory, OWNER_BYTES};
 use super::table::{Lookup, Table};
 use crate::id::{Key, NetworkId, TableName};
-use crate::record::Digest;
+use crate::record::{Digest, Standing};
 use crate::sync::RwLock;
 
 /// All tables of the networks that this node is attached to. The engine writes them, any thread reads them.
@@ -68,6 +68,8 @@ impl Store {
 pub struct NetworkTables {
     tables: RwLock<BTreeMap<TableName, Arc<Table>>>,
     pub(super) memory: Arc<Memory>,
+    /// Number of owners whose entries are hidden.
+    hidden_owners: AtomicUsize,
 }
 
 impl NetworkTables {
@@ -114,7 +116,26 @@ impl NetworkTables {
         Self {
             tables: RwLock::default(),
             memory: Arc::new(memory),
+            hidden_owners: AtomicUsize::new(0),
         }
+    }
+
+    /// Returns false if no entry is hidden, which saves the search for one.
+    #[must_use]
+    pub fn has_hidden_owners(&self) -> bool {
+        self.hidden_owners.load(Ordering::Acquire) > 0
+    }
+
+    /// Counts an owner before it gets a standing.
+    pub(super) fn begin_standing(&self, standing: Standing) {
+        self.hidden_owners
+            .fetch_add((standing == Standing::Hidden).into(), Ordering::AcqRel);
+    }
+
+    /// Counts an owner that has lost its standing, or has been removed.
+    pub(super) fn end_standing(&self, standing: Standing) {
+        self.hidden_owners
+            .fetch_sub((standing == Standing::Hidden).into(), Ordering::AcqRel);
     }
 
     /// Counts the memory of the owners of records.

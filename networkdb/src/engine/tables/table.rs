@@ -177,6 +177,12 @@ impl RecordRef<'_> {
         self.slot.version()
     }
 
+    /// Returns the time of the version.
+    #[must_use]
+    pub fn time(&self) -> LamportTime {
+        self.slot.time
+    }
+
     /// Returns the id of the write.
     pub(super) fn id(&self) -> WriteId {
         WriteId {
