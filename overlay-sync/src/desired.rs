@@ -8,6 +8,7 @@
 //! Records of failed hosts count as well, because a host that does not answer may still forward packets. A visible record
 //! beats them.
 
+mod hosts;
 mod layout;
 mod origin;
 mod registration;
@@ -19,6 +20,8 @@ use std::net::IpAddr;
 use networkdb::internal::Version;
 use networkdb::{Key, NodeId};
 
+use self::hosts::RemoteHosts;
+pub(crate) use self::hosts::SharedOwners;
 use crate::kernel::{Device, Flavour, RowKey};
 use crate::mac::Mac;
 use crate::network::NetworkConfig;
@@ -240,7 +243,7 @@ pub struct Overlay {
     /// Numbers of usable visible records of other hosts, by host.
     vteps: BTreeMap<IpAddr, usize>,
     /// Numbers of all usable records of other hosts, by host and owner.
-    hosts: BTreeMap<IpAddr, BTreeMap<NodeId, usize>>,
+    pub(crate) hosts: RemoteHosts,
     /// Number of usable records of this host.
     local_records: usize,
     /// Hosts by the forwarding row that leads to their bridge, for probes.
@@ -260,7 +263,7 @@ impl Overlay {
             row_claims: BTreeMap::new(),
             contested: BTreeSet::new(),
             vteps: BTreeMap::new(),
-            hosts: BTreeMap::new(),
+            hosts: RemoteHosts::default(),
             local_records: 0,
             bridges: BTreeMap::new(),
         })
@@ -414,13 +417,7 @@ impl Overlay {
         if claim.origin == Origin::Visible {
             adjust_count(&mut self.vteps, &vtep, is_added);
         }
-        let owners = self.hosts.entry(vtep).or_default();
-        let before = !owners.is_empty();
-        adjust_count(owners, &claim.owner, is_added);
-        let after = !owners.is_empty();
-        if !after {
-            self.hosts.remove(&vtep);
-        }
+        let (before, after) = self.hosts.count(vtep, &claim.owner, is_added);
         let vni = self.probe_segment().filter(|_| self.underlay.probes)?;
         let row_key = RowKey::Fdb(vni, Mac::of_bridge(vni, vtep));
         match (before, after) {
@@ -564,7 +561,7 @@ impl Overlay {
     /// Returns the other hosts that rows lead to, with the owners of the records.
     #[must_use]
     pub fn hosts(&self) -> &BTreeMap<IpAddr, BTreeMap<NodeId, usize>> {
-        &self.hosts
+        &self.hosts.counts
     }
 }
 

@@ -20,7 +20,7 @@ use tracing::debug;
 
 use super::probes::{Prober, Tunnel};
 use super::{BrokenTunnels, Request};
-use crate::desired::earlier_run;
+use crate::desired::{SharedOwners, earlier_run};
 use crate::kernel::packet_socket::{IPV6, PacketSocket};
 use crate::mac::BridgeMacs;
 use crate::pace::{host_factor, until_calm_beat};
@@ -60,7 +60,7 @@ const WITNESSES: usize = 2;
 const ANSWERS_MAX: usize = 256;
 
 /// Hosts with the nodes whose records lead to them.
-pub(crate) type Owners = BTreeMap<IpAddr, BTreeSet<NodeId>>;
+type Owners = BTreeMap<IpAddr, BTreeSet<NodeId>>;
 
 /// Probes of the hosts of one network.
 #[derive(Debug, Default)]
@@ -117,7 +117,7 @@ impl HostProber {
     }
 
     /// Forgets the hosts that no row leads to.
-    pub(super) fn retain(&mut self, hosts: &Owners) {
+    pub(super) fn retain(&mut self, hosts: &SharedOwners) {
         self.macs.retain(|it| hosts.contains_key(it));
         self.answers.retain(|it, _| hosts.contains_key(it));
         self.answering.retain(|it| hosts.contains_key(it));
@@ -250,9 +250,9 @@ impl Prober {
                 continue;
             }
             let mut hosts = Owners::new();
-            for (host, owners) in &tunnel.owners {
+            for (host, owners) in tunnel.owners.iter() {
                 // Its records are the ones to believe.
-                let runs_other = |node: &NodeId| runs_other(&members, (host, owners), node);
+                let runs_other = |node: &NodeId| runs_other(&members, (host, &**owners), node);
                 let nodes = due.iter().filter(|node| owners.contains(*node));
                 let nodes = nodes.filter(|node| !runs_other(node));
                 let mut nodes: BTreeSet<NodeId> = nodes.cloned().collect();
@@ -371,7 +371,7 @@ impl Prober {
             found
                 .entry(network)
                 .or_default()
-                .extend(owners.into_iter().flatten().cloned());
+                .extend(owners.into_iter().flat_map(|it| it.iter()).cloned());
         }
         let mut broken = BrokenTunnels::new();
         for (network, tunnel) in &mut self.tunnels {

@@ -25,13 +25,13 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{broadcast, mpsc};
 use tracing::{debug, warn};
 
-use super::hosts::{HostProber, Owners};
+use super::hosts::HostProber;
 use super::tcp_limit::TcpLimit;
 use super::{Request, clock};
-use crate::desired::earlier_run;
+use crate::desired::SharedOwners;
 use crate::kernel::packet_socket::PacketSocket;
 use crate::kernel::traffic::TrafficReader;
-use crate::pace::{host_factor, until_beat, until_calm_beat};
+use crate::pace::{host_factor, pause_factor, until_beat, until_calm_beat};
 use crate::probe::packet::{ETHER_TYPE, HEADER_BYTES, PAYLOAD_MIN, PacketKind, ProbePacket};
 use crate::probe::report::{Coverage, TunnelReport, TunnelState};
 use crate::probe::table::DueProbe;
@@ -63,9 +63,11 @@ pub(crate) struct ProbeTargets {
     /// Hosts with endpoints.
     pub hosts: Vec<IpAddr>,
     /// All hosts that rows lead to, with the owners of the records.
-    pub owners: Owners,
-    /// Nodes with backends of services.
-    pub with_backends: BTreeSet<NodeId>,
+    pub owners: Arc<SharedOwners>,
+    /// Some of these rows are of an earlier run.
+    pub has_earlier_rows: bool,
+    /// Hosts with backends of services.
+    pub with_backends: BTreeSet<IpAddr>,
 }
 
 /// The way from the data path to the thread. Cheap to clone.
@@ -145,7 +147,7 @@ pub(super) struct Tunnel {
     reopened_at: Option<(u64, Instant)>,
     pub(super) hosts: HostProber,
     /// All hosts that rows lead to, with the owners of the records.
-    pub(super) owners: Owners,
+    pub(super) owners: Arc<SharedOwners>,
     /// Some of these rows are of an earlier run.
     pub(super) has_earlier_rows: bool,
     /// The nodes that the data path knows to be unreachable.
@@ -281,7 +283,7 @@ impl Prober {
             return;
         };
         let (mut before, mut probed) = (std::mem::take(&mut self.tunnels), Vec::new());
-        let (earlier_run, mut with_backends) = (earlier_run(), BTreeSet::new());
+        let mut with_backends = BTreeSet::new();
         for (network, mut targets) in targets {
             let Some((vni, mtu)) = targets.segment else {
                 continue;
@@ -292,7 +294,7 @@ impl Prober {
                 packets: None,
                 reopened_at: None,
                 hosts: HostProber::default(),
-                owners: Owners::new(),
+                owners: Arc::default(),
                 has_earlier_rows: false,
                 unreachable: BTreeSet::new(),
                 tcp_limit: TcpLimit::default(),
@@ -302,14 +304,18 @@ impl Prober {
             if tunnel.vni != vni {
                 (tunnel.packets, tunnel.hosts.packets) = (None, None);
             }
+            let mut present = targets.owners.keys();
+            if !tunnel
+                .owners
+                .keys()
+                .all(|host| present.any(|it| it == host))
+            {
+                tunnel.hosts.retain(&targets.owners);
+            }
             (tunnel.vni, tunnel.mtu, tunnel.owners) = (vni, mtu, targets.owners);
-            tunnel.hosts.retain(&tunnel.owners);
-            tunnel.has_earlier_rows = tunnel.owners.values().any(|it| it.contains(&earlier_run));
+            tunnel.has_earlier_rows = targets.has_earlier_rows;
             targets.hosts.retain(|host| *host != self.local);
-            with_backends.extend(targets.hosts.iter().filter(|host| {
-                let owners = tunnel.owners.get(host);
-                owners.is_some_and(|it| !it.is_disjoint(&targets.with_backends))
-            }));
+            with_backends.append(&mut targets.with_backends);
             probed.push((network.clone(), mtu, targets.hosts));
             self.tunnels.insert(network, tunnel);
         }
@@ -344,7 +350,11 @@ impl Prober {
             let limit = tunnel.tcp_limit.get();
             if let Some(path) = table.path_mtu() {
                 let place = (self.dir.as_path(), network);
-                tunnel.tcp_limit.follow(place, path, count, now);
+                let is_well = path == tunnel.mtu && limit.is_none();
+                let factor = host_factor(if is_well { self.db.member_count() } else { 0 });
+                tunnel
+                    .tcp_limit
+                    .follow(place, path, factor.max(pause_factor(count)), now);
             }
             let answered = tunnel.hosts.take_answered(now);
             if limit != tunnel.tcp_limit.get() || !answered.is_empty() {

@@ -8,7 +8,6 @@ use networkdb::NetworkId;
 use tracing::{info, warn};
 
 use crate::kernel::balancer::mss::{largest_device, set_limit};
-use crate::pace::pause_factor;
 
 /// Interval at which the devices of the containers are checked, and the rules of a limit are restored.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -30,15 +29,15 @@ impl TcpLimit {
         self.current
     }
 
-    /// Follows the MTU of the path to the other hosts. This host has `count` networks.
+    /// Follows the MTU of the path to the other hosts. The period grows by a `factor`.
     pub(super) fn follow(
         &mut self,
         (dir, network): (&Path, &NetworkId),
         path: u32,
-        count: usize,
+        factor: u32,
         now: Instant,
     ) {
-        let (is_first, period) = (self.checked.is_none(), PERIOD * pause_factor(count));
+        let (is_first, period) = (self.checked.is_none(), PERIOD * factor);
         if matches!(self.checked, Some((known, at)) if known == path && now < at + period) {
             return;
         }

@@ -387,7 +387,11 @@ impl TableWatcher {
     fn refresh_hidden<K: Kernel>(&self, network: &NetworkId, reconciler: &mut Reconciler<K>) {
         let mut known = reconciler.hidden_peers(network);
         let mut changed = Vec::new();
-        let tables = self.db.store().network(network);
+        let tables = self
+            .db
+            .store()
+            .network(network)
+            .filter(|it| it.has_hidden_owners());
         if let Some(table) = tables.and_then(|tables| tables.table(&peer_table())) {
             table.walk(|record| {
                 if let (Some(value), Ok(key)) = (record.hidden_value(), Key::new(record.key())) {

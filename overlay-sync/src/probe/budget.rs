@@ -20,7 +20,7 @@ const BACKEND_TURNS: usize = 3;
 const ROUND_TURNS: usize = 10;
 
 /// Turns of [`Lane::Round`] if more hosts than [`ROUND_TURNS`] have working tunnels. No container uses the tunnels that depend on them.
-const SPARSE_TURNS: usize = 5;
+const SPARSE_TURNS: usize = 2;
 
 /// Turns per beat that a host gets from all others together because it has backends.
 const BACKEND_ANSWERS: usize = 20;
@@ -89,19 +89,19 @@ impl Budget {
 
     /// Sets the hosts that tunnels lead to.
     pub(super) fn set_hosts(&mut self, hosts: BTreeSet<IpAddr>) {
-        self.peers.retain(|host, _| hosts.contains(host));
-        self.queue.retain(|(.., host)| hosts.contains(host));
         self.suspects.retain(|host| hosts.contains(host));
-        for host in hosts {
-            self.peers.entry(host).or_insert_with(|| {
-                let mut hasher = DefaultHasher::new();
-                (self.seed, host).hash(&mut hasher);
-                let rank = hasher.finish();
-                // The count decides the size of a probe, so each beat has some of each size.
-                let turns = [(self.beat, rank.to_le_bytes()[0].into()); 2];
-                self.queue.insert((self.beat, rank, host));
-                Peer { rank, turns }
-            });
+        for &host in hosts.symmetric_difference(&self.peers.keys().copied().collect()) {
+            if let Some(Peer { rank, turns }) = self.peers.remove(&host) {
+                self.queue.remove(&(turns[0].0, rank, host));
+                continue;
+            }
+            let mut hasher = DefaultHasher::new();
+            (self.seed, host).hash(&mut hasher);
+            let rank = hasher.finish();
+            // The count decides the size of a probe, so each beat has some of each size.
+            let turns = [(self.beat, rank.to_le_bytes()[0].into()); 2];
+            self.queue.insert((self.beat, rank, host));
+            self.peers.insert(host, Peer { rank, turns });
         }
     }
 
@@ -116,8 +116,14 @@ impl Budget {
 
     /// Returns the largest number of beats since the last turn of a host.
     pub(super) fn longest_wait(&self) -> u64 {
-        let last = |peer: &Peer| peer.turns[0].0.max(peer.turns[1].0);
-        self.beat - self.peers.values().map(last).min().unwrap_or(self.beat)
+        let mut oldest = self.beat;
+        for (last, _, host) in &self.queue {
+            if *last >= oldest {
+                break;
+            }
+            oldest = oldest.min(self.peers[host].turns[1].0.max(*last));
+        }
+        self.beat - oldest
     }
 
     /// Counts beats without turns.
@@ -277,7 +283,7 @@ mod tests {
                         usize::try_from(since.min().map_or(0, |at| budget.beat - at)).unwrap()
                     };
                     let waited = budget.beat - last.values().min().unwrap();
-                    prop_assert!(waited < budget.members.div_ceil(if peers > 10 { 5 } else { 10 }) as u64, "{waited} beats");
+                    prop_assert!(waited < budget.members.div_ceil(if peers > 10 { 2 } else { 10 }) as u64, "{waited} beats");
                     prop_assert!(budget.longest_wait() <= waited);
                     for (hosts, last, beats) in [
                         (&faulty, &last_faulty, faulty.len().div_ceil(10)),

@@ -19,7 +19,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 const LOST_MAX: u32 = 3;
 
 /// Hosts that stop answering, without a reply of any other in between, after which the socket may be the cause.
-const SILENCED_MAX: u32 = 5;
+const SILENCED_MAX: u32 = 4;
 
 /// Weight of the old round-trip time in the smoothed value, in eighths.
 const OLD_RTT_WEIGHT: u32 = 7;
@@ -124,17 +124,20 @@ impl ProbeTable {
         if mtu != self.mtu {
             *self = Self::new(mtu);
         }
-        let mut before = std::mem::take(&mut self.hosts);
-        for host in hosts {
-            let known = before.remove(&host).unwrap_or_else(|| {
-                self.changed.insert(host);
-                Host::new(now)
-            });
-            self.hosts.insert(host, known);
+        let (hosts, before) = (
+            BTreeSet::from_iter(hosts),
+            self.hosts.keys().copied().collect(),
+        );
+        for host in hosts.symmetric_difference(&before) {
+            if self.hosts.remove(host).is_some() {
+                self.faulty.remove(host);
+                self.active.remove(host);
+            } else {
+                self.hosts.insert(*host, Host::new(now));
+                self.changed.insert(*host);
+                self.active.insert(*host);
+            }
         }
-        self.faulty.retain(|host| self.hosts.contains_key(host));
-        let active = self.hosts.iter().filter(|(_, it)| it.deadline().is_some());
-        self.active = active.map(|(ip, _)| *ip).collect();
     }
 
     pub(crate) fn contains(&self, host: IpAddr) -> bool {

@@ -59,7 +59,7 @@ impl Probes {
         networks: impl Iterator<Item = (NetworkId, u32, Vec<IpAddr>)>,
         now: Instant,
     ) {
-        let (mut tables, mut all) = (std::mem::take(&mut self.tables), BTreeSet::new());
+        let (mut tables, mut all) = (std::mem::take(&mut self.tables), Vec::<IpAddr>::new());
         for (network, mtu, hosts) in networks {
             all.extend(&hosts);
             let table = tables.remove(&network);
@@ -67,7 +67,7 @@ impl Probes {
             table.set_hosts(mtu, hosts.into_iter(), now);
             self.tables.insert(network, table);
         }
-        self.budget.set_hosts(all);
+        self.budget.set_hosts(all.into_iter().collect());
         let next = self.next_beat.unwrap_or(now + INTERVAL);
         self.next_beat = (!self.budget.is_empty()).then_some(next);
     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use networkdb::{Key, NetworkId, NodeId, NodeName};
+use networkdb::{Key, NetworkId, NodeName};
 use tracing::{info, warn};
 
 use self::flooding::Flooding;
@@ -514,23 +514,22 @@ impl Network {
     /// Returns the hosts to probe. There are none while this host has no endpoints, because no other host has a row to
     /// it. After a start, the rows of an earlier run show that it had endpoints.
     pub(super) fn probe_targets(&self) -> ProbeTargets {
-        let hosts = self.overlay.hosts();
-        let owners: BTreeMap<IpAddr, BTreeSet<NodeId>> = hosts
-            .iter()
-            .map(|(host, owners)| (*host, owners.keys().cloned().collect()))
-            .collect();
-        let has_endpoints = self.overlay.has_local_endpoints()
-            || owners
-                .values()
-                .any(|owners| owners.contains(&earlier_run()));
+        let (hosts, vteps) = (&self.overlay.hosts, self.overlay.vteps());
+        let has_earlier_rows = hosts.of(earlier_run()).next().is_some();
+        let has_endpoints = self.overlay.has_local_endpoints() || has_earlier_rows;
         let vni = self.overlay.probe_segment().filter(|_| has_endpoints);
         let segment = vni.and_then(|vni| self.overlay.desired().segments.get(&vni));
         let services = self.service_sync.as_ref().map(|sync| &sync.services);
+        let with_backends = services
+            .into_iter()
+            .flat_map(|it| it.owners())
+            .flat_map(|it| hosts.of(it));
         ProbeTargets {
             segment: segment.map(|segment| (segment.device.vni, segment.device.mtu)),
-            hosts: self.overlay.vteps().keys().copied().collect(),
-            owners,
-            with_backends: services.map(|it| it.owners()).unwrap_or_default(),
+            hosts: vteps.keys().copied().collect(),
+            owners: hosts.owners.clone(),
+            has_earlier_rows,
+            with_backends: with_backends.filter(|it| vteps.contains_key(it)).collect(),
         }
     }
 

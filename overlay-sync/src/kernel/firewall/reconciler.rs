@@ -145,9 +145,8 @@ impl Firewall {
         let (mut filter, cluster) = (self.tunnels.filter(), self.state.cluster.lock());
         let members = cluster.members.as_ref()?;
         filter.members.retain(|ip| !members.left.contains(ip));
-        filter
-            .members
-            .extend(members.addresses.iter().chain(&cluster.inherited));
+        filter.members = &filter.members | &members.addresses;
+        filter.members.extend(&cluster.inherited);
         for (port, vni) in &members.segments {
             filter.known.entry(*port).or_default().insert(*vni);
         }
@@ -159,11 +158,13 @@ impl Firewall {
     async fn reconcile_filter(&self) {
         // The second is true if Docker's gateway has its guard, and `None` if that is not known.
         let (mut written, mut is_guarded) = (None, None);
+        // A new host is reported by the map and by its rows. The second report changes nothing.
+        let mut done = None;
         loop {
             let mut is_right = true;
-            if let Some(filter) = self.filter() {
+            if let Some(filter) = self.filter().filter(|it| done.as_ref() != Some(it)) {
                 let has_networks = !filter.local.is_empty();
-                written = self.write_filter(filter, written).await;
+                written = self.write_filter(filter.clone(), written).await;
                 if is_guarded != Some(has_networks) {
                     is_guarded = self
                         .guard_docker(has_networks)
@@ -171,6 +172,7 @@ impl Firewall {
                         .then_some(has_networks);
                 }
                 is_right = is_guarded.is_some() && written.is_some();
+                done = is_right.then_some(filter);
             }
             tokio::select! {
                 () = self.tunnels.changed.notified() => continue,
@@ -178,7 +180,7 @@ impl Firewall {
                 () = self.state.is_doubtful.notified() => written = None,
                 () = sleep(RETRY_PERIOD), if !is_right => {}
             }
-            (*self.state.paths.lock(), is_guarded) = Default::default();
+            (*self.state.paths.lock(), is_guarded, done) = Default::default();
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Seek as _};
+use std::io::{Read as _, Seek as _};
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -50,7 +50,9 @@ impl TrafficReader {
     ) -> Result<BTreeSet<IpAddr>, RequestError> {
         // The rows grow with the cluster, and the ports do not.
         self.counters.rewind()?;
-        let packets = packets_of_ports(&io::read_to_string(&self.counters)?);
+        let mut counters = String::with_capacity(4_096);
+        self.counters.read_to_string(&mut counters)?;
+        let packets = packets_of_ports(&counters);
         if packets.is_some() && packets == self.idle_at {
             return Ok(BTreeSet::new());
         }

@@ -54,11 +54,11 @@ fn faults_are_found_in_time() {
     for (hosts, role, [lost, large_lost]) in [
         (10, Role::Idle, [6, 8]),
         (100, Role::Backends, [14, 24]),
-        (100, Role::Idle, [44, 84]),
+        (100, Role::Idle, [104, 204]),
         (300, Role::Traffic, [6, 8]),
         (300, Role::Suspect, [6, 8]),
         (300, Role::Backends, [34, 64]),
-        (300, Role::Idle, [124, 244]),
+        (300, Role::Idle, [304, 604]),
     ] {
         for (limit, state, seconds) in [
             (0, TunnelState::Unreachable, lost),
@@ -142,9 +142,9 @@ fn lossy_links_among_300_hosts_are_no_finding() {
 
 #[test]
 fn coverage_names_old_and_missing_results() {
-    for (hosts, oldest) in [(10, None), (300, Some(118))] {
+    for (hosts, oldest) in [(10, None), (300, Some(298))] {
         let mut crowd = Crowd::new(1, hosts);
-        crowd.play(120);
+        crowd.play(300);
         let coverage = crowd.probes.coverage(crowd.now);
         let found = (coverage.unchecked, coverage.oldest.map(|it| it.as_secs()));
         assert_eq!(found, (0, oldest));
@@ -218,7 +218,7 @@ impl Crowd {
         state: TunnelState,
         each: impl Fn(&mut Probes),
     ) -> u32 {
-        let reached = (1..600).find(|_| {
+        let reached = (1..700).find(|_| {
             each(&mut self.probes);
             self.play(1);
             hosts.iter().all(|it| self.state(*it) == state)
