@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::{Arc, LazyLock};
 
 use ipnet::IpNet;
 use networkdb::NodeId;
@@ -51,13 +52,17 @@ pub enum Capability {
     Invitations,
 }
 
+/// Names of capabilities, so that those of later versions can be read. All hosts of this version share one set.
+#[derive(Clone, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(from = "BTreeSet<String>", into = "BTreeSet<String>")]
+pub(crate) struct Capabilities(Arc<BTreeSet<String>>);
+
 /// Value of the record of a host.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct HostRecord {
     pub(crate) name: String,
     pub(crate) version: String,
-    /// Names, so that those of later versions can be read.
-    pub(crate) capabilities: BTreeSet<String>,
+    pub(crate) capabilities: Capabilities,
     /// Epoch of the host when it wrote the record.
     pub(crate) epoch: Epoch,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -177,13 +182,31 @@ impl Capability {
     }
 }
 
+impl From<BTreeSet<String>> for Capabilities {
+    fn from(names: BTreeSet<String>) -> Self {
+        static OWN: LazyLock<Arc<BTreeSet<String>>> =
+            LazyLock::new(|| Capability::own_names().into());
+        Self(if names == **OWN {
+            Arc::clone(&OWN)
+        } else {
+            names.into()
+        })
+    }
+}
+
+impl From<Capabilities> for BTreeSet<String> {
+    fn from(names: Capabilities) -> Self {
+        Arc::unwrap_or_clone(names.0)
+    }
+}
+
 impl HostRecord {
     /// Returns the record of a host that runs this version.
     pub(crate) fn new(name: String, version: String, epoch: Epoch) -> Self {
         Self {
             name,
             version,
-            capabilities: Capability::own_names(),
+            capabilities: Capability::own_names().into(),
             epoch,
             underlay: None,
             bootstrap: None,
@@ -208,7 +231,11 @@ impl Host {
         let record = record.filter(|record| member.is_none_or(|member| !record.is_stale(member)));
         let underlay = record.as_ref().and_then(|record| record.underlay.clone());
         let (name, version, capabilities) = match record {
-            Some(record) => (Some(record.name), record.version, record.capabilities),
+            Some(record) => (
+                Some(record.name),
+                record.version,
+                record.capabilities.into(),
+            ),
             None => (None, FIRST_VERSION.to_owned(), BTreeSet::new()),
         };
         Self {

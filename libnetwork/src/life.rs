@@ -21,7 +21,7 @@ use networkdb::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::plan::{Planner, Step};
-use crate::hosts::{Capability, FIRST_VERSION, Host, HostRecord, Hosts, is_up};
+use crate::hosts::{Capabilities, Capability, FIRST_VERSION, Host, HostRecord, Hosts, is_up};
 
 /// Version of a host that is down and has no record.
 const UNKNOWN_VERSION: &str = "unknown";
@@ -48,7 +48,7 @@ pub(crate) struct Profile {
     /// The address at which it has joined. A host that moves to another one replaces no one.
     pub(crate) origin: Option<SocketAddr>,
     pub(crate) version: String,
-    pub(crate) capabilities: BTreeSet<String>,
+    pub(crate) capabilities: Capabilities,
     /// Seconds down after which it is removed; `None` if it waits for an operator.
     pub(crate) expires_after: Option<u64>,
 }
@@ -210,16 +210,12 @@ impl Lives {
         plan::turn(before.filter(|(_, life)| *life == Life::Member).count())
     }
 
-    /// Returns the tunnel address in the record of a host.
-    pub(crate) fn tunnel_of(&self, node: &NodeId) -> Option<IpAddr> {
+    /// Returns all hosts, each with the tunnel address in its record.
+    pub(crate) fn with_tunnels(&self) -> impl Iterator<Item = (NodeTag, Life, Option<IpAddr>)> {
+        let tunnel = |it: &Facts| it.record.as_ref()?.underlay.as_ref()?.address;
         self.hosts
-            .get(node)?
-            .1
-            .record
-            .as_ref()?
-            .underlay
-            .as_ref()?
-            .address
+            .iter()
+            .map(move |(id, (life, facts))| (id.tag(), *life, tunnel(facts)))
     }
 
     /// Returns the live hosts whose records are those of an earlier run, with the epochs of the records.
@@ -266,7 +262,7 @@ impl Lives {
                 (Life::Down, Some(profile)) => {
                     host.name.clone_from(&profile.name);
                     host.version.clone_from(&profile.version);
-                    host.capabilities.clone_from(&profile.capabilities);
+                    host.capabilities = profile.capabilities.clone().into();
                 }
                 (Life::Down, None) if host.name.is_none() => {
                     UNKNOWN_VERSION.clone_into(&mut host.version)
@@ -280,10 +276,10 @@ impl Lives {
         described.collect()
     }
 
-    /// Corrects the nodes that the database knows: hosts that have ended have left, and those that it has forgotten are down.
+    /// Corrects the sorted nodes that the database knows: hosts that have ended have left, and those that it has forgotten are down.
     #[must_use]
     pub fn members(&self, mut members: Vec<MemberStatus>) -> Vec<MemberStatus> {
-        for member in &mut members {
+        for member in members.iter_mut().filter(|it| !is_up(it)) {
             member.state = match (self.of(&member.id), member.state) {
                 (Some(Life::Down), MemberState::Left) => MemberState::Down,
                 (Some(life), MemberState::Down | MemberState::Heard) if life.has_ended() => {
@@ -291,6 +287,9 @@ impl Lives {
                 }
                 (_, state) => state,
             };
+        }
+        if self.down().next().is_none() {
+            return members;
         }
         let known: BTreeSet<NodeId> = members.iter().map(|it| it.id.clone()).collect();
         let forgotten = self.down().filter(|(id, _)| !known.contains(id));
@@ -344,10 +343,10 @@ impl Lives {
             return None;
         }
         // Of a host that has failed before an upgrade, only the address of its tunnels is stored.
-        let tunnel = record.and_then(|it| it.underlay.as_ref()?.address);
-        let port = self.hosts.get(&self.me).and_then(|(_, own)| own.address());
-        let guessed = tunnel.zip(port).map(|(ip, own)| (ip, own.port()).into());
-        let address = facts.address().or(guessed);
+        let address = facts.address().or_else(|| {
+            let tunnel = record?.underlay.as_ref()?.address?;
+            Some((tunnel, self.hosts.get(&self.me)?.1.address()?.port()).into())
+        });
         let is_stored = stored.zip(record).is_some_and(|(it, record)| {
             (it.name.as_ref(), it.address, it.expires_after)
                 == (Some(&record.name), address, record.expires_after)

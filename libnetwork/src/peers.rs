@@ -10,6 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use networkdb::Keyring;
 use networkdb::internal::identity::Attestation;
@@ -39,8 +40,9 @@ pub(crate) struct Tunnel {
 #[derive(Clone, Debug)]
 pub(crate) struct Attested {
     pub(crate) tag: NodeTag,
-    /// `None` if it is invalid, or if no proof fits a key.
-    statement: Option<Statement>,
+    /// The parts of its statement. Both are `None` if that is invalid, or if no proof fits a key.
+    wireguard: Option<Tunnel>,
+    site: Option<Arc<Site>>,
     pub(crate) has_primary_key: bool,
     /// It has the primary key, and more keys than this host.
     pub(crate) has_more_keys: bool,
@@ -51,9 +53,11 @@ impl Attested {
         let has_primary_key = attestation.proves(keyring.primary());
         let is_member = has_primary_key || keyring.keys().any(|key| attestation.proves(key));
         let statement = serde_json::from_slice(attestation.statement()).ok();
+        let Statement { wireguard, site } = statement.filter(|_| is_member).unwrap_or_default();
         Self {
             tag: attestation.tag(),
-            statement: statement.filter(|_| is_member),
+            wireguard,
+            site: site.map(Arc::new),
             has_primary_key,
             has_more_keys: has_primary_key && attestation.key_count() > keyring.keys().count(),
         }
@@ -79,7 +83,7 @@ pub(crate) struct Selection {
     pub(crate) peers: BTreeMap<NodeTag, Tunnel>,
     pub(crate) conflicts: Vec<Conflict>,
     /// The sites of all hosts with a gossip key of this one, also of those that are no peers.
-    pub(crate) sites: BTreeMap<NodeTag, Site>,
+    pub(crate) sites: BTreeMap<NodeTag, Arc<Site>>,
 }
 
 /// A live host claims the address or the WireGuard key of another one, and is no peer.
@@ -99,19 +103,28 @@ pub(crate) fn select<'a>(
     (me, own): (NodeTag, Tunnel),
     before: &Selection,
 ) -> Selection {
+    let statements =
+        candidates.filter_map(|it| Some((it, it.attested.tag, it.attested.wireguard?)));
+    let statements: Vec<_> = statements.collect();
+    let sites = statements
+        .iter()
+        .filter_map(|(it, tag, _)| Some((*tag, it.attested.site.clone()?)));
+    let mut selection = Selection {
+        sites: sites.collect(),
+        ..Selection::default()
+    };
+    let is_usable =
+        |tag, tunnel: &Tunnel| tag != me && tunnel.endpoint.is_ipv4() == own.endpoint.is_ipv4();
+    let claims = statements.iter().map(|(_, tag, tunnel)| (*tag, *tunnel));
+    let claims = claims.filter(|(tag, it)| is_usable(*tag, it)).collect();
+    if !has_rivals(&claims, own, &before.peers) {
+        return Selection {
+            peers: claims,
+            ..selection
+        };
+    }
     let key_holders = before.peers.iter().map(|(tag, it)| (it.key, *tag));
     let key_holders: BTreeMap<PublicKey, NodeTag> = key_holders.collect();
-
-    let mut selection = Selection::default();
-    let statements = candidates.filter_map(|it| {
-        let statement = it.attested.statement.as_ref()?;
-        let (tag, tunnel) = (it.attested.tag, statement.wireguard?);
-        selection
-            .sites
-            .extend(statement.site.clone().map(|site| (tag, site)));
-        Some((it, tag, tunnel))
-    });
-    let statements: Vec<_> = statements.collect();
     let live = statements.iter().filter(|(it, ..)| it.is_up);
     let live: BTreeSet<IpAddr> = live.map(|(.., tunnel)| tunnel.endpoint.ip()).collect();
     let claims = statements.into_iter().filter_map(|(it, tag, tunnel)| {
@@ -134,8 +147,7 @@ pub(crate) fn select<'a>(
         // No two hosts have the same key by accident, so its first holder is the right one.
         let has_key = key_holders.get(&tunnel.key).is_none_or(|it| *it == tag);
         let rank = (has_key, rank);
-        let is_usable = tag != me && ip.is_ipv4() == own.endpoint.ip().is_ipv4();
-        is_usable.then_some((Reverse(rank), it.is_up, tag, tunnel))
+        is_usable(tag, &tunnel).then_some((Reverse(rank), it.is_up, tag, tunnel))
     });
     let mut claims: Vec<_> = claims.collect();
     claims.sort_by_key(|(rank, ..)| *rank);
@@ -158,6 +170,22 @@ pub(crate) fn select<'a>(
         }
     }
     selection
+}
+
+/// Returns true if two hosts claim an address or a key. Of the peers that were selected `before`, no two do.
+fn has_rivals(
+    claims: &BTreeMap<NodeTag, Tunnel>,
+    own: Tunnel,
+    before: &BTreeMap<NodeTag, Tunnel>,
+) -> bool {
+    let collide = |one: &Tunnel, other: &Tunnel| {
+        one.endpoint.ip() == other.endpoint.ip() || one.key == other.key
+    };
+    claims.iter().any(|(tag, claim)| {
+        let mut others = claims.iter().filter(|it| it.0 != tag);
+        collide(claim, &own)
+            || before.get(tag) != Some(claim) && others.any(|it| collide(claim, it.1))
+    })
 }
 
 #[cfg(test)]

@@ -3,9 +3,11 @@
 //! Each host adds a [`Site`] to the statement that it signs about its keys. Earlier releases ignore it. A host chooses its number
 //! alone. If two have the same one, both know which of them chooses again.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use networkdb::internal::NodeTag;
@@ -76,7 +78,7 @@ pub struct Neighbour {
     /// Its agent is a live member.
     pub is_up: bool,
     /// `None` if it cannot take part, as with an earlier release.
-    pub site: Option<Site>,
+    pub site: Option<Arc<Site>>,
 }
 
 /// The site that this host publishes.
@@ -194,13 +196,13 @@ pub(crate) fn settle(
     me: NodeTag,
     mut site: Site,
     peers: &[Neighbour],
-    sites: &BTreeMap<NodeTag, Site>,
+    sites: &BTreeMap<NodeTag, Arc<Site>>,
 ) -> OwnSite {
     let mut observed = std::mem::take(&mut site.observed);
-    let known: BTreeSet<IpAddr> = peers.iter().map(|it| it.tunnel.ip()).collect();
+    let known = LazyCell::new(|| BTreeSet::from_iter(peers.iter().map(|it| it.tunnel.ip())));
     observed.retain(|peer, at| known.contains(peer) && observes((me, &site), peers, at.ip()));
     site.observed = observed;
-    let number = number((me, &site), sites.iter().map(|(tag, it)| (*tag, it)));
+    let number = number((me, &site), sites.iter().map(|(tag, it)| (*tag, &**it)));
     if !site.has_inner_address() {
         site.number = number;
     }
@@ -247,14 +249,21 @@ pub(crate) fn topology(
     peers: &[Neighbour],
     answered: &BTreeMap<IpAddr, IpAddr>,
 ) -> Topology {
-    let sites = || peers.iter().filter_map(|it| Some((it, it.site.as_ref()?)));
+    let sites = || {
+        peers
+            .iter()
+            .filter_map(|it| Some((it, it.site.as_deref()?)))
+    };
     let all = || sites().map(|(it, site)| (it.tag, site)).chain([(me, own)]);
-    let mut ranked: Vec<(NodeTag, &Site)> = all().collect();
-    ranked.sort_by_key(|(tag, site)| site.rank(*tag));
-    let holders: BTreeMap<Number, NodeTag> =
-        ranked.iter().map(|(tag, it)| (it.number, *tag)).collect();
+    let mut holders = BTreeMap::new();
+    for (tag, site) in all() {
+        let holder = holders.entry(site.number).or_insert((tag, site));
+        if site.rank(tag) > holder.1.rank(holder.0) {
+            *holder = (tag, site);
+        }
+    }
     let number = |tag, site: &Site| {
-        Some(site.number).filter(|it| holders[it] == tag && site.relay != Some(false))
+        Some(site.number).filter(|it| holders[it].0 == tag && site.relay != Some(false))
     };
     let mut observers: Vec<(bool, &Site)> = sites()
         .map(|(it, site)| (it.is_up, site))
@@ -318,17 +327,24 @@ fn endpoints(
     };
     let local = peer.outer().filter(is_usable).chain(peer.further_for(own));
     let local = local.filter(|ip| !own.addresses.contains(ip));
-    let local: Vec<SocketAddr> = local.map(|ip| SocketAddr::new(ip, port)).collect();
-    let answered = Vec::from_iter(answered.map(|ip| SocketAddr::new(ip, port)));
-    let all = match shares_router || !peer.is_inner {
-        true => [answered, local, observed].concat(),
-        false => [answered, observed, local].concat(),
+    let at = |ip| SocketAddr::new(ip, port);
+    let (early, late) = match shares_router || !peer.is_inner {
+        true => (Vec::new(), observed),
+        false => (observed, Vec::new()),
     };
-    let mut known = BTreeSet::new();
-    let usable = all
+    let mut all = Vec::new();
+    for it in answered
+        .map(at)
         .into_iter()
-        .filter(|it| own.has_version_of(it.ip()) && known.insert(*it));
-    usable.take(ENDPOINTS_MAX).collect()
+        .chain(early)
+        .chain(local.map(at))
+        .chain(late)
+    {
+        if all.len() < ENDPOINTS_MAX && own.has_version_of(it.ip()) && !all.contains(&it) {
+            all.push(it);
+        }
+    }
+    all
 }
 
 /// Returns the addresses that are probably on the LAN of an address.
@@ -382,12 +398,12 @@ mod tests {
             tag,
             tunnel: (ip, 4_788).into(),
             is_up: true,
-            site: Some(site),
+            site: Some(site.into()),
         }
     }
 
     fn site(host: &mut Neighbour) -> &mut Site {
-        host.site.as_mut().unwrap()
+        Arc::make_mut(host.site.as_mut().unwrap())
     }
 
     fn view(from: usize, all: &[Neighbour]) -> Topology {
@@ -403,7 +419,7 @@ mod tests {
 
     #[test]
     fn site_remembers_its_addresses_and_stays_hidden_only_at_the_same_one() {
-        let at = |address| host(1, &[address]).site.unwrap();
+        let at = |address| site(&mut host(1, &[address])).clone();
         let mut last = at("203.0.113.1");
         last.set_hidden(true);
         assert!(at("203.0.113.1").continuing(&last).is_hidden);
@@ -474,7 +490,7 @@ mod tests {
         fn equal_numbers_resolve_and_one_holder_keeps_each(claims in vec((1..4_u16, any::<bool>(), any::<u64>()), 1..12)) {
             let mut all = BTreeMap::new();
             for (number, is_inner, tag) in claims {
-                all.insert(NodeTag(tag), host(number, &[if is_inner { "10.0.0.1" } else { "203.0.113.1" }]).site.unwrap());
+                all.insert(NodeTag(tag), site(&mut host(number, &[if is_inner { "10.0.0.1" } else { "203.0.113.1" }])).clone());
             }
             let before = all.clone();
             for _ in 0..all.len() {

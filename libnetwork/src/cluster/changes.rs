@@ -48,7 +48,7 @@ pub(super) struct Held<T> {
 /// Result of the last search for changes that are not applied.
 #[derive(Debug, Default)]
 pub(super) struct CheckedChanges {
-    digest: Option<Digest>,
+    digests: [Option<Digest>; 4],
     /// Number of searches in a row that have found each definition.
     due: BTreeMap<String, usize>,
 }
@@ -248,8 +248,8 @@ impl Definitions {
         &self,
         checked: &mut CheckedChanges,
     ) -> Result<(), WriteError> {
-        let digest = self.node.digest(&self.cluster);
-        if digest == checked.digest && checked.due.is_empty() {
+        let digests = [T::RECORDS, T::CHANGES, T::ENDS, NETWORKS].map(|it| self.digest_of(it));
+        if digests == checked.digests && checked.due.is_empty() {
             return Ok(());
         }
         let _changing = self.changing.lock().await;
@@ -258,9 +258,8 @@ impl Definitions {
             .iter()
             .filter_map(|it| Some(it.key.as_str().rsplit_once('/')?.0.to_owned()));
         // A record and its changes arrive separately, so a host waits. The first one repairs before the others do.
-        let peers = self.node.peers(&self.cluster);
-        let patience =
-            2 + usize::from(peers.first().is_some_and(|it| it.id != *self.node.id())) * 2;
+        let first = self.node.first_peer(&self.cluster);
+        let patience = 2 + usize::from(first.is_some_and(|it| it != *self.node.id())) * 2;
         let (mut due, mut faults) = (BTreeMap::new(), Vec::new());
         for key in keys.collect::<Set>() {
             let held = self.held::<T>(&key);
@@ -289,7 +288,7 @@ impl Definitions {
             T::CHANGES,
             faults.into_iter().map(|it| (it, Duration::ZERO)),
         );
-        *checked = CheckedChanges { digest, due };
+        *checked = CheckedChanges { digests, due };
         Ok(())
     }
 }

@@ -56,6 +56,8 @@ pub(crate) struct Local {
 /// The results of earlier readings that are still valid.
 #[derive(Clone, Debug, Default)]
 struct Readings {
+    /// The MTUs of the own interface and of the way outside, and whether IPv6 has such a way.
+    own: Option<(Option<u32>, Option<u32>, bool)>,
     /// The MTU of the route to each other host.
     mtus: BTreeMap<IpAddr, Option<u32>>,
     /// The routes of the underlay, and the addresses that it avoids.
@@ -76,10 +78,15 @@ impl Local {
         known: &mut Readings,
     ) -> Result<Self, KernelError> {
         let (address, mut routes) = (vxlan.ip(), Routes::open()?);
-        let (own, outside) = (
-            routes.mtu_of(address).filter(|_| !is_inner),
-            routes.default_mtu(),
-        );
+        let read = || {
+            (
+                routes.mtu_of(address),
+                routes.default_mtu(),
+                routes.has_ipv6(),
+            )
+        };
+        let (own, outside, has_ipv6) = *known.own.get_or_insert_with(read);
+        let own = own.filter(|_| !is_inner);
         let outer = peers
             .iter()
             .filter(|it| !relay::is_inner(**it))
@@ -120,7 +127,7 @@ impl Local {
             underlay,
             implied_mtu: own.map(inside),
             outside_mtu: outside.or(smallest),
-            has_ipv6: routes.has_ipv6(),
+            has_ipv6,
         })
     }
 
@@ -409,6 +416,7 @@ impl Follower {
                 has_paths = watch.changed_for(peers) => self.is_stale = [self.is_stale[0] || has_paths, true],
             }
         }
+        known.own = None;
         if std::mem::take(&mut self.is_stale[0]) {
             known.mtus.clear();
         }

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use networkdb::internal::engine::{Lookup, Store};
+use networkdb::internal::engine::{Digest, Lookup, Store};
 use networkdb::{Closed, Key, NetworkError, NetworkId, Raw, Table, WriteError};
 use overlay_sync::pace::{calm_factor, until_beat, until_calm_beat};
 use tokio::time::{MissedTickBehavior, interval};
@@ -60,7 +60,7 @@ impl Definitions {
                     true => until_calm_beat(&self.node, PERIOD),
                     false => until_beat(self.node.unix_time(), PERIOD),
                 }),
-                _ = local.changed() => {}
+                _ = local.changed() => kept = None,
             }
             let status = match self.node.status().await {
                 Ok(status) if status.has_left => continue,
@@ -82,16 +82,16 @@ impl Definitions {
             }
             let encrypted = self.write_setting().await;
             report(&self.faults, "turn encryption on", &encrypted);
-            let digests = [NETWORKS, SERVICES, SECURITY]
-                .map(|it| self.node.table_digest(&self.cluster, &table_name(it)));
+            let digests = [NETWORKS, SERVICES, SECURITY].map(|it| self.digest_of(it));
             if defined.replace(digests) != Some(digests) || !plain.is_empty() || !resumed.is_empty()
             {
                 changed_at = check;
             }
             let state = (
-                self.node.digest(&self.cluster),
+                digests,
                 self.node.networks(),
                 resumed.len(),
+                self.membership.map().needs_tunnels(),
             );
             let copy_checks = COPY_CHECKS * u64::from(calm_factor(state.1.len()));
             if kept.as_ref() != Some(&state) || !plain.is_empty() {
@@ -106,6 +106,11 @@ impl Definitions {
             let moved = self.separate_vips(&mut checked, uptime).await;
             report(&self.faults, "move a service to a VIP of its own", &moved);
         }
+    }
+
+    /// Returns the digest of a table of the cluster.
+    pub(super) fn digest_of(&self, table: &str) -> Option<Digest> {
+        self.node.table_digest(&self.cluster, &table_name(table))
     }
 
     async fn merge_changes(&self, checked: &mut (CheckedChanges, CheckedChanges)) {

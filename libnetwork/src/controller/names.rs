@@ -25,7 +25,7 @@ use tracing::warn;
 
 use super::{AttachError, Controller, Endpoint, GATEWAY, Host, NAMES};
 use crate::cluster::{self, Definitions, NearServices};
-use crate::dns::{self, EngineText, Scope, View};
+use crate::dns::{self, EngineText, Scope, View, ZoneText};
 use crate::drivers::{Driver, Network, blocking, open};
 use crate::fault::{Coded, Subject, codes};
 
@@ -116,7 +116,11 @@ impl Names {
     }
 
     /// Passes the names of a network to the name server.
-    fn publish(&self, network: &Network, lines: &Lines) -> io::Result<()> {
+    fn publish<'a>(
+        &self,
+        network: &Network,
+        lines: impl Iterator<Item = &'a str>,
+    ) -> io::Result<()> {
         let Some(shim) = &self.shim else {
             return Ok(());
         };
@@ -479,25 +483,33 @@ async fn follow(
     let mut of_services = lines_of_services(services.as_ref());
     let earlier = host.names.earlier.lock().remove(&network.id);
     let mut earlier = earlier.unwrap_or_default();
-    let (mut published, mut near) = (None, host.names.near.subscribe());
+    let (mut text, mut is_published, mut near) =
+        (ZoneText::new(), false, host.names.near.subscribe());
     loop {
         endpoints.mark_unchanged();
         let mut lines = match &records {
-            Some(records) => names_in(records, &near.borrow_and_update()),
+            Some(records) => near_names(records, &near.borrow_and_update()),
             None => host.own_names(&network.id),
         };
         lines.extend(earlier.iter().chain(&of_services).cloned());
-        if published.as_ref() != Some(&lines) {
-            let fault = host.names.publish(&network, &lines).err().map(|error| {
-                let name = network.name.to_string();
-                codes::names_outdated(&name, error).of(Subject::Network(name))
-            });
-            published = fault.is_none().then_some(lines);
+        let current = records.as_ref().map(Mirror::current).unwrap_or_default();
+        is_published &= !text.set(current.values(), |it| dns::lines_of(&it.value), lines);
+        drop(current);
+        if !is_published {
+            let fault = host
+                .names
+                .publish(&network, text.lines())
+                .err()
+                .map(|error| {
+                    let name = network.name.to_string();
+                    codes::names_outdated(&name, error).of(Subject::Network(name))
+                });
+            is_published = fault.is_none();
             host.faults
                 .set(NAMES, &format!("zone/{}", network.id), fault);
         }
         is_known.send_replace(true);
-        let count = published.as_ref().map_or(0, Lines::len);
+        let count = text.lines().len();
         sleep(LINE_PAUSE * u32::try_from(count).unwrap_or(u32::MAX)).await;
         // With records, the endpoints matter only when the last one has ended.
         let has_records = records.is_some();
@@ -509,7 +521,7 @@ async fn follow(
             () = changed(services.as_mut()) => of_services = lines_of_services(services.as_ref()),
             () = own_changed => {}
             _ = near.changed(), if records.is_some() => {}
-            () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() || published.is_none() => {
+            () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() || !is_published => {
                 if let Some(kept) = driver.unrecorded(&network.id).await {
                     let address = |line: &str| line.split(' ').next()?.parse().ok();
                     earlier.retain(|line| address(line).is_some_and(|it| kept.contains(&it)));
@@ -528,17 +540,15 @@ fn lines_of_services(services: Option<&Mirror<Vec<u8>>>) -> Lines {
     services.flat_map(dns::lines_of_service).collect()
 }
 
-fn names_in(records: &Mirror<EndpointRecord>, near: &NearServices) -> Lines {
+fn near_names(records: &Mirror<EndpointRecord>, near: &NearServices) -> Lines {
+    if near.is_empty() {
+        return Lines::new();
+    }
     let records = records.current();
-    let lines = records
-        .values()
-        .flat_map(|record| dns::lines_of(&record.value));
-    lines
-        .chain(dns::near_lines(
-            records.values().map(|it| (&it.owner, &it.value)),
-            near,
-        ))
-        .collect()
+    Lines::from_iter(dns::near_lines(
+        records.values().map(|it| (&it.owner, &it.value)),
+        near,
+    ))
 }
 
 /// Waits for the next change of the records. If there are none, or the node has stopped, waits for ever.

@@ -26,6 +26,7 @@ mod testing;
 mod upstream;
 mod view;
 mod zone;
+mod zone_text;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -39,6 +40,7 @@ pub(crate) use self::server::{file_of, text_of};
 pub(crate) use self::view::{Origin, Source, View};
 pub use self::zone::{Zone, lines_of};
 pub(crate) use self::zone::{line_of, lines_of_service, near_lines};
+pub(crate) use self::zone_text::ZoneText;
 
 /// Address of the name server in each container.
 pub const SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

@@ -55,7 +55,7 @@ impl DecodedHosts {
                 all.push((
                     NodeId::new(profile.node.clone(), tag),
                     profile,
-                    record.version().time,
+                    record.time(),
                 ));
             }
         });

@@ -90,7 +90,7 @@ impl Attestations {
         let is_known = |tag, value: &[u8]| self.all.get(&tag).is_some_and(|it| it.value == value);
         each_record(db.store(), &table_name(KEYS), "", |record, value| {
             if let Some(tag) = record.value().and(tag_in(record.key())) {
-                times.insert(tag, record.version().time);
+                times.insert(tag, record.time());
                 changed.extend((!is_known(tag, value)).then(|| (tag, value.to_vec())));
             }
         });

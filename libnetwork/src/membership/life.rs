@@ -87,11 +87,14 @@ pub(super) async fn read(
         }
         (facts.is_revoked, facts.has_key) = (revoked.contains(id), keys.remove(&id.tag()));
     }
+    let mut hosts = all.iter_mut().peekable();
     for member in members {
         if member.state != MemberState::Left {
             keys.remove(&member.id.tag());
         }
-        if let Some(facts) = all.get_mut(&member.id) {
+        // Both are sorted by id.
+        while hosts.next_if(|(id, _)| **id < member.id).is_some() {}
+        if let Some((_, facts)) = hosts.next_if(|(id, _)| **id == member.id) {
             facts.member = Some(member);
         }
     }
@@ -132,6 +135,12 @@ pub(crate) async fn end_leases_of(
 /// Returns the failed hosts that have leases.
 pub(crate) fn failed_owners(store: &Store) -> BTreeSet<NodeId> {
     let mut owners = BTreeSet::new();
+    if !store
+        .network(&cluster())
+        .is_some_and(|it| it.has_hidden_owners())
+    {
+        return owners;
+    }
     each_record(store, &lease_table(), "", |record, _| {
         let owner = &record.owner().node;
         if record.hidden_value().is_some() && !owners.contains(owner) {

@@ -58,7 +58,7 @@ pub struct HostEntry {
     pub(super) wireguard: Option<Tunnel>,
     /// It had the primary gossip key of this host when it last published its keys.
     pub(super) has_primary_key: Option<bool>,
-    pub site: Option<Site>,
+    pub site: Option<Arc<Site>>,
     /// `None` if it has only the direct path.
     pub path: Option<Path>,
     /// Its agent is down, and its containers answer.
@@ -135,7 +135,7 @@ impl HostEntry {
     /// Returns true if its address exists only inside the tunnels.
     #[must_use]
     pub fn is_inner(&self) -> bool {
-        self.site.as_ref().is_some_and(Site::has_inner_address)
+        self.site.as_deref().is_some_and(Site::has_inner_address)
     }
 
     /// Keeps the measurements of an earlier entry that have hardly changed, because each change wakes all readers.
@@ -209,9 +209,9 @@ impl HostMap {
     /// Returns the nodes, sorted by id.
     #[must_use]
     pub fn members(&self) -> Vec<MemberStatus> {
-        let mut members: Vec<_> = self.iter().filter_map(|it| it.member.clone()).collect();
-        members.sort_by(|one, other| one.id.cmp(&other.id));
-        members
+        let mut members: Vec<_> = self.iter().filter_map(|it| it.member.as_ref()).collect();
+        members.sort_unstable_by_key(|it| &it.id);
+        members.into_iter().cloned().collect()
     }
 
     /// Returns the members and the hosts that are down, with their versions.
@@ -228,7 +228,7 @@ impl HostMap {
         let sites = self
             .site()
             .into_iter()
-            .chain(peers.iter().filter_map(|it| it.site.as_ref()));
+            .chain(peers.iter().filter_map(|it| it.site.as_deref()));
         sites.flat_map(Site::join_addresses).collect()
     }
 

@@ -15,7 +15,7 @@ use super::keys::{Attestations, KEYS, Revocations};
 use super::life::{self, ENDS, PROFILES};
 use super::map::{HostEntry, HostMap, Peers};
 use super::{Membership, PERIOD, records};
-use crate::life::Lives;
+use crate::life::{Life, Lives};
 use crate::peers::{self, Candidate, Selection};
 use crate::sites::{self, Neighbour, OwnSite};
 use crate::tables::{SECURITY, cluster, lease_table, table_name};
@@ -35,13 +35,21 @@ pub(super) struct Owner {
     /// The sources of `stored`.
     sources: Option<Sources>,
     leases: Option<Digest>,
-    /// The parts of the entries that follow from the tables.
-    stored: BTreeMap<NodeTag, HostEntry>,
+    stored: BTreeMap<NodeTag, Stored>,
     attestations: Attestations,
     selection: Selection,
     /// The hosts that are down and whose containers answer, and the uptime at which they were searched.
     forwarding: BTreeSet<NodeId>,
     searched_at: Duration,
+}
+
+/// The part of a [`HostEntry`] that follows from the tables, apart from its peer.
+#[derive(Clone, Copy, Debug, Default)]
+struct Stored {
+    life: Option<Life>,
+    tunnel: Option<IpAddr>,
+    has_primary_key: Option<bool>,
+    revoked_at: Option<IpAddr>,
 }
 
 /// All that the lives and the peers depend on, in a form that is cheap to compare.
@@ -96,13 +104,14 @@ impl Membership {
         let own_site = keys
             .as_ref()
             .and_then(|it| self.own_site(&owner.selection, it, &before));
-        let entries = owner.entries(self, lives.members(members), own_site.as_ref());
-        let entries = entries
-            .into_iter()
-            .map(|(tag, new)| (tag, shared(new, before.entries.get(&tag), precision)));
+        let members = lives.members(members);
+        let entries = owner
+            .entries(self, &members, own_site.as_ref())
+            .map(|(tag, new)| (tag, shared(new, before.entries.get(&tag), precision)))
+            .collect();
         let map = HostMap {
             me: db.id().clone(),
-            entries: entries.collect(),
+            entries,
             lives,
             keys,
             own_site,
@@ -133,7 +142,7 @@ impl Membership {
             tables: [keys, security, profiles, ends, records::table()]
                 .map(|it| db.table_digest(&cluster, &it)),
             nodes: nodes.collect(),
-            attached: db.peers(&cluster).len(),
+            attached: db.peer_count(&cluster),
             introduced: self.introductions(uptime),
             keyring: db.keyring().borrow().clone(),
             has_tunnels: self.0.tunnels.get().is_some(),
@@ -144,7 +153,10 @@ impl Membership {
         let (me, wanted) = (self.0.node.id().tag(), self.wanted_site()?);
         self.0.node.keyring().borrow().as_ref()?;
         // The record of the last run has the number, and the endpoints at which hosts wait after a reboot of this one.
-        let mut site = match before.site().or_else(|| selection.sites.get(&me)) {
+        let mut site = match before
+            .site()
+            .or_else(|| selection.sites.get(&me).map(Arc::as_ref))
+        {
             Some(last) => wanted.continuing(last),
             None => wanted,
         };
@@ -182,17 +194,19 @@ impl Owner {
                 .collect();
             self.select_peers(membership, sources, members, &out)
         });
-        self.stored.clear();
-        for (id, life) in lives.iter() {
-            let entry = self.stored.entry(id.tag()).or_default();
-            (entry.life, entry.tunnel) = (Some(life), lives.tunnel_of(id));
-            entry.has_primary_key = self.attestations.get(id.tag()).map(|it| it.has_primary_key);
-        }
-        for (tag, tunnel) in &self.selection.peers {
-            let entry = self.stored.entry(*tag).or_default();
-            (entry.wireguard, entry.tunnel) = (Some(*tunnel), Some(tunnel.endpoint.ip()));
-            entry.site = self.selection.sites.get(tag).cloned();
-        }
+        let stored = lives.with_tunnels().map(|(tag, life, tunnel)| {
+            let has_primary_key = self.attestations.get(tag).map(|it| it.has_primary_key);
+            (
+                tag,
+                Stored {
+                    life: Some(life),
+                    tunnel,
+                    has_primary_key,
+                    revoked_at: None,
+                },
+            )
+        });
+        self.stored = stored.collect();
         for (tag, address) in revoked.tags() {
             self.stored.entry(tag).or_default().revoked_at = address;
         }
@@ -243,34 +257,49 @@ impl Owner {
         }
     }
 
-    /// Adds the nodes and the observations to the stored parts.
+    /// Adds the nodes and the observations to the stored parts. Returns the entries in the order of their tags.
     fn entries(
         &self,
         membership: &Membership,
-        members: Vec<MemberStatus>,
+        members: &[MemberStatus],
         own: Option<&OwnSite>,
-    ) -> BTreeMap<NodeTag, HostEntry> {
-        let (mut entries, broken) = (self.stored.clone(), membership.0.broken_tunnels.lock());
-        for member in members {
-            let entry = entries.entry(member.id.tag()).or_default();
-            entry.is_forwarding = self.forwarding.contains(&member.id);
-            entry.broken_tunnels = broken.get(&member.id).cloned().unwrap_or_default();
-            entry.member = Some(member);
-        }
+    ) -> impl Iterator<Item = (NodeTag, HostEntry)> {
+        let (me, broken) = (
+            membership.0.node.id().tag(),
+            membership.0.broken_tunnels.lock().clone(),
+        );
         let paths = membership
             .device()
             .map(|it| it.paths().borrow().clone())
             .unwrap_or_default();
-        for entry in entries.values_mut() {
-            entry.path = entry
-                .wireguard
-                .and_then(|it| paths.get(&it.endpoint.ip()).copied());
-        }
-        entries
-            .entry(membership.0.node.id().tag())
-            .or_default()
-            .site = own.map(|it| it.site.clone());
-        entries
+        let members: BTreeMap<NodeTag, &MemberStatus> =
+            members.iter().map(|it| (it.id.tag(), it)).collect();
+        let Selection { peers, sites, .. } = &self.selection;
+        let tags = members.keys().chain(self.stored.keys()).chain(peers.keys());
+        let tags: BTreeSet<NodeTag> = tags.copied().chain([me]).collect();
+        tags.into_iter().map(move |tag| {
+            let stored = self.stored.get(&tag).copied().unwrap_or_default();
+            let (member, wireguard) = (members.get(&tag).copied(), peers.get(&tag).copied());
+            let entry = HostEntry {
+                member: member.cloned(),
+                life: stored.life,
+                tunnel: wireguard.map(|it| it.endpoint.ip()).or(stored.tunnel),
+                wireguard,
+                has_primary_key: stored.has_primary_key,
+                site: match tag == me {
+                    true => own.map(|it| Arc::new(it.site.clone())),
+                    false => wireguard.and(sites.get(&tag)).cloned(),
+                },
+                path: wireguard.and_then(|it| paths.get(&it.endpoint.ip()).copied()),
+                is_forwarding: member.is_some_and(|it| self.forwarding.contains(&it.id)),
+                broken_tunnels: member
+                    .and_then(|it| broken.get(&it.id))
+                    .cloned()
+                    .unwrap_or_default(),
+                revoked_at: stored.revoked_at,
+            };
+            (tag, entry)
+        })
     }
 }
 

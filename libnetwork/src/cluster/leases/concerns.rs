@@ -1,5 +1,6 @@
 //! Notices the changes that concern the addresses of this host. A lease or a container elsewhere then costs it no pass over all others.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
@@ -9,6 +10,7 @@ use networkdb::{Closed, Key, NetworkId, TableName};
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE, PeerRecord};
 
 use super::{Host, cluster, table};
+use crate::addresses::Subnets;
 use crate::leases::Lease;
 use crate::tables::{NETWORKS, SERVICES, table_name};
 
@@ -19,6 +21,38 @@ pub(super) struct Inputs {
     digests: [Option<Digest>; 3],
     networks: Vec<NetworkId>,
     concerns: u64,
+}
+
+/// The addresses of this host, as long as its disk has a digest.
+#[derive(Debug, Default)]
+struct OwnAddresses {
+    digest: Option<Digest>,
+    /// The subnets of each network that was read, and the offsets of the leases and the endpoints.
+    networks: BTreeMap<NetworkId, (Subnets, Vec<Range<u32>>)>,
+}
+
+impl OwnAddresses {
+    /// Returns `None` if this host has no leases in a network.
+    fn of(&mut self, host: &Host, network: &NetworkId) -> Option<&(Subnets, Vec<Range<u32>>)> {
+        let digest = host.db.digest(host.disk.network());
+        if std::mem::replace(&mut self.digest, digest) != digest {
+            self.networks.clear();
+        }
+        if !self.networks.contains_key(network) {
+            let subnets = host.disk.subnets(network)?;
+            let blocks = host.disk.grants(network).into_keys().map(|it| it.offsets());
+            let endpoints = host
+                .disk
+                .endpoints(network)
+                .into_keys()
+                .map(|it| it..it.saturating_add(1));
+            self.networks.insert(
+                network.clone(),
+                (subnets, blocks.chain(endpoints).collect()),
+            );
+        }
+        self.networks.get(network)
+    }
 }
 
 impl Host {
@@ -48,6 +82,7 @@ impl Host {
         let mut leases = watch(table(), true).await?;
         let mut peers = watch(named(PEER_TABLE), false).await?;
         let mut endpoints = watch(named(ENDPOINT_TABLE), false).await?;
+        let mut own = OwnAddresses::default();
         loop {
             let event = tokio::select! {
                 biased;
@@ -56,7 +91,9 @@ impl Host {
                 event = endpoints.next() => event,
             };
             let is_concerned = match event.ok_or(Closed)? {
-                WatchEvent::Change(it) => self.is_concerned(&it.network, &it.table, &it.key),
+                WatchEvent::Change(it) => {
+                    self.is_concerned(&mut own, &it.network, &it.table, &it.key)
+                }
                 // The records of a new member follow as changes.
                 WatchEvent::MemberUp { .. } => false,
                 // It may be this host before it lost its disk.
@@ -68,13 +105,24 @@ impl Host {
         }
     }
 
-    fn is_concerned(&self, network: &NetworkId, table: &TableName, key: &Key) -> bool {
+    fn is_concerned(
+        &self,
+        own: &mut OwnAddresses,
+        network: &NetworkId,
+        table: &TableName,
+        key: &Key,
+    ) -> bool {
         if *table == super::table() {
             let leased = Lease::place_in(key);
-            return leased
-                .is_some_and(|(network, block)| self.has_some_of(&network, &block.offsets()));
+            return leased.is_some_and(|(network, block)| {
+                let (leased, held) = (block.offsets(), own.of(self, &network));
+                held.is_some_and(|(_, held)| {
+                    held.iter()
+                        .any(|it| it.start < leased.end && leased.start < it.end)
+                })
+            });
         }
-        let Some(subnets) = self.disk.subnets(network) else {
+        let Some((subnets, held)) = own.of(self, network) else {
             return false;
         };
         let Lookup::Visible { value, .. } = self.db.lookup(network, table, key) else {
@@ -87,18 +135,6 @@ impl Host {
                 .and_then(|it| it.virtual_ip),
         };
         let offset = address.and_then(|it| subnets.offset_of(it));
-        offset.is_some_and(|it| self.has_some_of(network, &(it..it.saturating_add(1))))
-    }
-
-    /// Returns true if a lease or an endpoint of this host has one of some addresses.
-    fn has_some_of(&self, network: &NetworkId, offsets: &Range<u32>) -> bool {
-        let mut blocks = self.disk.grants(network).into_keys().map(|it| it.offsets());
-        blocks.any(|it| it.start < offsets.end && offsets.start < it.end)
-            || self
-                .disk
-                .endpoints(network)
-                .range(offsets.clone())
-                .next()
-                .is_some()
+        offset.is_some_and(|offset| held.iter().any(|it| it.contains(&offset)))
     }
 }

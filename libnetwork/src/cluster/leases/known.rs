@@ -176,6 +176,9 @@ pub struct Held {
 #[must_use]
 pub fn held_by_down_hosts(db: &NetworkDb, network: &NetworkId) -> Held {
     let (failed, mut held) = (failed_owners(db.store()), Held::default());
+    if failed.is_empty() {
+        return held;
+    }
     for lease in leases_in(db.store(), network) {
         if failed.contains(&lease.host) {
             held.offsets.extend(lease.block.offsets());

@@ -232,7 +232,7 @@ impl Host {
         for key in self.unknown_leases() {
             done = done.and(self.delete_record(&key).await);
         }
-        let has_contact = self.db.peers(&cluster()).len() > 1;
+        let has_contact = self.db.peer_count(&cluster()) > 1;
         // Every hour.
         let period = self.db.protocol().node_reap_interval / 24;
         let is_due = last.is_none_or(|last| now.saturating_sub(last) >= period);

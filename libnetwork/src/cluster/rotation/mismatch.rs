@@ -1,5 +1,6 @@
 //! Decides which of two hosts that refuse each other's gossip key needs a new token.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -56,7 +57,10 @@ impl Keys {
         let refused = refused
             .iter()
             .filter(|it| it.is_key && it.silent_for < REFUSED_TIME);
-        let (ring, live) = (self.active.lock().clone(), self.db.cluster_peers());
+        let (ring, live) = (
+            self.active.lock().clone(),
+            LazyCell::new(|| self.db.cluster_peers()),
+        );
         let judged = refused.filter_map(|node| {
             let ring = ring.as_ref()?;
             let mut down = lives.down();

@@ -92,7 +92,7 @@ impl Joining {
                 .map
                 .neighbours()
                 .iter()
-                .filter_map(|it| it.site.as_ref());
+                .filter_map(|it| it.site.as_deref());
             let mut members: Vec<_> = sites
                 .flat_map(Site::join_addresses)
                 .take(ASKED_MAX)
@@ -135,10 +135,20 @@ impl Joining {
             .for_each(|(at, pace)| plan.add(Step::Join(*at, *pace)));
         self.search.call_hosts(own, facts, plan);
         let blocked = self.search.report_blocked(facts.map, plan);
-        plan.faults
-            .extend(nat::missing_paths(own, facts.map.neighbours(), |it| {
-                !blocked.contains(&it) && super::search::works(facts.map, it) == Some(false)
-            }));
+        let broken = facts
+            .map
+            .iter()
+            .filter(|it| it.path.is_some_and(|it| it.works == Some(false)));
+        let broken: BTreeSet<IpAddr> = broken
+            .filter_map(|it| it.tunnel)
+            .filter(|it| !blocked.contains(it))
+            .collect();
+        if !broken.is_empty() {
+            plan.faults
+                .extend(nat::missing_paths(own, facts.map.neighbours(), |it| {
+                    broken.contains(&it)
+                }));
+        }
         plan.faults.extend(self.reach.faults());
         if let Phase::MayBeHidden(tried) = &self.phase {
             let has_tried_all = facts.has_looked_up() && asked.keys().all(|it| tried.contains(it));

@@ -77,7 +77,9 @@ pub(super) fn missing_paths(
     peers: &[Neighbour],
     is_broken: impl Fn(IpAddr) -> bool,
 ) -> Vec<Coded> {
-    let sites = peers.iter().filter_map(|it| Some((it, it.site.as_ref()?)));
+    let sites = peers
+        .iter()
+        .filter_map(|it| Some((it, it.site.as_deref()?)));
     let refuses_relays = |site: &Site| [own.relay, site.relay].contains(&Some(false));
     let is_closed =
         |it: &Site| it.is_inner || it.addresses.first().is_some_and(|it| !is_public(*it));
@@ -120,7 +122,7 @@ mod tests {
             tag: NodeTag(1),
             tunnel: (ip, 2).into(),
             is_up,
-            site: Some(site),
+            site: Some(site.into()),
         }
     }
 
@@ -139,7 +141,7 @@ mod tests {
 
     #[test]
     fn refused_relay_is_named_also_for_a_host_that_seems_down() {
-        let mut site = host("192.168.1.10", true, true).site.unwrap();
+        let mut site = Site::clone(&host("192.168.1.10", true, true).site.unwrap());
         for (relay, address, is_inner, is_up, expected) in [
             (
                 Some(false),

@@ -126,7 +126,7 @@ impl Search {
             let sites = map
                 .neighbours()
                 .iter()
-                .filter_map(|it| it.site.as_ref())
+                .filter_map(|it| it.site.as_deref())
                 .chain([own]);
             let observed = sites.filter_map(|it| Some(it.observed.get(&peer.tunnel.ip())?.ip()));
             likely.extend(site.join_addresses());
@@ -248,7 +248,7 @@ pub(super) fn call_contacts(facts: &Facts<'_>, plan: &mut Plan) {
 }
 
 /// Returns whether the tunnel to a peer works, `None` if that is not known.
-pub(super) fn works(map: &HostMap, peer: IpAddr) -> Option<bool> {
+fn works(map: &HostMap, peer: IpAddr) -> Option<bool> {
     map.iter()
         .find_map(|it| it.path.filter(|_| it.tunnel == Some(peer)))?
         .works
@@ -259,7 +259,7 @@ fn misses_hosts(facts: &Facts<'_>) -> bool {
 }
 
 /// Returns the gossip addresses of the live members. While none answers the probes of this host, none counts.
-fn live_addresses(map: &HostMap) -> BTreeSet<SocketAddr> {
+fn live_addresses(map: &HostMap) -> Vec<SocketAddr> {
     let is_alone = map.is_alone();
     map.others()
         .filter(|it| !is_alone && it.is_up())
@@ -301,7 +301,7 @@ fn missing<'a>(facts: &Facts<'a>) -> impl Iterator<Item = (&'a Neighbour, &'a Si
         .neighbours()
         .iter()
         .filter(move |it| is_alone || !it.is_up);
-    missing.filter_map(|it| Some((it, it.site.as_ref()?)))
+    missing.filter_map(|it| Some((it, it.site.as_deref()?)))
 }
 
 #[cfg(test)]
