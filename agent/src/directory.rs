@@ -48,31 +48,32 @@ pub(crate) fn named(text: &str) -> String {
 }
 
 /// Replaces the directory of this process, and returns it.
-pub(crate) fn update(hosts: Hosts, networks: &Networks) -> Arc<Directory> {
+pub(crate) fn update(hosts: &libnetwork::hosts::Hosts, networks: &Networks) -> Arc<Directory> {
     let networks = networks.iter();
     replace(
-        hosts,
+        hosts
+            .iter()
+            .map(|it| (it.id.as_str(), it.address, it.name.as_ref())),
         networks.map(|it| (it.id().to_string(), it.name.to_string())),
     )
 }
 
-fn replace(hosts: Hosts, networks: impl Iterator<Item = (String, String)>) -> Arc<Directory> {
-    let before = current();
-    let addresses = hosts
-        .hosts
-        .iter()
-        .filter_map(|it| Some((it.address?, it.node.to_string())));
-    let addresses = addresses.collect();
-    let hosts = hosts.hosts.into_iter().map(|host| {
+/// Takes the id, the address and the name of each host.
+fn replace<'a>(
+    hosts: impl Iterator<Item = (&'a str, Option<IpAddr>, Option<&'a String>)>,
+    networks: impl Iterator<Item = (String, String)>,
+) -> Arc<Directory> {
+    let (before, mut addresses) = (current(), Vec::new());
+    let hosts = hosts.map(|(id, address, name)| {
+        addresses.extend(address.map(|it| (it, id.to_owned())));
         // A host that starts again has no valid record for a moment.
-        let id = host.node.to_string();
-        let name = host.name.or_else(|| before.hostnames.get(&id).cloned());
-        (id, name)
+        (
+            id.to_owned(),
+            name.or_else(|| before.hostnames.get(id)).cloned(),
+        )
     });
-    let new = Arc::new(Directory {
-        addresses,
-        ..Directory::new(hosts, networks)
-    });
+    let named = Directory::new(hosts, networks);
+    let new = Arc::new(Directory { addresses, ..named });
     *CURRENT.write() = Arc::clone(&new);
     new
 }
@@ -85,7 +86,10 @@ pub(crate) async fn load(client: &Client) -> Arc<Directory> {
     let networks = client.call(&NetworkList::get()).await.into_iter();
     let networks = networks.flat_map(|it| it.networks).map(|it| it.definition);
     replace(
-        hosts,
+        hosts
+            .hosts
+            .iter()
+            .map(|it| (it.node.as_str(), it.address, it.name.as_ref())),
         networks.map(|it| (it.id.to_string(), it.name.to_string())),
     )
 }

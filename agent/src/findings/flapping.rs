@@ -31,16 +31,27 @@ pub(super) struct Returns {
 }
 
 impl Returns {
-    /// Takes the members. Returns how often each has caused an outage within the last five minutes.
+    /// Takes the members, sorted by id. Returns how often each has caused an outage within the last five minutes.
     pub(super) fn update(
         &mut self,
         me: &NodeId,
         members: &[MemberStatus],
         now: Instant,
     ) -> BTreeMap<NodeId, usize> {
-        let mut before = std::mem::take(&mut self.members);
-        for member in members {
-            let (last, missed) = before.remove(&member.id).unwrap_or((member.epoch, None));
+        if !self.members.keys().eq(members.iter().map(|it| &it.id)) {
+            let known = |it: &MemberStatus| {
+                self.members
+                    .get(&it.id)
+                    .copied()
+                    .unwrap_or((it.epoch, None))
+            };
+            self.members = members
+                .iter()
+                .map(|it| (it.id.clone(), known(it)))
+                .collect();
+        }
+        for (member, known) in members.iter().zip(self.members.values_mut()) {
+            let (last, missed) = *known;
             let was_missed = missed.is_some_and(|at| now.saturating_duration_since(at) <= OUTAGE);
             // A new process has a much higher epoch.
             let later = member.epoch.0.saturating_sub(last.0);
@@ -55,8 +66,7 @@ impl Returns {
             let missed = (member.state != MemberState::Alive)
                 .then_some(now)
                 .or(missed);
-            self.members
-                .insert(member.id.clone(), (member.epoch, missed));
+            *known = (member.epoch, missed);
         }
         self.returns
             .retain(|(at, _)| now.saturating_duration_since(*at) < RETURN_TIME);

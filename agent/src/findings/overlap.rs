@@ -1,5 +1,6 @@
 //! Addresses that several endpoints have, in the tables of Docker's overlay networks.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_sync::record::first_key;
@@ -52,7 +53,7 @@ pub(super) fn find(network: &str, records: &Records, is_running: bool, found: &m
             claims.entry(&peer.tunnel_endpoint_ip).or_insert(key);
         }
     }
-    let reachable = reachable(records, is_running);
+    let reachable = LazyCell::new(|| reachable(records, is_running));
     let mut add = |table: &str, text: String, address: &str, key: &str| {
         let cause = codes::records_overlap(network, table, text, delete_entry(network, table, key));
         let cause = Cause::new(format!("{network}/{table}/{address}"), cause);

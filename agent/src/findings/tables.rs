@@ -8,8 +8,10 @@ use libnetwork::Networks;
 use libnetwork::cluster::{self, leases};
 use libnetwork::hosts::{Capability, Hosts};
 use libnetwork::membership::Revocations;
+use networkdb::internal::NodeTag;
 use networkdb::internal::node::{MemberState, MemberStatus, NetworkDb};
 use networkdb::{NetworkId, NodeId};
+use overlay_sync::record::{ENDPOINT_TABLE, PEER_TABLE};
 use percent_encoding::utf8_percent_encode;
 
 use super::codes;
@@ -50,28 +52,10 @@ pub(super) fn walk(
 ) -> TableFacts {
     let mut facts = TableFacts::default();
     let (networks, services) = (cluster::networks(db), cluster::services(db));
-    directory::update(hosts.clone().into(), &networks);
+    directory::update(hosts, &networks);
     let hosts = &without(hosts, new);
     for network in db.networks() {
-        let mut records = Records::default();
-        let mut owners: BTreeMap<NodeId, Owned> = BTreeMap::new();
-        for table in db.tables(&network) {
-            let is_cluster_owned = table.options().is_cluster_owned;
-            db.walk(&network, &table, |key, value, owner| {
-                if is_cluster_owned {
-                    // These entries outlive their writer.
-                } else if let Some(owned) = owners.get_mut(owner) {
-                    owned.entries += 1;
-                } else {
-                    let example = (table.to_string(), key.to_owned());
-                    let entries = 1;
-                    owners.insert(owner.clone(), Owned { entries, example });
-                }
-                records.take(table.as_str(), key, value);
-            });
-        }
-        let attached = db.peers(&network).into_iter().map(|peer| peer.id).collect();
-        absent_owners(&network, (members, &attached), &owners, &mut facts.causes);
+        let records = read_network(db, &network, members, &mut facts.causes);
         if let Some(network) = networks.find(network.as_str()) {
             definitions::misplaced(network, &services, &records, &mut facts.causes);
         }
@@ -115,6 +99,44 @@ pub(super) fn walk(
     definitions::orphans(&networks, &services, &mut facts.causes);
     definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);
     facts
+}
+
+/// Returns the records of a network, and finds its entries without an owner.
+fn read_network(
+    db: &NetworkDb,
+    network: &NetworkId,
+    members: &[MemberStatus],
+    causes: &mut Vec<Cause>,
+) -> Records {
+    let mut records = Records::default();
+    let mut owners: BTreeMap<NodeId, Owned> = BTreeMap::new();
+    let mut present: BTreeSet<NodeTag> = db.peers(network).iter().map(|it| it.id.tag()).collect();
+    for left in members.iter().filter(|it| it.state == MemberState::Left) {
+        present.remove(&left.id.tag());
+    }
+    for table in db.tables(network) {
+        let is_cluster_owned = table.options().is_cluster_owned;
+        if is_cluster_owned && ![ENDPOINT_TABLE, PEER_TABLE].contains(&table.as_str()) {
+            continue;
+        }
+        db.walk(network, &table, |key, value, owner| {
+            if is_cluster_owned || present.contains(&owner.tag()) {
+                // The entry outlives its writer, or needs no check.
+            } else if let Some(owned) = owners.get_mut(owner) {
+                owned.entries += 1;
+            } else {
+                let example = (table.to_string(), key.to_owned());
+                let entries = 1;
+                owners.insert(owner.clone(), Owned { entries, example });
+            }
+            records.take(table.as_str(), key, value);
+        });
+    }
+    if !owners.is_empty() {
+        let attached = db.peers(network).into_iter().map(|peer| peer.id).collect();
+        absent_owners(network, (members, &attached), &owners, causes);
+    }
+    records
 }
 
 fn without<'a>(hosts: &'a Hosts, some: &BTreeSet<NodeId>) -> Cow<'a, Hosts> {

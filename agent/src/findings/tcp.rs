@@ -51,6 +51,8 @@ pub(super) struct TcpProbes {
     calling: BTreeSet<SocketAddr>,
     /// All members. The one that was called last is at the end.
     turns: Vec<SocketAddr>,
+    /// The same, in the order of the last update.
+    members: Vec<SocketAddr>,
     updates: usize,
     /// Connects as its streams do: from the advertised address, or through WireGuard.
     db: NetworkDb,
@@ -65,6 +67,7 @@ impl TcpProbes {
             running: JoinSet::new(),
             calling: BTreeSet::new(),
             turns: Vec::new(),
+            members: Vec::new(),
             updates: 0,
             db,
             wireguard,
@@ -76,7 +79,8 @@ impl TcpProbes {
         while let Some(ended) = self.running.try_join_next() {
             let (addr, answer) = ended.expect("a call is not aborted and does not panic");
             self.calling.remove(&addr);
-            self.answers.insert(addr, answer);
+            self.answers
+                .extend(self.turns.contains(&addr).then_some((addr, answer)));
             if let Some(wireguard) = self
                 .wireguard
                 .as_ref()
@@ -85,21 +89,25 @@ impl TcpProbes {
                 wireguard.doubt(addr.ip());
             }
         }
-        let is_silent = |member: &&&MemberStatus| {
-            let answer = member.addr.and_then(|addr| self.answers.get(&addr));
-            let is_refusing = answer.is_some_and(|answer| *answer != TcpAnswer::Answers);
-            is_refusing || is_silent(member)
-        };
-        let silent = others.iter().filter(is_silent);
-        let silent: BTreeSet<SocketAddr> = silent.filter_map(|member| member.addr).collect();
-        let addrs: BTreeSet<SocketAddr> = others.iter().filter_map(|it| it.addr).collect();
-        self.answers.retain(|addr, _| addrs.contains(addr));
-        self.turns.retain(|addr| addrs.contains(addr));
-        let known: BTreeSet<SocketAddr> = self.turns.iter().copied().collect();
-        self.turns.extend(addrs.difference(&known));
+        let members = Vec::from_iter(others.iter().filter_map(|it| it.addr));
+        if members != self.members {
+            let addrs = BTreeSet::from_iter(members.iter().copied());
+            self.answers.retain(|addr, _| addrs.contains(addr));
+            self.turns.retain(|addr| addrs.contains(addr));
+            let known: BTreeSet<SocketAddr> = self.turns.iter().copied().collect();
+            self.turns.extend(addrs.difference(&known));
+            self.members = members;
+        }
+        let refusing = self.answers.iter().filter(|it| *it.1 != TcpAnswer::Answers);
+        let silent = others
+            .iter()
+            .filter(|it| is_silent(it))
+            .filter_map(|it| it.addr);
+        let silent: BTreeSet<SocketAddr> = silent.chain(refusing.map(|it| *it.0)).collect();
 
         self.updates = (self.updates + 1) % ROUND_MIN;
-        let mut is_other_called = self.updates >= addrs.len() && self.answers.len() == addrs.len();
+        let mut is_other_called =
+            self.updates >= self.turns.len() && self.answers.len() == self.turns.len();
         let waiting = self
             .turns
             .iter()
@@ -115,7 +123,7 @@ impl TcpProbes {
             let member = others.iter().find(|it| it.addr == Some(addr));
             let (db, round_trip) = (self.db.clone(), member.and_then(|it| it.round_trip));
             let limit = TIMEOUT * db.slowdown() + 2 * round_trip.unwrap_or_default();
-            let missed = member.filter(|it| super::facts::is_silent(it) && !is_inner(addr.ip()));
+            let missed = member.filter(|it| is_silent(it) && !is_inner(addr.ip()));
             let missed = missed.map(|it| it.id.tag());
             self.running.spawn(async move {
                 let outside =

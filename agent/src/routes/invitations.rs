@@ -158,7 +158,7 @@ async fn issuers(rpc: &Rpc) -> Result<Vec<NodeId>, Problem> {
         it.capabilities.is_empty() || it.capabilities.contains(Capability::Invitations.name())
     });
     let able = able.map(|it| it.id.clone()).collect();
-    directory::update(hosts.into(), &definitions.known_networks());
+    directory::update(&hosts, &definitions.known_networks());
     Ok(able)
 }
 

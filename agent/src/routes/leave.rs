@@ -141,7 +141,7 @@ async fn remove(
     QueryParams(query): QueryParams<RemoveQuery>,
 ) -> Result<StatusCode, Problem> {
     let hosts = definitions.hosts().await?;
-    let directory = directory::update(hosts.clone().into(), &definitions.known_networks());
+    let directory = directory::update(&hosts, &definitions.known_networks());
     let mut ids = directory.find_hosts(member.as_str());
     // A new host often has the name of the one that it follows.
     let is_down = |id: &&str| hosts.iter().any(|it| it.id.as_str() == *id && !it.is_up);

@@ -88,7 +88,7 @@ impl Survey {
             }
         }));
         let (answers, networks) = (answers.await, definitions.known_networks());
-        let directory = directory::update(hosts.into(), &networks);
+        let directory = directory::update(&hosts, &networks);
         let defined = (&networks, &cluster::services(db)[..]);
         let held = |network: &_| cluster::leases::held_by_down_hosts(db, network).offsets;
         Ok(merge::cluster(
