@@ -259,10 +259,7 @@ pub fn encrypts_new_networks(node: &NetworkDb) -> bool {
 }
 
 fn encrypts(node: &NetworkDb, decoded: &mut DecodedHosts) -> bool {
-    encrypts_among(
-        node,
-        decoded.records(node).iter().map(|(id, it)| (id, &**it)),
-    )
+    encrypts_among(node, decoded.each_record(node).map(|(id, it)| (id, &**it)))
 }
 
 /// Does the same with the records of the hosts.

@@ -1,91 +1,130 @@
-//! The records about hosts that were decoded before. A change of one host then decodes only the records of that one.
+//! Copies of the tables about hosts. A change of one host reads and decodes only the records of that one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use networkdb::NodeId;
+use networkdb::internal::engine::{Bookmark, RecordRef};
 use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
+use networkdb::{NodeId, TableName};
 use serde::de::DeserializeOwned;
 
+use super::keys::KEYS;
 use super::life::PROFILES;
 use super::records;
 use crate::hosts::HostRecord;
 use crate::life::Profile;
-use crate::tables::{each_record, table_name, tag_in};
+use crate::tables::{cluster, table_name, tag_in};
 
-/// The records and the profiles that were read last.
+/// The records, the profiles and the keys that were read last.
 #[derive(Debug, Default)]
 pub(super) struct DecodedHosts {
-    records: Values<HostRecord>,
-    profiles: Values<Profile>,
+    records: Values<Option<Arc<HostRecord>>>,
+    profiles: Values<Option<Arc<Profile>>>,
+    keys: Values<()>,
 }
 
-/// The last value of each host in one table, with `None` for an invalid one.
+/// The entry of each host in one table, also if it is hidden.
+#[derive(Debug, Default)]
+struct Values<T> {
+    all: BTreeMap<NodeTag, Held<T>>,
+    read: Bookmark,
+}
+
+/// An entry. Its value stays in the same allocation while it is equal.
 #[derive(Debug)]
-struct Values<T>(BTreeMap<NodeTag, (Vec<u8>, Option<Arc<T>>)>);
+pub(super) struct Held<T> {
+    owner: NodeId,
+    pub(super) time: LamportTime,
+    pub(super) value: Arc<Vec<u8>>,
+    decoded: T,
+}
 
 impl DecodedHosts {
     /// Returns the records, those of failed hosts included. Ignores invalid ones, and those that another host has written.
+    pub(super) fn each_record(
+        &mut self,
+        db: &NetworkDb,
+    ) -> impl Iterator<Item = (&NodeId, &Arc<HostRecord>)> {
+        let all = self.records.update(db, &records::table(), decode).iter();
+        all.filter(|(tag, it)| it.owner.tag() == **tag)
+            .filter_map(|(_, it)| Some((&it.owner, it.decoded.as_ref()?)))
+    }
+
+    /// Returns the same by id.
     pub(super) fn records(&mut self, db: &NetworkDb) -> BTreeMap<NodeId, Arc<HostRecord>> {
-        let (mut all, mut tags) = (Vec::new(), Vec::new());
-        each_record(db.store(), &records::table(), "", |record, value| {
-            let owner = &record.owner().node;
-            if tag_in(record.key()) == Some(owner.tag()) {
-                tags.push(owner.tag());
-                all.extend(
-                    self.records
-                        .get(owner.tag(), value)
-                        .map(|it| (owner.clone(), it)),
-                );
-            }
-        });
-        self.records.retain(tags);
-        all.into_iter().collect()
+        self.each_record(db)
+            .map(|(id, it)| (id.clone(), Arc::clone(it)))
+            .collect()
     }
 
     /// Returns the valid profiles, each with the time of its entry.
-    pub(super) fn profiles(&mut self, db: &NetworkDb) -> Vec<(NodeId, Arc<Profile>, LamportTime)> {
-        let (mut all, mut tags) = (Vec::new(), Vec::new());
-        each_record(db.store(), &table_name(PROFILES), "", |record, value| {
-            let Some(tag) = tag_in(record.key()).filter(|_| record.value().is_some()) else {
-                return;
-            };
-            tags.push(tag);
-            if let Some(profile) = self.profiles.get(tag, value) {
-                all.push((
-                    NodeId::new(profile.node.clone(), tag),
-                    profile,
-                    record.time(),
-                ));
+    pub(super) fn profiles(
+        &mut self,
+        db: &NetworkDb,
+    ) -> impl Iterator<Item = (NodeTag, &Arc<Profile>, LamportTime)> {
+        let all = self
+            .profiles
+            .update(db, &table_name(PROFILES), decode)
+            .iter();
+        all.filter_map(|(tag, it)| Some((*tag, it.decoded.as_ref()?, it.time)))
+    }
+
+    /// Returns the attestations, without verifying them.
+    pub(super) fn keys(&mut self, db: &NetworkDb) -> &BTreeMap<NodeTag, Held<()>> {
+        self.keys.update(db, &table_name(KEYS), |_| ())
+    }
+}
+
+impl<T> Values<T> {
+    /// Reads the changes of a table, and returns all its entries.
+    fn update(
+        &mut self,
+        db: &NetworkDb,
+        name: &TableName,
+        decode: fn(&[u8]) -> T,
+    ) -> &BTreeMap<NodeTag, Held<T>> {
+        let Some(table) = db.store().network(&cluster()).and_then(|it| it.table(name)) else {
+            (self.all, self.read) = Default::default();
+            return &self.all;
+        };
+        if let Some(keys) = table.changed_keys(&mut self.read) {
+            for (key, tag) in keys
+                .iter()
+                .filter_map(|it| Some((it, tag_in(it.as_str())?)))
+            {
+                let before = self.all.remove(&tag);
+                let held = table.inspect(key.as_str(), |it| Held::read(it, before, decode));
+                self.all.extend(held.flatten().map(|it| (tag, it)));
             }
-        });
-        self.profiles.retain(tags);
-        all
+        } else {
+            let mut before = std::mem::take(&mut self.all);
+            table.walk(|record| {
+                let read = |tag| Some((tag, Held::read(record, before.remove(&tag), decode)?));
+                self.all.extend(tag_in(record.key()).and_then(read));
+            });
+        }
+        &self.all
     }
 }
 
-impl<T> Default for Values<T> {
-    fn default() -> Self {
-        Self(BTreeMap::new())
+impl<T> Held<T> {
+    /// Returns `None` for a record without a value.
+    fn read(record: &RecordRef<'_>, before: Option<Self>, decode: fn(&[u8]) -> T) -> Option<Self> {
+        let value = record.kept_value()?;
+        let (value, decoded) = match before.filter(|it| *it.value == value) {
+            Some(it) => (it.value, it.decoded),
+            None => (Arc::new(value.to_vec()), decode(value)),
+        };
+        Some(Self {
+            owner: record.owner().node.clone(),
+            time: record.time(),
+            value,
+            decoded,
+        })
     }
 }
 
-impl<T: DeserializeOwned> Values<T> {
-    fn get(&mut self, tag: NodeTag, value: &[u8]) -> Option<Arc<T>> {
-        if let Some((_, decoded)) = self.0.get(&tag).filter(|(held, _)| held == value) {
-            return decoded.clone();
-        }
-        overlay_sync::work::count_decoded();
-        let decoded = serde_json::from_slice(value).ok().map(Arc::new);
-        self.0.insert(tag, (value.to_vec(), decoded.clone()));
-        decoded
-    }
-
-    /// Forgets all hosts but some that it has.
-    fn retain(&mut self, mut tags: Vec<NodeTag>) {
-        if tags.len() < self.0.len() {
-            tags.sort_unstable();
-            self.0.retain(|tag, _| tags.binary_search(tag).is_ok());
-        }
-    }
+fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<Arc<T>> {
+    overlay_sync::work::count_decoded();
+    serde_json::from_slice(value).ok().map(Arc::new)
 }

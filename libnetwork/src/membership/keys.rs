@@ -48,7 +48,7 @@ pub(super) struct Attestations {
 
 #[derive(Debug)]
 struct Checked {
-    value: Vec<u8>,
+    value: Arc<Vec<u8>>,
     attestation: Option<Attestation>,
     /// `None` without an attestation or without gossip keys.
     attested: Option<Attested>,
@@ -76,7 +76,7 @@ impl Attestations {
     /// Reads the records, and the attestations that are `introduced` in their place.
     pub(super) fn read(
         &mut self,
-        db: &NetworkDb,
+        membership: &Membership,
         introduced: &[(NodeTag, Vec<u8>)],
         keyring: Option<&Keyring>,
     ) {
@@ -86,18 +86,20 @@ impl Attestations {
                 it.attested = attested(it.attestation.as_ref(), keyring);
             }
         }
-        let (mut times, mut changed) = (BTreeMap::new(), BTreeMap::new());
-        let is_known = |tag, value: &[u8]| self.all.get(&tag).is_some_and(|it| it.value == value);
-        each_record(db.store(), &table_name(KEYS), "", |record, value| {
-            if let Some(tag) = record.value().and(tag_in(record.key())) {
-                times.insert(tag, record.time());
-                changed.extend((!is_known(tag, value)).then(|| (tag, value.to_vec())));
-            }
-        });
+        let (db, mut decoded) = (&membership.0.node, membership.0.decoded.lock());
+        let keys = decoded.keys(db).iter();
+        let is_new =
+            |tag, value: &Arc<Vec<u8>>| self.all.get(&tag).is_none_or(|it| it.value != *value);
+        let mut times = BTreeMap::from_iter(keys.clone().map(|(tag, it)| (*tag, it.time)));
+        let changed = keys.filter(|(tag, it)| is_new(**tag, &it.value));
+        let mut changed =
+            BTreeMap::from_iter(changed.map(|(tag, it)| (*tag, Arc::clone(&it.value))));
+        drop(decoded);
         for (tag, value) in introduced {
+            let value = Arc::new(value.clone());
             times.entry(*tag).or_default();
             changed.remove(tag);
-            changed.extend((!is_known(*tag, value)).then(|| (*tag, value.clone())));
+            changed.extend(is_new(*tag, &value).then_some((*tag, value)));
         }
         for (tag, value) in changed {
             let attestation = decode(db, tag, &value);

@@ -46,33 +46,48 @@ pub enum RemoveError {
 
 /// Returns the hosts that a node knows.
 pub async fn lives(db: &NetworkDb) -> Result<Lives, Closed> {
-    let mut decoded = DecodedHosts::default();
-    let records = decoded.records(db);
-    read(db, &Mutex::new(decoded), records, db.members().await?).await
+    read(db, &Mutex::default(), None, db.members().await?).await
 }
 
-pub(super) async fn read(
+/// Returns the `attached` nodes and all others with entries, each with its record and its profile.
+fn with_entries(
     db: &NetworkDb,
-    decoded: &Mutex<DecodedHosts>,
-    records: BTreeMap<NodeId, Arc<HostRecord>>,
-    members: Vec<MemberStatus>,
-) -> Result<Lives, Closed> {
-    // A node that is not attached has no definitions and no addresses.
-    let attached = db.attached_nodes(&cluster()).await?.into_iter();
-    let mut all: BTreeMap<NodeId, Facts> = attached.map(|id| (id, Facts::default())).collect();
+    decoded: &mut DecodedHosts,
+    attached: Vec<NodeId>,
+) -> BTreeMap<NodeId, Facts> {
+    let mut all: BTreeMap<NodeId, Facts> = attached
+        .into_iter()
+        .map(|id| (id, Facts::default()))
+        .collect();
     for id in failed_owners(db.store()) {
         all.entry(id).or_default().has_leases = true;
     }
-    for (id, record) in records {
-        all.entry(id).or_default().record = Some(record);
+    for (id, record) in decoded.each_record(db) {
+        all.entry(id.clone()).or_default().record = Some(Arc::clone(record));
     }
-    for (id, profile, time) in decoded.lock().profiles(db) {
-        all.entry(id).or_default().profile = Some((profile, time));
+    for (tag, profile, time) in decoded.profiles(db) {
+        all.entry(NodeId::new(profile.node.clone(), tag))
+            .or_default()
+            .profile = Some((Arc::clone(profile), time));
     }
-    let (mut keys, mut ended) = (BTreeSet::new(), BTreeMap::new());
-    each_record(db.store(), &table_name(KEYS), "", |record, _| {
-        keys.extend(record.value().and(tag_in(record.key())));
-    });
+    all
+}
+
+/// Does the same as [`lives`]. An `own` record takes the place of the published one.
+pub(super) async fn read(
+    db: &NetworkDb,
+    decoded: &Mutex<DecodedHosts>,
+    own: Option<Arc<HostRecord>>,
+    members: Vec<MemberStatus>,
+) -> Result<Lives, Closed> {
+    // A node that is not attached has no definitions and no addresses.
+    let attached = db.attached_nodes(&cluster()).await?;
+    let mut all = with_entries(db, &mut decoded.lock(), attached);
+    if own.is_some() {
+        all.entry(db.id().clone()).or_default().record = own;
+    }
+    let mut keys: BTreeSet<NodeTag> = decoded.lock().keys(db).keys().copied().collect();
+    let mut ended = BTreeMap::new();
     let (ends, revoked) = (table(db, ENDS), Revocations::read(db));
     let tables = db.store().network(&cluster());
     if let Some(table) = tables.and_then(|it| it.table(&table_name(ENDS))) {

@@ -89,8 +89,7 @@ impl Membership {
         owner.leases = leases;
         let (mut lives, mut keys) = (Arc::clone(&before.lives), before.keys.clone());
         if is_new {
-            let records = self.0.decoded.lock().records(db);
-            lives = Arc::new(life::read(db, &self.0.decoded, records, members.clone()).await?);
+            lives = Arc::new(life::read(db, &self.0.decoded, None, members.clone()).await?);
             keys = owner
                 .read_tables(self, &sources, &lives, &members)
                 .map(Arc::new)
@@ -182,7 +181,7 @@ impl Owner {
         // Without the table, all peers would seem to have left.
         let peers = db.is_attached(&cluster()).then(|| {
             self.attestations
-                .read(db, &sources.introduced, sources.keyring.as_ref());
+                .read(membership, &sources.introduced, sources.keyring.as_ref());
             // A host that was removed while it was cut off comes back with a join request.
             let is_introduced = |tag| sources.introduced.iter().any(|it| it.0 == tag);
             let ended = lives

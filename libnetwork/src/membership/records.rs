@@ -157,14 +157,20 @@ async fn read(
     decoded: &Mutex<DecodedHosts>,
 ) -> Result<Hosts, Closed> {
     let members = db.members().await?;
-    let mut records = decoded.lock().records(db);
+    let mut own = None;
+    let is_published = |me| {
+        decoded
+            .lock()
+            .each_record(db)
+            .any(|(id, it)| id == db.id() && !it.is_stale(me))
+    };
     if let Some(me) = members.iter().find(|it| it.id == *db.id())
-        && records.get(&me.id).is_none_or(|record| record.is_stale(me))
+        && !is_published(me)
     {
         let record = HostRecord::new(db.status().await?.hostname, version.to_owned(), me.epoch);
-        records.insert(me.id.clone(), Arc::new(record));
+        own = Some(Arc::new(record));
     }
-    Ok(life::read(db, decoded, records, members).await?.hosts())
+    Ok(life::read(db, decoded, own, members).await?.hosts())
 }
 
 /// Deletes the record of a host.

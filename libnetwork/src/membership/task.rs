@@ -77,7 +77,7 @@ struct Configured {
 
 /// The sources of changes.
 struct Signals {
-    members: watch::Receiver<()>,
+    members: watch::Receiver<bool>,
     networks: Mirror<Vec<u8>>,
     tables: Vec<Mirror<Vec<u8>>>,
     /// Each waits for the next value of a channel.

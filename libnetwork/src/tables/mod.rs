@@ -42,7 +42,7 @@ pub(crate) fn each_record(
     let tables = store.network(&cluster());
     if let Some(table) = tables.and_then(|tables| tables.table(table)) {
         table.walk_prefix(prefix, |record| {
-            if let Some(value) = record.value().or(record.hidden_value()) {
+            if let Some(value) = record.kept_value() {
                 each(record, value);
             }
         });

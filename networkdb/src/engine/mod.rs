@@ -63,7 +63,7 @@ pub use membership::forged_packet;
 pub use membership::{Member, SwimTimer};
 pub use requests::SeenError;
 pub use status::NetworkStats;
-pub use tables::table::{Lookup, Owner, RecordRef, Table, TableStats};
+pub use tables::table::{Bookmark, Lookup, Owner, RecordRef, Table, TableStats};
 pub use tables::{
     Accepted, NetworkTables, RecordName, Store, Unsaved, Write, WriteAction, WriteError,
 };

@@ -118,7 +118,7 @@ pub(crate) enum Command {
     Timings(oneshot::Sender<Timings>),
     Status(oneshot::Sender<NodeStatus>),
     Members(oneshot::Sender<Vec<MemberStatus>>),
-    MemberChanges(oneshot::Sender<watch::Receiver<()>>),
+    MemberChanges(oneshot::Sender<watch::Receiver<bool>>),
     /// Lists the nodes attached to a network, failed ones included.
     AttachedNodes(NetworkId, oneshot::Sender<Vec<NodeId>>),
     HostsToProbe(oneshot::Sender<Vec<(NetworkId, NodeId)>>),

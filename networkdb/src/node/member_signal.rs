@@ -10,26 +10,27 @@ use crate::engine::MemberSummary;
 /// The driver's end of the signal.
 #[derive(Debug, Default)]
 pub(super) struct MemberSignal {
-    sender: watch::Sender<()>,
+    sender: watch::Sender<bool>,
     summary: MemberSummary,
 }
 
 impl NetworkDb {
     /// Returns a signal for changes of [`NetworkDb::members`]: of a state, an address or an epoch, and for a round trip that becomes known
-    /// or unknown. Of the first round trips to the members, only ten count. It is closed when the node stops.
-    pub async fn member_changes(&self) -> Result<watch::Receiver<()>, Closed> {
+    /// or unknown. Of the first round trips to the members, only ten count. Its value is true while a node is suspected or has failed.
+    /// It is closed when the node stops.
+    pub async fn member_changes(&self) -> Result<watch::Receiver<bool>, Closed> {
         self.request(Command::MemberChanges).await
     }
 }
 
 impl MemberSignal {
-    pub(super) fn subscribe(&self) -> watch::Receiver<()> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<bool> {
         self.sender.subscribe()
     }
 
     pub(super) fn send_if_changed(&mut self, engine: &SharedEngine) {
         if !self.sender.is_closed() && engine.lock().summarize_members(&mut self.summary) {
-            self.sender.send_replace(());
+            self.sender.send_replace(self.summary.has_trouble);
         }
     }
 }
@@ -52,11 +53,13 @@ mod tests {
         sleep(minute).await;
         changes.mark_unchanged();
         assert!(timeout(minute, changes.changed()).await.is_err());
+        assert!(!*changes.borrow());
         cluster.cut("a", "b");
         let mut states = Vec::new();
         while let Ok(Ok(())) = timeout(minute, changes.changed()).await {
             states.push(a.members().await.unwrap()[1].state);
         }
+        assert!(*changes.borrow());
         states.dedup();
         assert!(
             states.ends_with(&[MemberState::Suspect, MemberState::Down]),

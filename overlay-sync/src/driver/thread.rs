@@ -14,6 +14,7 @@ use super::probes::{ProbeTargets, SharedTargets};
 use super::watcher::TableWatcher;
 use super::{Request, peers};
 use crate::kernel::{Kernel, Notification};
+use crate::pace::host_factor;
 use crate::reconcile::Reconciler;
 use crate::service::source::SourceNeeds;
 
@@ -60,39 +61,42 @@ impl<K: Kernel> Driver<K> {
                 self.pass_targets();
             }
             tokio::select! {
-                            event = self.watcher.next(next) => match event {
-                                Ok(event) => {
-                                    self.watcher.handle_event(event, &mut self.reconciler).await;
-                                }
-                                Err(error) => {
-                                    warn!(%error, "node stopped, kernel state left as it is");
-                                    return;
-                                }
-                            },
-                            Ok(()) = members.changed() => self.targets.wake(),
-            notice = notices.recv() => match notice {
-                                Some(notice) => {
-                                    if let Notification::Interfaces(network) | Notification::Network(network) = &notice {
-                                        self.changed.report(network, |it| self.db.is_attached(it));
-                                    }
-                                    self.reconciler.handle_notification(&notice);
-                                    self.watcher.load_started(&mut self.reconciler);
-                                }
-                                None => {
-                                    error!("kernel notifications ended, data path stopped; kernel state left as it is");
-                                    return;
-                                }
-                            },
-                            request = requests.recv() => match request {
-                                Some(Request::Stop) | None => return,
-                                Some(request) => {
-                                    if self.catch_up().await.is_err() {
-                                        return;
-                                    }
-                                    self.handle_request(request).await;
-                                }
-                            },
+                event = self.watcher.next(next) => match event {
+                    Ok(event) => {
+                        self.watcher.handle_event(event, &mut self.reconciler).await;
+                    }
+                    Err(error) => {
+                        warn!(%error, "node stopped, kernel state left as it is");
+                        return;
+                    }
+                },
+                // Among many hosts, most changes are joins, for which no host is probed.
+                Ok(()) = members.changed() => if *members.borrow() || host_factor(self.db.member_count()) == 1 {
+                    self.targets.wake();
+                },
+                notice = notices.recv() => match notice {
+                    Some(notice) => {
+                        if let Notification::Interfaces(network) | Notification::Network(network) = &notice {
+                            self.changed.report(network, |it| self.db.is_attached(it));
                         }
+                        self.reconciler.handle_notification(&notice);
+                        self.watcher.load_started(&mut self.reconciler);
+                    }
+                    None => {
+                        error!("kernel notifications ended, data path stopped; kernel state left as it is");
+                        return;
+                    }
+                },
+                request = requests.recv() => match request {
+                    Some(Request::Stop) | None => return,
+                    Some(request) => {
+                        if self.catch_up().await.is_err() {
+                            return;
+                        }
+                        self.handle_request(request).await;
+                    }
+                },
+            }
         }
     }
 

@@ -98,7 +98,7 @@ impl TableWatcher {
     }
 
     /// Opens the watches. Returns the signal for changes of the members.
-    pub(super) async fn open(&mut self) -> Result<watch::Receiver<()>, Closed> {
+    pub(super) async fn open(&mut self) -> Result<watch::Receiver<bool>, Closed> {
         let filter = |table: TableName| WatchFilter {
             network: None,
             table: Some(table),

@@ -60,6 +60,8 @@ pub(crate) struct MemberSummary {
     /// Sum of the tags of the suspects.
     suspects: u64,
     measured: (usize, u64),
+    /// A node is suspected or has failed.
+    pub(crate) has_trouble: bool,
 }
 
 /// Differences of the members' wall clocks from this node's, in milliseconds.
@@ -98,6 +100,10 @@ impl ClusterState {
         }
         let suspects = self.membership.suspects().into_iter();
         summary.suspects = suspects.fold(0, |sum, (member, _)| sum ^ member.tag.0);
+        if (summary.node_changes, summary.suspects) != (before.node_changes, before.suspects) {
+            summary.has_trouble =
+                summary.suspects != 0 || self.nodes.with(&[Status::Failed]).next().is_some();
+        }
         summary.measured = self.round_trips.summary();
         *summary
             != MemberSummary {

@@ -27,10 +27,12 @@ mod exchange;
 mod owner;
 mod prefix;
 mod ranges;
+mod recent;
 mod slots;
 
 pub use count::TableStats;
 pub use owner::Owner;
+pub use recent::Bookmark;
 
 /// A record to be written, with its owner.
 #[derive(Debug)]
@@ -147,6 +149,13 @@ impl RecordRef<'_> {
     pub fn hidden_value(&self) -> Option<&[u8]> {
         let is_hidden = self.slot.owner.standing() == Standing::Hidden;
         self.value_of_owner().filter(|_| is_hidden)
+    }
+
+    /// Returns the value of a visible or a hidden entry, also while its owner fails or returns.
+    #[must_use]
+    pub fn kept_value(&self) -> Option<&[u8]> {
+        self.value_of_owner()
+            .filter(|_| self.slot.owner.standing() != Standing::Over)
     }
 
     /// Returns the size of the value, visible or not.
@@ -440,6 +449,7 @@ impl Table {
                 self.split_while_full(&mut slots, hash);
             }
         }
+        slots.note_change(Some(write.key));
         self.count_memory(&mut slots);
         Applied::Newer(change)
     }
@@ -457,6 +467,7 @@ impl Table {
             return false;
         }
         let removed = slots.remove(bucket, at);
+        slots.note_change(None);
         if removed.is_exchanged {
             slots.subtract_digest(bucket, hash, self.digest_of(&removed));
         }
@@ -472,6 +483,7 @@ impl Table {
         let value = slot.visible_value();
         if slot.kind == Kind::Timed {
             slot.kind = Kind::Elapsed;
+            slots.note_change(None);
         }
         value
     }
@@ -480,6 +492,7 @@ impl Table {
     pub(super) fn drop_values_of(&self, owner: &Arc<Owner>) {
         let mut slots = self.slots.write();
         slots.make_stubs(owner);
+        slots.note_change(None);
         self.count_memory(&mut slots);
     }
 

@@ -284,6 +284,7 @@ pub(super) struct Slots {
     positions: BTreeMap<Box<[u8]>, usize>,
     /// The keys in order, if the table is read by prefix.
     pub(super) sorted: Option<BTreeSet<Box<str>>>,
+    pub(super) recent: Option<super::recent::RecentKeys>,
     pub(super) entries: usize,
     pub(super) digest: Digest,
     /// Digests of ranges of hashes, see `ranges`. Empty in a small table.
@@ -333,6 +334,7 @@ impl Slots {
             buckets: vec![Bucket::default()],
             positions: BTreeMap::new(),
             sorted: is_sorted.then(BTreeSet::new),
+            recent: None,
             entries: 0,
             digest: Digest::default(),
             sums: Vec::new(),

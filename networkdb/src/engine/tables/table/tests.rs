@@ -243,3 +243,37 @@ proptest! {
         prop_assert_eq!(sum(&table.range_digests(7)), table.digest());
     }
 }
+
+proptest! {
+    #[test]
+    fn copy_that_reads_the_changed_keys_equals_the_table(steps in prop::collection::vec((0..8, 0..70_u32, any::<bool>()), 0..30)) {
+        let (mut held, a) = (Arc::new(table()), owner("a"));
+        let (mut copy, mut bookmark, mut behind) = (BTreeMap::new(), Bookmark::default(), 100);
+        let read = |it: &RecordRef<'_>| it.kept_value().map(|_| (it.key().to_owned(), it.time()));
+        for ((kind, number, reads), time) in steps.into_iter().zip(1..) {
+            match kind {
+                0 => held = Arc::new(table()),
+                1 => held.drop_values_of(&a),
+                2 => drop(held.remove_if(key(number).as_str(), |_| true)),
+                3 => drop(write(&held, number, time, &a, &Body::Tombstone)),
+                _ => (0..=number).for_each(|it| drop(write(&held, it, time, &a, &value("v")))),
+            }
+            behind += if kind < 3 { 100 } else { number + 1 };
+            if !reads {
+                continue;
+            }
+            let (mut all, is_close) = (BTreeMap::new(), std::mem::take(&mut behind) <= 64);
+            held.walk(|it| all.extend(read(it)));
+            let Some(keys) = held.changed_keys(&mut bookmark) else {
+                prop_assert!(!is_close);
+                copy = all;
+                continue;
+            };
+            for key in keys {
+                copy.remove(key.as_str());
+                copy.extend(held.inspect(key.as_str(), read).flatten());
+            }
+            prop_assert_eq!(&copy, &all);
+        }
+    }
+}
