@@ -22,6 +22,9 @@ const ROUND_TURNS: usize = 10;
 /// Turns of [`Lane::Round`] if more hosts than [`ROUND_TURNS`] have working tunnels. No container uses the tunnels that depend on them.
 const SPARSE_TURNS: usize = 2;
 
+/// The same while a tunnel is faulty or in doubt. The cause may be this host, and then concerns the others too.
+const ALERT_TURNS: usize = 5;
+
 /// Turns per beat that a host gets from all others together because it has backends.
 const BACKEND_ANSWERS: usize = 20;
 
@@ -66,6 +69,8 @@ pub(super) struct Budget {
     pub(super) suspects: BTreeSet<IpAddr>,
     pub(super) with_traffic: BTreeSet<IpAddr>,
     pub(super) with_backends: BTreeSet<IpAddr>,
+    /// A probe of an earlier beat has no result yet.
+    pub(super) has_doubts: bool,
     /// Fractions of a turn that two lanes have saved. The size of the cluster is the denominator.
     backend_credit: usize,
     round_credit: usize,
@@ -142,10 +147,10 @@ impl Budget {
         };
         let for_backends = (BACKEND_ANSWERS * self.with_backends.len()).min(BACKEND_TURNS * size);
         let mut working = self.peers.keys().filter(|host| rests(**host, false));
-        let turns = if working.nth(ROUND_TURNS).is_some() {
-            SPARSE_TURNS
-        } else {
-            ROUND_TURNS
+        let turns = match working.nth(ROUND_TURNS) {
+            None => ROUND_TURNS,
+            Some(_) if self.has_doubts || !self.faulty.is_empty() => ALERT_TURNS,
+            Some(_) => SPARSE_TURNS,
         };
         let for_round = turns * self.peers.len();
         let lanes = [
@@ -181,7 +186,10 @@ impl Budget {
     ) -> Vec<Turn> {
         let is_faulty = lane == Lane::Faulty;
         let (kind, beat) = (usize::from(is_faulty), self.beat);
-        let waits = |(last, _, host): &(u64, u64, IpAddr)| *last < beat && rests(*host, is_faulty);
+        // A turn that is passed on has another size than the one that its host may just have had.
+        let waits = |(last, _, host): &(u64, u64, IpAddr)| {
+            (is_faulty || *last < beat) && rests(*host, is_faulty)
+        };
         let place = |host: &IpAddr| {
             self.peers
                 .get(host)

@@ -19,7 +19,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 const LOST_MAX: u32 = 3;
 
 /// Hosts that stop answering, without a reply of any other in between, after which the socket may be the cause.
-const SILENCED_MAX: u32 = 4;
+const SILENCED_MAX: u32 = 3;
 
 /// Weight of the old round-trip time in the smoothed value, in eighths.
 const OLD_RTT_WEIGHT: u32 = 7;

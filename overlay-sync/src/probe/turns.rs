@@ -189,6 +189,7 @@ impl Probes {
             .skip(std::mem::replace(&mut self.skipped, self.slowdown - 1));
         let faulty = self.tables.values().flat_map(|table| &table.faulty);
         self.budget.faulty = faulty.copied().collect();
+        self.budget.has_doubts = self.tables.values().any(|it| it.deadline().is_some());
         for turn in self.budget.beat(any_rests(&self.tables)) {
             let size = match turn.count % 2 {
                 0 => Size::Small,

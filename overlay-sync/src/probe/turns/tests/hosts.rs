@@ -20,6 +20,8 @@ struct Crowd {
     rng: StdRng,
     /// Bytes of all probes so far, and of as many answers.
     bytes: u32,
+    /// The host that got the last probe of the full size.
+    last_large: Option<IpAddr>,
 }
 
 /// Why a host is probed more often.
@@ -54,11 +56,11 @@ fn faults_are_found_in_time() {
     for (hosts, role, [lost, large_lost]) in [
         (10, Role::Idle, [6, 8]),
         (100, Role::Backends, [14, 24]),
-        (100, Role::Idle, [104, 204]),
+        (100, Role::Idle, [44, 84]),
         (300, Role::Traffic, [6, 8]),
         (300, Role::Suspect, [6, 8]),
         (300, Role::Backends, [34, 64]),
-        (300, Role::Idle, [304, 604]),
+        (300, Role::Idle, [124, 244]),
     ] {
         for (limit, state, seconds) in [
             (0, TunnelState::Unreachable, lost),
@@ -90,6 +92,32 @@ fn faults_are_found_in_time() {
             });
             assert!(took <= seconds, "{hosts}, {role:?}, {state:?}: {took} s");
         }
+    }
+}
+
+/// The manual has these times, too.
+#[test]
+fn fault_of_a_single_unused_tunnel_is_found_in_time() {
+    for (hosts, limit, state, seconds) in [
+        (100, 0, TunnelState::Unreachable, 104),
+        (100, 1_400, TunnelState::MtuMismatch, 204),
+        (300, 0, TunnelState::Unreachable, 304),
+        (300, 1_400, TunnelState::MtuMismatch, 604),
+    ] {
+        let mut crowd = Crowd::new(1, hosts);
+        crowd.play(10);
+        // The worst moment is just after a large probe.
+        crowd.last_large = None;
+        while crowd.last_large.is_none() {
+            crowd.step();
+        }
+        let victim = crowd.last_large.unwrap();
+        crowd.limits.insert(victim, limit);
+        let took = crowd.until(&[victim].into(), state, |_| ());
+        assert!(
+            (seconds - 6..=seconds).contains(&took),
+            "{hosts}, {state:?}: {took} s"
+        );
     }
 }
 
@@ -182,6 +210,7 @@ impl Crowd {
             loss: 0.0,
             rng: StdRng::seed_from_u64(seed),
             bytes: 0,
+            last_large: None,
         };
         let network = (id(0), MTU, crowd.hosts.clone());
         crowd.probes.set([network].into_iter(), crowd.now);
@@ -193,6 +222,7 @@ impl Crowd {
     fn step(&mut self) {
         for (network, due) in self.probes.start_due(self.now, 32, || 7) {
             self.bytes += due.bytes + 46 + 2 * HEADERS;
+            self.last_large = (due.bytes == MTU).then_some(due.host).or(self.last_large);
             let fits = self.limits.get(&due.host).is_none_or(|it| due.bytes <= *it);
             if fits && !self.rng.random_bool(self.loss) {
                 let tunnel = (&network, due.host);
