@@ -435,3 +435,21 @@ async fn record_of_an_interrupted_request_does_not_keep_the_address_from_its_hos
     let ip = a.run("x", Some("10.0.0.20")).await.unwrap();
     assert_eq!(ip.to_string(), "10.0.0.20");
 }
+
+#[tokio::test(start_paused = true)]
+async fn fixed_address_waits_for_a_slow_release_but_not_for_a_running_container() {
+    let (cluster, net) = (Cluster::new(1), subnets(&["10.0.0.0/24"]));
+    let (a, b) = (
+        start(&cluster, "a", net).await,
+        start(&cluster, "b", net).await,
+    );
+    let (ip, second) = (Some("10.0.0.9"), Duration::from_secs(1));
+    a.run("db", ip).await.unwrap();
+    assert!(taken(timeout(second, b.run("db", ip)).await.unwrap()));
+    a.records().delete("db").await.unwrap();
+    let release = async {
+        sleep(2 * second).await;
+        a.delete("db").await;
+    };
+    assert!(!taken(tokio::join!(biased; b.run("db", ip), release).0));
+}

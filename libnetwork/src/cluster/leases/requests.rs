@@ -28,6 +28,9 @@ const REJECTED_MAX: usize = 16;
 /// Pauses before a fixed address is requested again. The end of another host's lease arrives within them.
 const FIXED_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
 
+/// Further pauses while no container is known to have the address. A busy host needs them to end the lease on its disk.
+const UNUSED_PAUSES: [Duration; 5] = [Duration::from_millis(500); 5];
+
 /// Why an endpoint did not get an address. It has none, except after [`WriteError::NotStored`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -221,6 +224,22 @@ impl Host {
                 assigned => return assigned,
             }
             self.end_leases_of_predecessors(place, ip).await?;
+            sleep(pause).await;
+        }
+        let is_unused = || {
+            let offset = place.subnets.offset_of(ip);
+            offset.is_some_and(|it| !self.known(place).others.contains_key(&it))
+        };
+        let is_up = |node: &NodeId| self.db.cluster_peers().iter().any(|it| it.id == *node);
+        for pause in UNUSED_PAUSES {
+            match self.try_fixed(place, endpoint, ip).await {
+                Err(AssignError::Fixed(FixedAddressError::InUse { owner, .. }))
+                    if owner != *self.db.id()
+                        && !self.is_balancer(endpoint)
+                        && is_up(&owner)
+                        && is_unused() => {}
+                assigned => return assigned,
+            }
             sleep(pause).await;
         }
         self.try_fixed(place, endpoint, ip).await
