@@ -15,7 +15,7 @@ use overlay_sync::pace::thread_time;
 use overlay_sync::relay;
 use overlay_sync::{DataPath, NetworkConfig};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::Definitions;
@@ -202,12 +202,15 @@ impl Definitions {
         let (mut networks, mut last) = (self.known_networks(), None);
         loop {
             let peers: BTreeSet<IpAddr> = hosts.map().iter().filter_map(tunnel).collect();
-            let lists = known.routes.is_none();
+            let (reads, lists) = (known.own.is_none(), known.routes.is_none());
             let read = self
                 .read_local(vxlan, peers.clone(), &networks, &mut known)
                 .await;
             report(&self.faults, "read its own addresses and routes", &read);
-            follower.has_read(read.is_ok(), lists.then_some(known.list_pause));
+            follower.has_read(
+                read.is_ok(),
+                [reads.then_some(PAUSE), lists.then_some(known.list_pause)],
+            );
             let local = read.unwrap_or_else(|_| self.local.borrow().clone().unwrap_or_default());
             if last.as_ref() != Some(&local) {
                 if pass_layouts(path, &local, &networks, &mut passed)
@@ -377,6 +380,8 @@ struct Follower {
     earliest: [Instant; 2],
     /// The paths to other hosts have changed since they were read, and any route has.
     is_stale: [bool; 2],
+    /// The time of the next reading without a watch, or after a failed one.
+    blind_at: Instant,
 }
 
 impl Follower {
@@ -386,21 +391,25 @@ impl Follower {
             is_read: false,
             earliest: [now(); 2],
             is_stale: [false; 2],
+            blind_at: now() + BLIND_PERIOD,
         }
     }
 
-    fn has_read(&mut self, is_read: bool, list_pause: Option<Duration>) {
-        (self.is_read, self.earliest[0]) = (is_read, now() + PAUSE);
-        if let Some(pause) = list_pause {
-            self.earliest[1] = now() + PAUSE.max(pause);
+    /// Starts the pauses of the parts that were read. Other events must not postpone a reading that is due.
+    fn has_read(&mut self, is_read: bool, pauses: [Option<Duration>; 2]) {
+        self.is_read = is_read;
+        for (part, pause) in pauses.into_iter().enumerate() {
+            if let Some(pause) = pause.filter(|_| !self.is_stale[part]) {
+                self.earliest[part] = now() + PAUSE.max(pause);
+            }
         }
     }
 
     /// Waits until a reading is due, and removes what is no longer `known`. It is safe to cancel.
     async fn changed(&mut self, peers: &BTreeSet<IpAddr>, known: &mut Readings) {
         let Some(watch) = self.watch.as_ref().filter(|_| self.is_read) else {
-            sleep(BLIND_PERIOD).await;
-            *known = Readings::default();
+            sleep_until(self.blind_at).await;
+            (*known, self.blind_at) = (Readings::default(), now() + BLIND_PERIOD);
             return;
         };
         loop {
@@ -429,4 +438,31 @@ impl Follower {
 #[expect(clippy::disallowed_methods, reason = "measures the time of a reading")]
 fn now() -> Instant {
     Instant::now()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn frequent_other_events_do_not_postpone_a_reading() {
+        for (watch, limit) in [
+            (Some(RouteWatch::open().unwrap()), PAUSE),
+            (None, BLIND_PERIOD),
+        ] {
+            let (mut follower, mut known, start) =
+                (Follower::new(watch), Readings::default(), now());
+            follower.has_read(true, [Some(PAUSE); 2]);
+            follower.is_stale = [true; 2];
+            while timeout(PAUSE / 4, follower.changed(&BTreeSet::new(), &mut known))
+                .await
+                .is_err()
+            {
+                assert!(now() <= start + limit);
+                follower.has_read(true, [None, Some(PAUSE)]);
+            }
+        }
+    }
 }

@@ -485,6 +485,8 @@ async fn follow(
     let mut earlier = earlier.unwrap_or_default();
     let (mut text, mut is_published, mut near) =
         (ZoneText::new(), false, host.names.near.subscribe());
+    // Changes of other names must not postpone it.
+    let mut period = std::pin::pin!(sleep(COMPLETE_PERIOD));
     loop {
         endpoints.mark_unchanged();
         let mut lines = match &records {
@@ -521,7 +523,8 @@ async fn follow(
             () = changed(services.as_mut()) => of_services = lines_of_services(services.as_ref()),
             () = own_changed => {}
             _ = near.changed(), if records.is_some() => {}
-            () = sleep(COMPLETE_PERIOD), if !earlier.is_empty() || !is_published => {
+            () = &mut period, if !earlier.is_empty() || !is_published => {
+                period.set(sleep(COMPLETE_PERIOD));
                 if let Some(kept) = driver.unrecorded(&network.id).await {
                     let address = |line: &str| line.split(' ').next()?.parse().ok();
                     earlier.retain(|line| address(line).is_some_and(|it| kept.contains(&it)));
