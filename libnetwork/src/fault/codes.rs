@@ -62,6 +62,9 @@ crate::codes! {
     inner_address_needs_encryption(member: Ip, network: Word) in "address" after 1:
         "the member at {member} can reach this host only through WireGuard, and this host uses the plain network {network}",
         "run: networkdb network update {network} --encrypted";
+    ip_version_differs(member: Ip, interface: Word) in "address" after 1:
+        "the member at {member} has another IP version, and this host cannot take an inner address while its own is fixed",
+        "remove any --bind-addr, and run: networkdb up --advertise-addr {interface}";
     inner_address_unreachable(hosts: Text) in "address" after 10:
         "the members at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
         "upgrade networkdb there, and run it with a data path and without --data-path-addr";

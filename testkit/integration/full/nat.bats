@@ -321,6 +321,17 @@ time.sleep(600)" 3>&- &
     works 1 2
 }
 
+@test "the members keep their IP version while a new host has another one" {
+    mixed_hosts server plain ipv6-guest
+    named_up 1 --encrypted
+    named_join 2
+    # With a fixed address, it stays in the state that a slow host passes through.
+    fails_with 'networkdb up --advertise-addr eth0' named_join 3 --advertise-addr fd77::4
+    named_up 3 --advertise-addr eth0
+    eventually are_members 1 2 3
+    [ "$(advertised 1) $(advertised 2)" = '10.77.0.2 10.77.0.3' ]
+}
+
 @test "a cluster with IPv6 takes a host that has only IPv4" {
     mixed_hosts ipv6-only plain home
     named_up 1 --encrypted

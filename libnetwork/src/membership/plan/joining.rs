@@ -174,7 +174,7 @@ impl Joining {
             Outcome::Answered(answer) => {
                 self.search.note_answer(&answer, facts);
                 if !own.has_inner_address() {
-                    let restart = self.reach.note_answer(&answer, own, facts.map, standing);
+                    let restart = self.reach.note_answer(&answer, own, facts, standing);
                     self.restart = self.restart.take().or(restart);
                 }
                 answer.at

@@ -18,7 +18,6 @@ use super::{Facts, Standing};
 use crate::fault::{Coded, codes};
 use crate::membership::address::{HostView, Inner, Move};
 use crate::membership::join::Answer;
-use crate::membership::map::HostMap;
 use crate::sites::{self, Site, is_public, usual_subnet};
 
 /// Interval between two tests of a host that has members, and that in a cluster without encryption.
@@ -73,13 +72,17 @@ impl Reach {
         &mut self,
         answer: &Answer,
         own: &Site,
-        map: &HostMap,
+        facts: &Facts<'_>,
         standing: &Standing<'_>,
     ) -> Option<Move> {
+        let map = facts.map;
+        let is_given = [facts.seeds, facts.contacts]
+            .iter()
+            .any(|it| facts.addresses_of(it).contains(&answer.at));
         let (at, member, verdict) = (
             answer.at,
             answer.response.address,
-            verdict(answer, own, standing),
+            verdict(answer, is_given, own, standing),
         );
         self.testing.take_if(|it| *it == at);
         let report = self.reports.entry(member).or_insert(Report {
@@ -232,7 +235,8 @@ fn outer_addresses(host: &HostView) -> Vec<IpAddr> {
     outer.map(|it| it.net.addr()).collect()
 }
 
-fn verdict(answer: &Answer, site: &Site, standing: &Standing<'_>) -> Verdict {
+/// Judges an answer. It `is_given` if the operator has named its address.
+fn verdict(answer: &Answer, is_given: bool, site: &Site, standing: &Standing<'_>) -> Verdict {
     let (response, own, host) = (&answer.response, standing.address.ip(), standing.host);
     let (member, source, is_unreached) = (
         response.address.ip(),
@@ -245,6 +249,20 @@ fn verdict(answer: &Answer, site: &Site, standing: &Standing<'_>) -> Verdict {
         is_translated && (is_public(source) || !is_public(own)) && !site.former.contains(&source);
     if is_unreached && response.is_reached_at_source && is_new_router {
         return Verdict::Follow(source);
+    }
+    // Of two hosts with different IP versions, the one that can call in both waits. Else a new host would convert the whole cluster.
+    if !is_given
+        && [member, answer.at.ip()]
+            .iter()
+            .all(|it| it.is_ipv4() != own.is_ipv4())
+    {
+        return Verdict::Stay;
+    }
+    if let Some(local) = host
+        .find(own)
+        .filter(|_| !standing.may_move && own.is_ipv4() != member.is_ipv4())
+    {
+        return Verdict::Refused(codes::ip_version_differs(member, &local.interface));
     }
     let may_hide = response.encrypts && response.unable.is_none();
     // Another site can have the same address.

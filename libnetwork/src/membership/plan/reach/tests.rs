@@ -43,7 +43,7 @@ fn judge(own: &str, local: &str, differences: &Value) -> String {
         plain: all["plain"].as_str(),
     };
     let site = Site::new(Number::wrapping(1), vec![own], 1);
-    let verdict = verdict(&answer, &site, &standing);
+    let verdict = verdict(&answer, all["is_given"] == true, &site, &standing);
     if let Verdict::Refused(refusal) = verdict {
         return refusal.code.function.to_owned();
     }
@@ -105,6 +105,16 @@ fn host_that_members_do_not_reach_takes_the_smallest_step_that_helps() {
             expected,
             "{own} {differences}"
         );
+    }
+}
+
+#[test]
+fn host_with_both_ip_versions_changes_its_own_only_for_a_given_address() {
+    let other = "[2001:db8::1]:1";
+    for (is_given, expected) in [(false, "Stay"), (true, "Move")] {
+        let answer =
+            json!({"address": other, "at": other, "is_reached": null, "is_given": is_given});
+        assert_eq!(judge(PUBLIC, PUBLIC, &answer), expected);
     }
 }
 
