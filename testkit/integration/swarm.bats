@@ -18,7 +18,7 @@ teardown() {
     [ -z "${BATS_TEST_COMPLETED:-}" ] || return 0
     at 1 sh -c 'docker service ls -q | xargs -r docker service ps --no-trunc' || true
     for host in 1 2 3; do
-        at $host sh -c 'networkdb status; docker network ls; grep -v audit /var/lib/networkdb/agent.log | tail' || true
+        at $host sh -c 'networkdb status; networkdb service ls; docker network ls; grep -v audit /var/lib/networkdb/agent.log | tail' || true
     done
 }
 
@@ -116,11 +116,15 @@ start_client() {
     at 1 networkdb network create --swarm back
     service create --name api --network app --network back --replicas 3 --update-monitor 1s --stop-grace-period 5s \
         --container-label networkdb.publish=8081:80 box sh -c "$SERVER"
-    eventually at 3 sh -c 'networkdb service ls | grep "^api .* app .* 3/3 .*8081"'
+    networks_with_port() { at 3 networkdb service ls | awk '/^api .* 3\/3 .*8081/ { print $2 }'; }
+    has_port_in() { [[ $(networks_with_port) =~ ^($1)$ ]]; }
+    # Docker attaches a task to its networks in any order, and the first one gets the port.
+    eventually has_port_in 'app|back'
     for address in 10.77.0.2 10.77.0.3 10.77.0.4; do eventually on_switch "curl -sf -m 2 $address:8081"; done
     start_load 8081 10.77.0.2 10.77.0.3 10.77.0.4
-    service update --network-rm app api
-    eventually at 3 sh -c 'networkdb service ls | grep "^api .* back .* 3/3 .*8081"'
+    first=$(networks_with_port)
+    service update --network-rm "$first" api
+    eventually has_port_in "$(printf 'app\nback\n' | grep -vx "$first")"
     no_request_failed
     service rm api
     at_last at 1 networkdb network rm back
