@@ -53,9 +53,12 @@ service() {
     esac
 }
 
-# Repeats a command for up to 90 s. A manager learns of plugins and of failed nodes late: at_last COMMAND...
+# Repeats a command for up to 4 minutes. A busy Docker installs plugins slowly, and a manager learns of them and of failed nodes late: at_last COMMAND...
 at_last() {
-    eventually "$@" >/dev/null || eventually "$@" >/dev/null || eventually "$@"
+    for _ in {1..7}; do
+        ! eventually "$@" >/dev/null || return 0
+    done
+    eventually "$@"
 }
 
 # Answers with its host name and the client's address, and goes on for a second after SIGTERM.
