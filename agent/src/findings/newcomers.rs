@@ -1,4 +1,4 @@
-//! Keeps a host that joins many others from counting as an old one. It publishes its record only after it has asked each member.
+//! Keeps a host that joins from counting as an old one. It publishes its record only after it has asked each member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -7,8 +7,9 @@ use libnetwork::hosts::Hosts;
 use networkdb::NodeId;
 use overlay_sync::pace::host_factor;
 
-/// Time after which a host without a record has a release that publishes none.
+/// Time after which a host without a record has a release that publishes none: among many hosts, and among few.
 const PATIENCE: Duration = Duration::from_secs(60);
+const SHORT_PATIENCE: Duration = Duration::from_secs(15);
 
 /// The hosts without a record, each with the time at which it was first seen so.
 #[derive(Debug, Default)]
@@ -18,19 +19,24 @@ impl Newcomers {
     /// Returns the hosts whose release is not known yet.
     pub(super) fn update(&mut self, hosts: &Hosts, now: Instant) -> BTreeSet<NodeId> {
         let are_many = host_factor(hosts.iter().count()) > 1;
-        let unknown = hosts.iter().filter(|it| are_many && it.name.is_none());
-        self.follow(unknown.map(|it| &it.id), now)
+        let unknown = hosts.iter().filter(|it| it.name.is_none());
+        self.follow(
+            unknown.map(|it| &it.id),
+            if are_many { PATIENCE } else { SHORT_PATIENCE },
+            now,
+        )
     }
 
     fn follow<'a>(
         &mut self,
         unknown: impl Iterator<Item = &'a NodeId>,
+        patience: Duration,
         now: Instant,
     ) -> BTreeSet<NodeId> {
         self.0 = unknown
             .map(|id| (id.clone(), *self.0.get(id).unwrap_or(&now)))
             .collect();
-        let new = self.0.iter().filter(|(_, since)| now < **since + PATIENCE);
+        let new = self.0.iter().filter(|(_, since)| now < **since + patience);
         new.map(|(id, _)| id.clone()).collect()
     }
 
@@ -58,7 +64,7 @@ mod tests {
             (62, true, true),
         ] {
             let unknown = lacks_record.then_some(&id).into_iter();
-            let new = newcomers.follow(unknown, start + Duration::from_secs(second));
+            let new = newcomers.follow(unknown, PATIENCE, start + Duration::from_secs(second));
             assert_eq!(new.contains(&id), is_new, "after {second} s");
         }
     }

@@ -109,6 +109,8 @@ works_without() {
     done
     wait "${joins[@]}"
     eventually eventually sees 12 alive 12
+    for host in {1..12}; do eventually sees 12 alive "$host"; done
+    eventually eventually on 1 networkdb status --all
     containers {1..12}
     unplug 1
     eventually sees 1 down 12
