@@ -42,7 +42,7 @@ pub(crate) struct View {
     pub(crate) live: Vec<Bootstrap>,
     /// It knows hosts that are not up.
     pub(crate) has_absent_hosts: bool,
-    /// No first sync with another host is in progress.
+    /// No first sync with another host is in progress, and no live host is known to have a setting that this one lacks.
     pub(crate) is_synced: bool,
 }
 

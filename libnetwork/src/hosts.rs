@@ -73,6 +73,9 @@ pub(crate) struct HostRecord {
     /// Its operator has turned encryption on, and the host has not passed that on yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) wants_encryption: bool,
+    /// Its tables say that new networks are encrypted. Always false before release 0.1.4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) encrypts: bool,
     /// Seconds down after which the others remove the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) expires_after: Option<u64>,
@@ -211,6 +214,7 @@ impl HostRecord {
             underlay: None,
             bootstrap: None,
             wants_encryption: false,
+            encrypts: false,
             expires_after: None,
         }
     }

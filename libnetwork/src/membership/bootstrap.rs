@@ -153,12 +153,11 @@ impl Membership {
         let (hosts, uptime) = (self.hosts().await?, node.status().await?.uptime);
         let records = self.0.decoded.lock().records(node);
         let sync = node.join_progress(&cluster()).await;
-        let differs = node
-            .timings()
-            .await?
-            .differing
-            .iter()
-            .any(|it| it.0 == cluster());
+        let may_be_old = self.may_have_old_members().await?;
+        // A record can overtake the tables of its host, and the first sync can have been with another new host.
+        let encrypts = |id| id != node.id() && records.get(id).is_some_and(|it| it.encrypts);
+        let lacks_setting =
+            setting(node.store()).is_none() && members.iter().any(|it| encrypts(&it.id));
         let answering = node
             .members()
             .await?
@@ -178,7 +177,7 @@ impl Membership {
             let since = answering
                 .contains(&peer.id)
                 .then(|| *known.unpublished.entry(peer.id.clone()).or_insert(uptime));
-            let is_old = !differs && since.is_some_and(|it| uptime >= it + RECORD_TIME);
+            let is_old = may_be_old && since.is_some_and(|it| uptime >= it + RECORD_TIME);
             let is_attached = attached.iter().any(|it| it.id == peer.id);
             match (is_attached, records.get(&peer.id)) {
                 (true, Some(record)) => record.bootstrap.unwrap_or(Bootstrap::Done),
@@ -192,13 +191,20 @@ impl Membership {
             own: known.bootstrap,
             has_seeds: !seeds.is_empty(),
             has_absent_hosts: hosts.iter().any(|host| !host.is_up),
-            is_synced: sync.is_some_and(|sync| sync.is_done),
+            is_synced: !lacks_setting && sync.is_some_and(|sync| sync.is_done),
         };
         known.is_among_new = view.is_among_new();
         if view.has_tables() {
             known.learn();
         }
         Ok(known.has_tables)
+    }
+
+    /// Returns true if a missing record can mean an old host: no peer is known to have other tables, and gossip needs no tunnels.
+    async fn may_have_old_members(&self) -> Result<bool, Closed> {
+        let mut differing = self.0.node.timings().await?.differing.into_iter();
+        Ok(!self.is_inner()
+            && differing.all(|(network, time)| network != cluster() || time.is_zero()))
     }
 
     /// Returns the addresses of each seed other than this host. One that does not resolve has none.

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::decoded::DecodedHosts;
-use super::{Membership, life};
+use super::{Membership, bootstrap, life};
+use crate::encryption_default::Bootstrap;
 use crate::hosts::{Capability, Host, HostRecord, Hosts, UpgradeNeeded};
 use crate::tables::cluster;
 
@@ -80,6 +81,8 @@ impl Membership {
         let known = self.0.knowledge.lock();
         (record.bootstrap, record.wants_encryption) =
             (Some(known.bootstrap), known.wants_encryption);
+        record.encrypts =
+            known.bootstrap == Bootstrap::Done && bootstrap::setting(self.0.node.store()).is_some();
         let stored = records(&self.0.node).get(&key(me)).ok().flatten();
         stored
             .is_none_or(|it| it.value != encode(&record) || it.owner != *me)

@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use libnetwork::cluster::{CreateError, Definitions, EncryptionError, NetworkSettings, NewNetwork};
+use libnetwork::cluster::{
+    CLUSTER, CreateError, Definitions, EncryptionError, NetworkSettings, NewNetwork,
+};
 use networkdb::internal::{NetworkDb, NodeConfig};
 use networkdb::test::Cluster;
-use networkdb::{Keyring, NodeName};
+use networkdb::{Keyring, NodeName, Raw, Table, TableName, TableOptions};
 use proptest::prelude::*;
 use tokio::time::sleep;
 
@@ -47,6 +49,20 @@ impl World {
 
     /// Starts a host with an empty disk.
     async fn install(&mut self, host: usize, seed: Option<usize>) {
+        let node = self.start(host, seed).await;
+        self.run(host, &node, self.hosts.contains_key(&host)).await;
+    }
+
+    /// Founds a second cluster with a host that publishes nothing, like one of release 0.1.1.
+    async fn found_without_record(&mut self, host: usize) -> NetworkDb {
+        let node = self.start(host, None).await;
+        self.hosts
+            .insert(host, Definitions::open(&node).await.unwrap());
+        node.join_network(&CLUSTER.parse().unwrap()).await.unwrap();
+        node
+    }
+
+    async fn start(&self, host: usize, seed: Option<usize>) -> NetworkDb {
         let is_known = self.hosts.contains_key(&host);
         self.cluster.crash(NAMES[host]).await;
         let config = NodeConfig {
@@ -55,8 +71,7 @@ impl World {
             join: vec![self.cluster.addr(NAMES[seed.unwrap_or(host)]).to_string()],
             ..NodeConfig::default()
         };
-        let node = self.cluster.start_with(NAMES[host], config).await.unwrap();
-        self.run(host, &node, is_known).await;
+        self.cluster.start_with(NAMES[host], config).await.unwrap()
     }
 
     async fn restart(&mut self, host: usize) {
@@ -139,6 +154,48 @@ async fn new_hosts_that_reach_only_each_other_create_nothing() {
     world.plain_after_healing().await;
     assert_eq!(reporting(&world), [false; 4]);
     assert_eq!(world.create(3, "joined").await, Made::Plain);
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_joins_only_hosts_of_the_first_release_creates_networks() {
+    let mut world = World::new(1).await;
+    world.found_without_record(2).await;
+    world.install(3, Some(2)).await;
+    sleep(SETTLED).await;
+    assert_eq!(world.create(3, "app").await, Made::Plain);
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_that_overtakes_the_setting_allows_no_plain_network() {
+    let records = |node: &NetworkDb| -> Table<Raw> {
+        let name = TableName::with_options("hosts", TableOptions::default().stored());
+        node.typed_table(&CLUSTER.parse().unwrap(), &name.unwrap())
+    };
+    for (is_on, expected) in [(false, Made::Plain), (true, Made::Refused)] {
+        let mut world = World::new(1).await;
+        world.set(0, is_on).await;
+        let member = world.cluster.restart(NAMES[1]).await.into_node();
+        world.run(1, &member, false).await;
+        sleep(SETTLED).await;
+        // Of all tables of that member, the second cluster has only its record.
+        let record = records(&member)
+            .get(&member.id().tag().to_string())
+            .unwrap()
+            .unwrap();
+        let mut record: serde_json::Value = serde_json::from_slice(&record.value).unwrap();
+        let sender = world.found_without_record(2).await;
+        record["epoch"] = sender.status().await.unwrap().epoch.0.into();
+        records(&sender)
+            .put(
+                &sender.id().tag().to_string(),
+                &record.to_string().into_bytes(),
+            )
+            .await
+            .unwrap();
+        world.install(3, Some(2)).await;
+        sleep(SETTLED).await;
+        assert_eq!(world.create(3, "app").await, expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
