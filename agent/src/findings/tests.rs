@@ -614,7 +614,9 @@ async fn what_an_old_host_ignores_is_found_until_it_is_upgraded() {
     options.ranges.push("10.2.0.0/25".parse().unwrap());
     let created = definitions.create_network_with(&ranged, &options).await;
     created.unwrap();
-    rig.findings(8).await;
+    // A slow host of this release looks the same.
+    assert_eq!(rig.findings(12).await, []);
+    rig.findings(11).await;
     let found = Vec::from_iter(rig.findings(1).await.iter().map(|it| it.1.to_string()));
     let expected = [
         "definition: network ranged has an address range, a gateway or auxiliary addresses, which the old agents on old at ",
