@@ -1,9 +1,11 @@
 //! Counts the work that one event causes for each member, in a small and in a large cluster.
 //!
-//! Each host has a container in one network. A count is that of the time after the event, less that of an equally long idle time.
+//! Each host has a container in one network. A count is that of the time after the event, less that of the same time in an
+//! equal cluster without events. An earlier idle time would not do, because periodic work can pause for ten minutes.
 //! All hosts decode in one thread, so that count has a share of the host that acts. The data path and the disk are models around the
 //! real reconciler of the kernel: a commit is a tenth of a second in which stored records change.
 
+use std::array::from_fn;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ use tokio::time::sleep;
 
 use crate::agent::{Agent, cluster, now};
 
-/// Time after an event. All periodic work repeats within it.
+/// Time after an event.
 const WINDOW: Duration = Duration::from_secs(120);
 
 /// Time for which a disk collects changes at least.
@@ -236,22 +238,27 @@ fn for_kernel(record: PeerRecord) -> PeerRecord {
     }
 }
 
-/// Returns the counts of each event.
-async fn measure(hosts: usize) -> [Counts; 3] {
-    let mut world = World::new(hosts).await;
+/// Returns the counts of a new cluster after each event, or at the same times without any.
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn play(hosts: usize, has_events: bool) -> [Counts; 3] {
+    let (mut world, mut all) = (World::new(hosts).await, [[0.0; 4]; 3]);
     world.count(None, hosts).await;
-    let (idle, mut all) = (world.count(None, hosts).await, [[0.0; 4]; 3]);
     for (event, counts) in EVENTS.into_iter().zip(&mut all) {
-        let busy = world.count(Some(event), hosts).await;
-        *counts = std::array::from_fn(|at| busy[at] - idle[at]);
+        *counts = world.count(has_events.then_some(event), hosts).await;
     }
     all
 }
 
+/// Returns the counts of each event.
+fn measure(hosts: usize) -> [Counts; 3] {
+    let [idle, busy] = [false, true].map(|has_events| play(hosts, has_events));
+    from_fn(|event| from_fn(|at| busy[event][at] - idle[event][at]))
+}
+
 /// Fails if a count grows by more than half.
 #[expect(clippy::print_stdout, reason = "the figures of the manual")]
-async fn compare(sizes: [usize; 2]) {
-    let (small, large) = (measure(sizes[0]).await, measure(sizes[1]).await);
+fn compare(sizes: [usize; 2]) {
+    let (small, large) = (measure(sizes[0]), measure(sizes[1]));
     let mut grown = Vec::new();
     for (at, event) in EVENTS.into_iter().enumerate() {
         for (kind, name) in COUNTS.into_iter().enumerate() {
@@ -268,14 +275,14 @@ async fn compare(sizes: [usize; 2]) {
     assert_eq!(grown, [""; 0]);
 }
 
-#[tokio::test(start_paused = true)]
+#[test]
 #[ignore = "takes long; .ci/full runs it"]
-async fn work_for_an_event_does_not_grow_from_12_to_24_hosts() {
-    compare([12, 24]).await;
+fn work_for_an_event_does_not_grow_from_12_to_24_hosts() {
+    compare([12, 24]);
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "takes a quarter of an hour with optimization"]
-async fn work_for_an_event_does_not_grow_from_30_to_300_hosts() {
-    compare([30, 300]).await;
+#[test]
+#[ignore = "takes some minutes with optimization"]
+fn work_for_an_event_does_not_grow_from_30_to_300_hosts() {
+    compare([30, 300]);
 }
