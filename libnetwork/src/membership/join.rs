@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::{OptionFuture, select_ok};
 use networkdb::internal::identity::Attestation;
 use networkdb::internal::node::Peer;
-use networkdb::internal::{NetworkDb, NodeTag};
+use networkdb::internal::{LamportTime, NetworkDb, NodeTag};
 use overlay_sync::relay::{self, Number};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ use super::keys::{KEYS, Revocations};
 use super::map::HostMap;
 use crate::peers::Statement;
 use crate::sites::Neighbour;
-use crate::tables::table;
+use crate::tables::{cluster, table_name};
 
 /// Time for the answer to a join request, in which the member tries to connect back.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
@@ -93,6 +93,9 @@ pub(super) struct JoinResponse {
     /// The member's device has not taken the host as a peer.
     #[serde(default)]
     pub(super) lacks_peer: bool,
+    /// The times of the member's records among the attestations, by tag. Release 0.1.3 has none.
+    #[serde(default)]
+    times: BTreeMap<u64, LamportTime>,
 }
 
 /// A response, with all that the host has found out about it.
@@ -140,11 +143,23 @@ enum Origin {
     Request(IpAddr),
     /// Its own host.
     Response,
-    /// Another host, whose record may be outdated.
-    Hearsay,
+    /// Another host, whose record has this time and may be outdated.
+    Hearsay(Option<LamportTime>),
+}
+
+impl Origin {
+    fn is_hearsay(self) -> bool {
+        matches!(self, Self::Hearsay(_))
+    }
 }
 
 impl Membership {
+    /// Returns true until join requests have shown whether this host keeps its address.
+    #[must_use]
+    pub fn is_choosing_address(&self) -> bool {
+        self.0.settings.lock().is_choosing_address
+    }
+
     /// Answers a request from an address, in JSON.
     pub async fn answer(&self, request: Request, source: IpAddr) -> Vec<u8> {
         let answer = match request {
@@ -203,19 +218,15 @@ impl Membership {
         let is_reached = is_reached.flatten();
         let needs_peers =
             !map.is_up_by_tag(tag) && (is_tunnelled || is_reached == Some(false) || !has_version);
-        let mut peers: Vec<&Neighbour> = map
-            .neighbours()
-            .iter()
-            .filter(|it| needs_peers && it.tag != tag)
-            .collect();
-        peers.sort_by_key(|peer| {
-            let of_peer = peer
-                .site
-                .as_ref()
-                .map(|it| (it.number != site.number, !peer.is_up, it.is_inner));
-            of_peer.unwrap_or((true, true, true))
+        let peers = match needs_peers {
+            true => peers_for(&map, tag, site.number),
+            false => Vec::new(),
+        };
+        let records = peers.iter().filter_map(|it| {
+            let (time, value) = self.timed_record_of(it.tag)?;
+            Some(((it.tag.0, time), value))
         });
-        let records = peers.iter().filter_map(|it| self.record_of(it.tag));
+        let (times, records): (_, Vec<_>) = records.take(SENT_MAX).unzip();
         let own = map.site().map(|_| self.0.signed.lock().value.clone());
         Ok(JoinResponse {
             address,
@@ -226,6 +237,7 @@ impl Membership {
             is_reached_at_source: is_reached_at_source == Some(Some(true)),
             encrypts: self.encrypts(&self.known_networks()),
             lacks_peer: has_peer != Some(true),
+            times,
         })
     }
 
@@ -284,7 +296,7 @@ impl Membership {
             let origin = if *ip == response.address.ip() {
                 Origin::Response
             } else {
-                Origin::Hearsay
+                Origin::Hearsay(response.times.get(&tag.0).copied())
             };
             self.introduce((*tag, *ip), (*value).clone(), origin);
         }
@@ -349,14 +361,17 @@ impl Membership {
 
     /// Lets an attestation stand for the record of a host with a tunnel address. A host's own word ends those of others for that address.
     fn introduce(&self, (tag, address): (NodeTag, IpAddr), value: Vec<u8>, origin: Origin) {
-        let (replaced, mut all) = (self.record_of(tag), self.0.introduced.lock());
-        let is_up = self.map().is_up_by_tag(tag);
-        if origin != Origin::Hearsay {
+        let (held, replaced) = self.timed_record_of(tag).unzip();
+        let (is_up, mut all) = (self.map().is_up_by_tag(tag), self.0.introduced.lock());
+        // No further record may come that would end it.
+        let is_outdated = matches!(origin, Origin::Hearsay(Some(time)) if Some(time) < held);
+        if !origin.is_hearsay() {
             all.retain(|other, it| *other == tag || it.address != address);
         } else if is_up
-            || all
-                .iter()
-                .any(|(other, it)| it.origin != origin && (*other == tag || it.address == address))
+            || is_outdated
+            || all.iter().any(|(other, it)| {
+                !it.origin.is_hearsay() && (*other == tag || it.address == address)
+            })
         {
             return;
         }
@@ -379,7 +394,19 @@ impl Membership {
     }
 
     fn record_of(&self, tag: NodeTag) -> Option<Vec<u8>> {
-        Some(table(&self.0.node, KEYS).get(&tag.to_string()).ok()??.value)
+        Some(self.timed_record_of(tag)?.1)
+    }
+
+    fn timed_record_of(&self, tag: NodeTag) -> Option<(LamportTime, Vec<u8>)> {
+        let keys = self
+            .0
+            .node
+            .store()
+            .network(&cluster())?
+            .table(&table_name(KEYS))?;
+        keys.inspect(&tag.to_string(), |it| {
+            Some((it.time(), it.kept_value()?.to_vec()))
+        })?
     }
 
     /// Waits some time until the device has a peer. It would drop that one's first handshake, and the next one takes 5 s.
@@ -401,6 +428,23 @@ impl NoAnswer {
             is_refused: false,
         }
     }
+}
+
+/// Returns the peers in the order in which a joining host needs them: one with its number, then live and reachable ones.
+fn peers_for(map: &HostMap, host: NodeTag, number: Number) -> Vec<&Neighbour> {
+    let mut peers: Vec<&Neighbour> = map
+        .neighbours()
+        .iter()
+        .filter(|it| it.tag != host)
+        .collect();
+    peers.sort_by_key(|peer| {
+        let of_peer = peer
+            .site
+            .as_ref()
+            .map(|it| (it.number != number, !peer.is_up, it.is_inner));
+        of_peer.unwrap_or((true, true, true))
+    });
+    peers
 }
 
 /// Returns whether a node accepts a connection at an address; `None` if its host does, and the node is too slow.
@@ -449,6 +493,31 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::tables::table;
+
+    #[tokio::test(start_paused = true)]
+    async fn record_of_another_member_counts_unless_this_host_has_a_later_one() {
+        let cluster = Cluster::new(1);
+        let node = cluster.start("a").await.into_node();
+        let definitions = crate::cluster::Definitions::open(&node).await.unwrap();
+        let (membership, tag) = (&definitions.membership, NodeTag(7));
+        table(&node, KEYS)
+            .put(&tag.to_string(), &b"held".to_vec())
+            .await
+            .unwrap();
+        let (LamportTime(held), _) = membership.timed_record_of(tag).unwrap();
+        for (time, counts) in [
+            (Some(held - 1), false),
+            (Some(held + 1), true),
+            (None, true),
+        ] {
+            membership.0.introduced.lock().clear();
+            let origin = Origin::Hearsay(time.map(LamportTime));
+            membership.introduce((tag, [192, 168, 1, 16].into()), b"heard".to_vec(), origin);
+            let introduced = membership.introductions(Duration::ZERO);
+            assert_eq!(introduced.len(), usize::from(counts), "{time:?}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn host_that_answers_at_its_outer_address_is_no_copy_of_itself() {

@@ -109,6 +109,7 @@ struct Settings {
     site: Option<Site>,
     /// Members do not reach it at its address. `None` until this run has observed either.
     is_hidden: Option<bool>,
+    is_choosing_address: bool,
     /// An address at which a host has called it, and that its site lacked.
     called_at: Option<IpAddr>,
     /// Its seeds and contacts.
@@ -143,6 +144,7 @@ impl Membership {
                 underlay: None,
                 site: None,
                 is_hidden: None,
+                is_choosing_address: false,
                 called_at: None,
                 given: Vec::new(),
             }),

@@ -269,6 +269,8 @@ impl Task {
             }
         };
         let plan = self.plan(&map, &status, has_site, encrypts);
+        membership.0.settings.lock().is_choosing_address =
+            self.planner.joining.is_choosing_address();
         if plan.is_hidden.is_some()
             && std::mem::replace(&mut membership.0.settings.lock().is_hidden, plan.is_hidden)
                 != plan.is_hidden

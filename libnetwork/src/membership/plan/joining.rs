@@ -71,6 +71,11 @@ impl Joining {
         self.phase != Phase::Running
     }
 
+    /// Returns true if the host is about to take another address, or awaits the answers that decide on it.
+    pub(in crate::membership) fn is_choosing_address(&self) -> bool {
+        matches!(self.phase, Phase::MayBeHidden(_)) || self.restart.is_some()
+    }
+
     pub(super) fn note(&mut self, outcome: Outcome) {
         self.outcomes.push(outcome);
     }
