@@ -21,8 +21,13 @@ pub(super) struct AddressFacts {
     pub(super) was_reached: bool,
     /// It has kept its address, but gossips in the tunnels.
     pub(super) is_hidden: bool,
+    /// It may be about to take another address by itself.
+    pub(super) is_choosing: bool,
     pub(super) state: AddressState,
 }
+
+/// Time in which a slow host takes another address, before the operator is asked to act.
+const CHOICE_SECONDS: u64 = 20;
 
 /// Effect of the causes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -51,6 +56,10 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) -> Reach {
         }
         None if state.is_inner => return Reach::Possible,
         None => match not_reached(facts) {
+            Some(cause) if facts.address.is_choosing => {
+                causes.push(Cause::new("address", cause).after(CHOICE_SECONDS));
+                return Reach::CutOff;
+            }
             Some(cause) => cause,
             None => {
                 causes.extend(closed_nat(facts));
@@ -117,4 +126,28 @@ fn closed_nat(facts: &Facts) -> Option<Cause> {
     tunnels.peek()?;
     let is_closed = tunnels.all(|it| it.state == TunnelState::Unreachable);
     is_closed.then(|| Cause::new("nat", codes::nat_closed_for_tunnels(seen, ports(facts))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_that_chooses_its_address_has_time_for_that() {
+        let (mut facts, seen) = (
+            crate::findings::tests::facts(),
+            IpAddr::from([192, 0, 2, 9]),
+        );
+        (facts.address.seen_at, facts.address.was_reached) = (Some(seen), false);
+        let cause = Cause::new(
+            "address",
+            codes::address_not_reached(seen, facts.address.advertised.ip()),
+        );
+        for (is_choosing, seconds) in [(false, 4), (true, 20)] {
+            let mut found = Vec::new();
+            facts.address.is_choosing = is_choosing;
+            assert_eq!(causes(&facts, &mut found), Reach::CutOff);
+            assert_eq!(found, [cause.clone().after(seconds)]);
+        }
+    }
 }

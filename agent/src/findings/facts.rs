@@ -300,6 +300,7 @@ impl Reader {
                 seen_at: self.db.seen_at(),
                 was_reached: self.was_reached,
                 is_hidden: map.needs_tunnels() && !state.is_inner,
+                is_choosing: self.membership.is_choosing_address(),
                 state,
             },
             is_cut_off,

@@ -42,7 +42,7 @@ pub(super) fn member(name: &str, tag: u8) -> MemberStatus {
 }
 
 /// Returns the facts of `n1` in a healthy cluster of four.
-fn facts() -> Facts {
+pub(super) fn facts() -> Facts {
     let members = (1..=4).map(|tag| member(&format!("n{tag}"), tag));
     let members: Vec<MemberStatus> = members.collect();
     Facts {
@@ -78,6 +78,7 @@ fn facts() -> Facts {
             seen_at: None,
             was_reached: true,
             is_hidden: false,
+            is_choosing: false,
             state: AddressState::default(),
         },
         syncs: Vec::new(),

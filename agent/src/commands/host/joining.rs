@@ -37,10 +37,9 @@ impl Wait {
             }
         });
         let has_joined = timeout(limit, &mut joined).await.is_ok();
-        // The agent may have started again, with an inner address or as a copy. A member that it has heard may be far.
+        // The agent may have started again, with an inner address or as a copy.
         let is_inner = self.was_inner || read_stored(home.dir()).inner.is_some();
-        let others = super::members(home).await.unwrap_or_default().1;
-        if !is_inner && (has_joined || others.iter().all(|it| it.state != StateName::Alive)) {
+        if !is_inner && (has_joined || !may_still_join(home).await) {
             return has_joined;
         }
         let has_joined = has_joined || timeout(limit, joined).await.is_ok();
@@ -49,6 +48,13 @@ impl Wait {
             .is_ok();
         has_joined && is_ready
     }
+}
+
+/// Returns true if the host has heard a member. That may be far, or the host may be about to take an inner address.
+async fn may_still_join(home: &Home) -> bool {
+    let others = super::members(home).await.unwrap_or_default().1;
+    others.iter().any(|it| it.state == StateName::Alive)
+        || !others.is_empty() && super::up::findings(home).await.is_empty()
 }
 
 /// Returns true if another member answers probes. It does so only after it has reached this host at its address.

@@ -244,7 +244,7 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
     })
 }
 
-async fn findings(home: &Home) -> Vec<Finding> {
+pub(super) async fn findings(home: &Home) -> Vec<Finding> {
     let status = timeout(STATUS_MAX, home.client().call(&Status::get())).await;
     status
         .ok()
