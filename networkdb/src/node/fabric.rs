@@ -24,9 +24,13 @@ pub trait Fabric: fmt::Debug + Send + Sync {
 pub struct Packet {
     /// The sender.
     pub host: IpAddr,
+    /// Its port.
     pub source_port: u16,
+    /// The destination that the sender has given.
     pub to: SocketAddr,
+    /// It belongs to a TCP connection.
     pub is_stream: bool,
+    /// It takes the tunnels.
     pub is_tunnelled: bool,
     /// Bytes of its payload. A stream puts as many into one segment as its interface allows.
     pub bytes: usize,
@@ -46,6 +50,7 @@ pub struct Arrival {
 /// The result of a lookup.
 #[derive(Clone, Copy, Debug)]
 pub struct NameAnswer {
+    /// Time until it arrives.
     pub delay: Duration,
     /// `None` if the lookup fails.
     pub address: Option<IpAddr>,
