@@ -1,5 +1,8 @@
 //! Extractors that convert paths, queries, bodies and conditions to typed values, or reject them with a problem.
 
+use std::borrow::Cow;
+use std::ops::Range;
+
 use axum::extract::path::ErrorKind;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
@@ -122,6 +125,9 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     }
 }
 
+/// Integers in a body that may be written as `60.0`. Each takes one more pass.
+const ZERO_FRACTIONS_MAX: usize = 8;
+
 /// A lower limit for [`JsonBody`], in bytes. Parsed JSON can take 30 times its size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BodyLimit(pub(crate) usize);
@@ -153,13 +159,34 @@ pub(crate) async fn body(request: Request) -> Bytes {
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     // Editors add a byte order mark to the files that clients send (RFC 8259, section 8.1).
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    serde_json::from_slice(body).map_err(|error| {
+    let (mut body, mut parsed) = (Cow::Borrowed(body), serde_json::from_slice(body));
+    for _ in 0..ZERO_FRACTIONS_MAX {
+        let Some(fraction) = parsed
+            .as_ref()
+            .err()
+            .and_then(|it| zero_fraction(&body, it))
+        else {
+            break;
+        };
+        body.to_mut()[fraction].fill(b' ');
+        parsed = serde_json::from_slice(&body);
+    }
+    parsed.map_err(|error| {
         let reason = shorten(&error.to_string(), REASON_BYTES_MAX).into_owned();
         match error.classify() {
             Category::Data => Problem::shape(reason),
             Category::Io | Category::Syntax | Category::Eof => Problem::bad_request(reason),
         }
     })
+}
+
+/// Returns the place of the `.0` of a number that was refused. JSON Schema counts `60.0` as an integer, and serde does not.
+fn zero_fraction(body: &[u8], error: &serde_json::Error) -> Option<Range<usize>> {
+    let lines = body.split_inclusive(|it| *it == b'\n');
+    let earlier = lines.take(error.line().checked_sub(1)?).map(<[u8]>::len);
+    let end = earlier.sum::<usize>() + error.column();
+    let point = body.get(..end)?.iter().rposition(|it| *it != b'0')?;
+    (error.is_data() && body[point] == b'.').then_some(point..end)
 }
 
 /// Bytes that JSON represents as base64.
@@ -336,6 +363,18 @@ mod tests {
     use axum::http::HeaderValue;
 
     use super::*;
+
+    #[test]
+    fn integer_may_have_a_zero_fraction() {
+        let read =
+            |text: &str| parse::<(u64, serde_json::Value, Option<u16>)>(text.as_bytes()).ok();
+        let (first, value, last) = read("[60.0, [1.0, \"2.0\"],\r\n 100.00\n]").unwrap();
+        assert_eq!((first, last), (60, Some(100)));
+        assert_eq!(value.to_string(), r#"[1.0,"2.0"]"#);
+        for number in ["60.5", "60.50", "60.", "-1.0", "\"60.0\"", "1.0e-10"] {
+            assert_eq!(read(&format!("[{number}, 1, 1]")), None, "{number}");
+        }
+    }
 
     fn parsed(text: &str) -> Option<Tags> {
         let mut headers = HeaderMap::new();
