@@ -24,6 +24,8 @@ teardown() {
     touch "$BATS_TEST_TMPDIR/stop"
     for host in 1 2 3; do
         [ -n "${BATS_TEST_COMPLETED:-}" ] || at $host sh -c 'networkdb status; networkdb service ls; tail /var/lib/networkdb/agent.log' || true
+    done
+    for host in 1 2 3; do
         at $host sh -c 'docker ps -aq | xargs -r docker rm -f' >/dev/null
     done
     eventually prints_no '^[a-z]' at 1 networkdb service ls
