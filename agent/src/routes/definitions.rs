@@ -29,6 +29,10 @@ use crate::parts::Parts;
 const REMOVAL_PERIOD: Duration = Duration::from_millis(100);
 const REMOVALS_MAX: u32 = 40;
 
+/// Limits of an MTU in the schema.
+const MTU_MIN: u32 = 68;
+const MTU_MAX: u32 = 65_535;
+
 /// Path parameters of a network.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
@@ -177,7 +181,11 @@ async fn check_network(
     State(parts): State<Parts>,
     JsonBody(request): JsonBody<NetworkRequest>,
 ) -> Result<StatusCode, Problem> {
-    let (cluster, (new, options)) = (&parts.definitions, request.into_parts());
+    let (cluster, features) = (&parts.definitions, request.features());
+    let (new, mut options) = request.into_parts();
+    features
+        .apply_features(&mut options)
+        .map_err(Problem::shape)?;
     if has_address_options(&options) {
         check_options(cluster, &new, &options).await?;
     }
@@ -227,6 +235,16 @@ fn check_switches(found: &NetworkDefinition, options: &NetworkOptions) -> Result
 /// Refuses what a network of the cluster cannot have.
 fn check_for_cluster(parts: &Parts, new: &definitions::NewNetwork) -> Result<(), Problem> {
     let name = new.name.as_str();
+    if new.driver != definitions::overlay() {
+        return Err(Problem::shape(
+            "driver: a network of the cluster has the driver overlay",
+        ));
+    }
+    if let Some(mtu) = new.mtu.filter(|it| !(MTU_MIN..=MTU_MAX).contains(it)) {
+        return Err(Problem::shape(format!(
+            "MTU {mtu} is not between {MTU_MIN} and {MTU_MAX}"
+        )));
+    }
     if !new.icc {
         return Err(Problem::shape(
             "icc: only a network of this host can separate its containers",
