@@ -501,6 +501,7 @@ mod tests {
         let node = cluster.start("a").await.into_node();
         let definitions = crate::cluster::Definitions::open(&node).await.unwrap();
         let (membership, tag) = (&definitions.membership, NodeTag(7));
+        membership.attach().await.unwrap();
         table(&node, KEYS)
             .put(&tag.to_string(), &b"held".to_vec())
             .await
