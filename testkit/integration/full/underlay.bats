@@ -239,7 +239,7 @@ subnet() {
     fails_with 'run: networkdb network update app --mtu 1400' on 1 networkdb network create app --mtu 1400
     fails_with 'exists with other settings' on 1 networkdb network create app --label a=2
     fails_with 'MTU 5 is not between' on 1 networkdb network create app --mtu 5
-    prints 'has the driver overlay' on 1 curl -s -H Content-Type:application/json -d '{"name": "b", "driver": ""}' localhost:2000/v1/definitions/check-network
+    fails_with 'has the driver overlay' on 1 curl -s --fail-with-body -H Content-Type:application/json -d '{"name": "b", "driver": ""}' localhost:2000/v1/definitions/check-network
     fails_with 'is not internal' on 1 networkdb network create app --internal
     on 1 networkdb network update app --mtu 1400
     [ "$(on 1 networkdb network create app --label a=1 --mtu 1400)" = "$id" ]
