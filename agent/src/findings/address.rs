@@ -26,7 +26,7 @@ pub(super) struct AddressFacts {
     pub(super) state: AddressState,
 }
 
-/// Time in which a slow host takes another address, before the operator is asked to act.
+/// Time in which a slow host takes another address, before a finding gives a remedy.
 const CHOICE_SECONDS: u64 = 20;
 
 /// Effect of the causes.
