@@ -71,6 +71,12 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) -> Reach {
     Reach::CutOff
 }
 
+/// Returns the note for the time in which the finding waits for the choice of an address.
+pub(super) fn note(facts: &Facts) -> Option<Coded> {
+    let is_waiting = facts.address.is_choosing && not_reached(facts).is_some();
+    is_waiting.then(|| codes::address_untested(facts.address.advertised.ip()))
+}
+
 fn lost_address(ip: IpAddr, interface: &str, state: &AddressState) -> Coded {
     let host = &state.host;
     let to_member = host.routes.first().and_then(|(_, from)| host.find(*from));
@@ -148,6 +154,7 @@ mod tests {
             facts.address.is_choosing = is_choosing;
             assert_eq!(causes(&facts, &mut found), Reach::CutOff);
             assert_eq!(found, [cause.clone().after(seconds)]);
+            assert_eq!(note(&facts).is_some(), is_choosing);
         }
     }
 }

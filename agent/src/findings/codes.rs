@@ -286,6 +286,9 @@ libnetwork::codes! {
     volume_on_several_hosts(service: Id, hosts: Text) in "note":
         "the Compose service {service} runs on {hosts}, and each of them has its own volume",
         "if it is a database, stop all but one, and start the services that depend on it with --no-deps";
+    address_untested(address: Ip) in "note":
+        "no member has reached this host at {address} yet, so it may take another address",
+        "wait some seconds, then run: networkdb status";
     tunnels_unchecked(count: Number) in "note":
         "{count} tunnels to other hosts have not been tested yet",
         "if this lasts, give the agent CAP_NET_RAW; to test a path now, run: networkdb check FROM TO";

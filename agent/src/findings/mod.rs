@@ -364,6 +364,7 @@ fn write_notes(
     let of_faults = faults.into_iter().map(|it| (it.code(), it.text, it.remedy));
     let of_facts = datapath::notes(facts)
         .chain(firewall::note(facts))
+        .chain(address::note(facts))
         .chain(causes)
         .chain(facts.address.is_hidden.then(codes::host_hidden))
         .map(|it| (it.code.name(), it.text(), it.remedy()));
