@@ -126,6 +126,12 @@ impl Engine {
         }
     }
 
+    /// Returns true while this node hears no member of a large cluster, and shortly after that.
+    #[cfg(feature = "node")]
+    pub(crate) fn awaits_link(&self, now: Instant) -> bool {
+        self.cluster.awaits_link(now, &self.io)
+    }
+
     /// Returns the digest of all members, node records and attachments.
     #[must_use]
     pub fn cluster_digest(&self) -> Digest {

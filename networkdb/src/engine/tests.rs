@@ -8,6 +8,7 @@ mod crowding;
 mod digests;
 mod exchanging;
 mod feeding;
+mod isolation;
 mod lifecycle;
 mod lifetimes;
 mod limits;

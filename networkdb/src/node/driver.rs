@@ -230,7 +230,8 @@ impl Driver {
             if deadline.is_some_and(|deadline| deadline <= now()) {
                 self.fire_timers();
                 let engine = self.engine.lock();
-                self.engine.set_slowdown(engine.slowdown());
+                self.engine
+                    .set_health(engine.slowdown(), engine.awaits_link(now()));
                 self.report.log_if_due(&engine, now());
                 self.table_limits.log(&engine, now());
             }

@@ -10,6 +10,13 @@ impl NetworkDb {
         self.request(Command::HostsToProbe).await
     }
 
+    /// Returns true while this node hears no member of a large cluster, and shortly after that. Tests of single hosts should wait.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_link(&self) -> bool {
+        self.engine.awaits_link()
+    }
+
     /// Reports that the host of a node has answered a probe in a network.
     pub async fn host_answered(&self, network: &NetworkId, node: &NodeId) -> Result<(), Closed> {
         let (network, node) = (network.clone(), node.clone());

@@ -26,6 +26,8 @@ pub(crate) struct SharedEngine {
     outputs_ready: Notify,
     /// The last result of `Engine::slowdown`, for readers that must not wait for the lock.
     slowdown: AtomicU32,
+    /// The same for `Engine::awaits_link`.
+    awaits_link: AtomicBool,
 }
 
 impl SharedEngine {
@@ -35,6 +37,7 @@ impl SharedEngine {
             direct_writes: AtomicBool::new(true),
             outputs_ready: Notify::new(),
             slowdown: AtomicU32::new(1),
+            awaits_link: AtomicBool::new(false),
         }
     }
 
@@ -54,8 +57,13 @@ impl SharedEngine {
         self.slowdown.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_slowdown(&self, factor: u32) {
-        self.slowdown.store(factor, Ordering::Relaxed);
+    pub(crate) fn awaits_link(&self) -> bool {
+        self.awaits_link.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_health(&self, slowdown: u32, awaits_link: bool) {
+        self.slowdown.store(slowdown, Ordering::Relaxed);
+        self.awaits_link.store(awaits_link, Ordering::Relaxed);
     }
 
     /// Waits until a direct write has left outputs.

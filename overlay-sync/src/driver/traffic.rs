@@ -21,6 +21,7 @@ impl Prober {
         // This host is one of them.
         let members = self.db.member_count().saturating_sub(1);
         self.probes.set_members(members);
+        self.probes.set_awaits_link(self.db.awaits_link());
         let (last, pause) = self.traffic_read;
         if !self.probes.is_short() || now < last + pause {
             return;

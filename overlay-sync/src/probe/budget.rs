@@ -7,6 +7,9 @@
 //!
 //! Many hosts may have few peers, and all the same ones. So the lanes for idle tunnels slow down with the size of the cluster, which
 //! limits what a host has to answer.
+//!
+//! On an encrypted network, a probe of a silent host starts handshakes that WireGuard repeats for 90 s. So an outage or an overload
+//! must not spread the turns over all hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -71,6 +74,10 @@ pub(super) struct Budget {
     pub(super) with_backends: BTreeSet<IpAddr>,
     /// A probe of an earlier beat has no result yet.
     pub(super) has_doubts: bool,
+    /// The node hears no member, so [`Lane::Round`] rests.
+    pub(super) awaits_link: bool,
+    /// Beats that were left out before the next one, for lack of CPU time.
+    skipped: u32,
     /// Fractions of a turn that two lanes have saved. The size of the cluster is the denominator.
     backend_credit: usize,
     round_credit: usize,
@@ -134,6 +141,7 @@ impl Budget {
     /// Counts beats without turns.
     pub(super) fn skip(&mut self, beats: u32) {
         self.beat += u64::from(beats);
+        self.skipped = beats;
     }
 
     /// Returns the turns of the next beat. `rests` returns true if a host has a resting tunnel that works, or one that is faulty.
@@ -149,12 +157,18 @@ impl Budget {
         let mut working = self.peers.keys().filter(|host| rests(**host, false));
         let turns = match working.nth(ROUND_TURNS) {
             None => ROUND_TURNS,
-            Some(_) if self.has_doubts || !self.faulty.is_empty() => ALERT_TURNS,
+            Some(_) if self.awaits_link => 0,
+            Some(_) if self.skipped == 0 && (self.has_doubts || !self.faulty.is_empty()) => {
+                ALERT_TURNS
+            }
             Some(_) => SPARSE_TURNS,
         };
         let for_round = turns * self.peers.len();
         let lanes = [
-            (Lane::Faulty, FAULTY_TURNS),
+            (
+                Lane::Faulty,
+                FAULTY_TURNS.div_ceil(self.skipped as usize + 1),
+            ),
             (Lane::Suspect, SUSPECT_TURNS),
             (Lane::Traffic, TRAFFIC_TURNS),
             (

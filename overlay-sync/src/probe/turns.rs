@@ -77,6 +77,11 @@ impl Probes {
         self.budget.members = count;
     }
 
+    /// Stops or continues the turns of unused tunnels, because the node hears no member.
+    pub(crate) fn set_awaits_link(&mut self, awaits_link: bool) {
+        self.budget.awaits_link = awaits_link;
+    }
+
     /// Sets the hosts that containers send packets to.
     pub(crate) fn set_traffic(&mut self, hosts: BTreeSet<IpAddr>) {
         self.budget.with_traffic = hosts;

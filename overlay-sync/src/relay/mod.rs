@@ -155,8 +155,9 @@ impl Topology {
     /// Returns true if any path can be another one than the fixed, direct one.
     #[must_use]
     pub fn has_choices(&self) -> bool {
-        self.has_inner()
-            || (self.relays_all && self.own.number.is_some() && self.numbered().nth(1).is_some())
+        // The second condition reads all peers.
+        (self.relays_all && self.own.number.is_some() && self.numbered().nth(1).is_some())
+            || self.has_inner()
     }
 
     /// Returns true if this host may exchange packets with a peer through a relay.

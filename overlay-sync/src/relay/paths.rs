@@ -107,6 +107,8 @@ struct Link {
     /// Answers to earlier pings through other relays do not count.
     broken_at: Instant,
     doubted_until: Instant,
+    /// The same, counting only the relayed pings of the peer.
+    called_until: Instant,
     /// Rounds since the peer was last heard.
     unheard: u32,
     /// Position of the next relays to try.
@@ -189,6 +191,11 @@ impl Paths {
         self.patience.slowdown = factor;
     }
 
+    /// Sets whether the node hears no member, so that a relay is unlikely to help.
+    pub(crate) fn set_awaits_link(&mut self, awaits_link: bool) {
+        self.patience.awaits_link = awaits_link;
+    }
+
     /// Notes that a packet for a peer was lost.
     pub fn doubt(&mut self, peer: IpAddr, now: Instant) {
         let is_up = self.topology.peers.get(&peer).is_some_and(|it| it.is_up);
@@ -205,7 +212,7 @@ impl Paths {
             link.unheard = 0;
             // A relayed path has pings through its relay all the time.
             if route != Route::Direct && link.route == Route::Direct {
-                link.doubted_until = now + DOUBT_TIME;
+                (link.doubted_until, link.called_until) = (now + DOUBT_TIME, now + DOUBT_TIME);
                 if link.has_answered && link.is_direct() {
                     self.announce(now);
                 }
@@ -254,11 +261,7 @@ impl Paths {
 
     /// Returns the addresses and aliases to ping now.
     pub fn poll(&mut self, now: Instant) -> Vec<IpAddr> {
-        let links = self.links.values().zip(self.topology.peers.values());
-        let lossy = links.filter(|(link, _)| link.losses > 0);
-        self.patience.lossy_and_up = lossy.clone().filter(|(_, site)| site.is_up).count();
-        self.patience.lossy = lossy.count();
-        let is_searching = self.patience.lossy > 0;
+        let is_searching = self.count_losses(now);
         let (mut pings, relays) = (Vec::new(), is_searching.then(|| self.relays()));
         let mut failed = Vec::new();
         for ((ip, site), link) in self.topology.peers.iter().zip(self.links.values_mut()) {
@@ -316,6 +319,17 @@ impl Paths {
             pings.extend(self.poll(now));
         }
         pings
+    }
+
+    /// Counts the paths that have lost a ping. Returns true if one of them is due, and so may need the relays.
+    fn count_losses(&mut self, now: Instant) -> bool {
+        let links = self.links.values().zip(self.topology.peers.values());
+        let lossy = links.filter(|(link, _)| link.losses > 0);
+        self.patience.lossy_and_up = lossy.clone().filter(|(_, site)| site.is_up).count();
+        self.patience.lossy = lossy.clone().count();
+        lossy
+            .filter_map(|(link, site)| link.deadline(&self.topology, site, self.patience, now))
+            .any(|at| at <= now)
     }
 
     /// Doubts the paths through relays that have lost a ping. Returns true if there are any.
@@ -423,6 +437,7 @@ impl Link {
             last_ping: None,
             broken_at: now,
             doubted_until: now,
+            called_until: now,
             unheard: 0,
             next_relay: 0,
             next_endpoint: (0, now + ROAMING_TIME),
@@ -469,6 +484,10 @@ impl Link {
         // This host may be the only one that does not reach a peer, which then never becomes a member for it.
         if !has_inner && !(topology.may_relay(site) && (is_suspect || !site.is_up)) {
             return None;
+        }
+        let may_wait = is_crowded && site.is_up && self.route == Route::Direct;
+        if patience.awaits_link && may_wait && now >= self.called_until {
+            return Some(now + PERIOD);
         }
         let Some(last) = self.last_ping else {
             return Some(now);

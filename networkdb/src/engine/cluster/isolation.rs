@@ -4,6 +4,9 @@
 //! costs each node work for each other one. Instead, the end of a suspicion is ignored during the first [`PATIENCE`] of a silence, and
 //! shortly after one. The suspicion stays, and is renewed until the suspect refutes it. The next probe finds a member that has failed.
 //!
+//! The node also *awaits its link* for the whole silence: it and its data path do not test the live members one by one. In an encrypted cluster,
+//! each packet to a silent host starts handshakes that WireGuard repeats for 90 s.
+//!
 //! In a small cluster a single failure can cause the silence, so the rule does not apply.
 //!
 //! Implements `docs/internals/protocol.md`, section "Local health".
@@ -19,6 +22,9 @@ const SILENT_PERIODS: u32 = 3;
 /// Time for which an isolated node declares no member down.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// Longest wait for the link after the first silence. A node that hears only a few members has one silence after the other.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
 /// The last contact with the members.
 #[derive(Debug, Default)]
 pub(super) struct Isolation {
@@ -27,6 +33,8 @@ pub(super) struct Isolation {
     slowdown: u32,
     /// End of the last silence.
     ended: Option<Instant>,
+    /// End of the first silence of a series. [`PATIENCE`] without one ends the series.
+    first_ended: Option<Instant>,
 }
 
 impl ClusterState {
@@ -34,6 +42,13 @@ impl ClusterState {
     pub(super) fn note_contact(&mut self, now: Instant, io: &Io) {
         if self.silence(now).is_some() {
             self.isolation.ended = Some(now);
+            self.isolation.first_ended.get_or_insert(now);
+        } else if self
+            .isolation
+            .ended
+            .is_some_and(|end| now >= end + PATIENCE)
+        {
+            self.isolation.first_ended = None;
         }
         (self.isolation.heard, self.isolation.slowdown) = (Some(now), self.slowdown(io));
     }
@@ -51,6 +66,15 @@ impl ClusterState {
         io.roster.is_large()
             && (self.silence(now).is_some_and(|it| it < PATIENCE)
                 || self.isolation.ended.is_some_and(is_recent))
+    }
+
+    /// Returns true while tests of single members are put off.
+    pub(crate) fn awaits_link(&self, now: Instant, io: &Io) -> bool {
+        (self.doubts_own_link(now, io) || self.silence(now).is_some() && io.roster.is_large())
+            && self
+                .isolation
+                .first_ended
+                .is_none_or(|at| now < at + WAIT_MAX)
     }
 
     /// Returns the time since the last contact, if this node is isolated.

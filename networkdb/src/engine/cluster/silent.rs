@@ -4,7 +4,8 @@
 //! probes through the tunnel of the network, without a node. The data path sends the probes. This file decides which hosts
 //! are probed, and what the answers mean:
 //!
-//! * Probes begin when a node is suspected or fails, and for owners of hidden entries that are no members.
+//! * Probes begin when a node is suspected or fails, and for owners of hidden entries that are no members. A node that awaits its
+//!   link (`isolation.rs`) begins none for a suspect.
 //! * The entries of a failed node stay visible in a network until its host has missed [`MISSES_MAX`] probes in a row. Then
 //!   they are hidden. They become visible again when the host answers.
 //! * A node that returns announces its attachments. If it does not within [`ANNOUNCED_AFTER`], it has left the network.
@@ -130,8 +131,10 @@ impl ClusterState {
         let suspects = self.membership.suspects().into_iter();
         let suspects = suspects.filter_map(|(member, _)| self.nodes.with_tag(member.tag));
         let suspects: BTreeSet<NodeId> = suspects.map(|node| node.signed.node.clone()).collect();
-        for suspect in &suspects {
-            self.begin_probes(suspect, now, io);
+        if !self.awaits_link(now, io) {
+            for suspect in &suspects {
+                self.begin_probes(suspect, now, io);
+            }
         }
         for (network, node) in hidden {
             if self.is_down(node) {

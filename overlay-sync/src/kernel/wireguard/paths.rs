@@ -91,6 +91,7 @@ impl WireGuard {
             let at = now();
             let polled = self.with_paths(|it| {
                 it.set_slowdown(db.slowdown());
+                it.set_awaits_link(db.awaits_link());
                 (it.poll(at), it.deadline(at))
             });
             let (pings, deadline) = polled.unwrap_or_default();

@@ -16,6 +16,8 @@ const PAUSE_FACTOR_MAX: u32 = 30;
 pub(super) struct Patience {
     /// The slowdown of the node.
     pub(super) slowdown: u32,
+    /// The node hears no member. The direct path of such a pair then gets no pings, unless the peer shows that a relay works.
+    pub(super) awaits_link: bool,
     /// Number of paths that have lost their last ping, and of those among them whose peer is up.
     pub(super) lossy: usize,
     pub(super) lossy_and_up: usize,
@@ -34,8 +36,6 @@ impl Patience {
         }
         let lossy = if is_up { self.lossy_and_up } else { self.lossy };
         let turns = u32::try_from(lossy / LOSSY_PER_PERIOD).unwrap_or(u32::MAX);
-        turns
-            .max(PAUSE_FACTOR * self.slowdown)
-            .clamp(PAUSE_FACTOR, PAUSE_FACTOR_MAX)
+        turns.clamp(PAUSE_FACTOR, PAUSE_FACTOR_MAX) * self.slowdown.max(1)
     }
 }

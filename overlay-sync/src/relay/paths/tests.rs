@@ -471,6 +471,34 @@ fn outage_of_many_reachable_hosts_costs_few_pings_and_leaves_no_relay() {
     assert!(world.carries(0, 1) && world.carries(1, 0));
 }
 
+/// WireGuard gives up a handshake after 90 s without a packet for the peer.
+#[test]
+fn starved_host_with_many_broken_paths_lets_their_handshakes_end() {
+    let mut world = World::new(1, &"r".repeat(30));
+    world.agents[1..].fill_with(|| None);
+    world.hosts().for_each(|it| world.cut(0, it));
+    world.run(10 * SECOND);
+    world.agents[0].as_mut().unwrap().set_slowdown(9);
+    world.pings = 0;
+    world.run(100 * SECOND);
+    assert_eq!(world.pings, 0);
+    world.run(30 * SECOND);
+    assert_eq!(world.pings, 29);
+}
+
+#[test]
+fn host_that_awaits_its_link_looks_for_a_relay_only_after_a_relayed_ping() {
+    let mut world = World::new(1, &"r".repeat(12));
+    world.agents[1..].fill_with(|| None);
+    world.agents[0].as_mut().unwrap().set_awaits_link(true);
+    (2..12).for_each(|it| world.cut(0, it));
+    world.run(20 * SECOND);
+    assert_eq!(world.pings, 0);
+    (1..12).for_each(|it| world.start(it));
+    world.run(10 * SECOND);
+    assert_eq!(world.faults(), [[], []]);
+}
+
 #[test]
 fn dead_hosts_do_not_slow_the_pings_of_a_live_one() {
     let mut world = World::new(1, &"r".repeat(24));

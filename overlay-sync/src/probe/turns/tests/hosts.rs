@@ -22,6 +22,8 @@ struct Crowd {
     bytes: u32,
     /// The host that got the last probe of the full size.
     last_large: Option<IpAddr>,
+    /// The hosts that have got a probe.
+    probed: BTreeSet<IpAddr>,
 }
 
 /// Why a host is probed more often.
@@ -197,6 +199,34 @@ fn deaf_socket_is_noticed_before_all_hosts_have_had_a_turn() {
     assert!(crowd.probes.table(&id(0)).unwrap().unanswered().is_some());
 }
 
+#[test]
+fn host_that_awaits_its_link_probes_only_the_tunnels_in_use() {
+    let mut crowd = Crowd::new(1, 100);
+    let used: BTreeSet<IpAddr> = crowd.hosts[..4].iter().copied().collect();
+    crowd.probes.set_traffic(used.clone());
+    crowd.probes.set_awaits_link(true);
+    (crowd.loss, crowd.probed) = (1.0, BTreeSet::new());
+    assert!(crowd.until(&used, TunnelState::Unreachable, |_| ()) <= 6);
+    crowd.play(20);
+    assert_eq!(crowd.probed, used);
+}
+
+/// WireGuard gives up a handshake after 90 s without a packet for the peer.
+#[test]
+fn starved_host_lets_most_handshakes_end_and_still_finds_the_repair() {
+    let mut crowd = Crowd::new(1, 100);
+    crowd.loss = 1.0;
+    crowd.play(20);
+    crowd.probes.slowdown = 9;
+    crowd.play(40);
+    crowd.probed.clear();
+    crowd.play(90);
+    assert!(crowd.probed.len() <= 25, "{} hosts", crowd.probed.len());
+    crowd.loss = 0.0;
+    let all = crowd.hosts.iter().copied().collect();
+    assert!(crowd.until(&all, TunnelState::Passing, |_| ()) <= 30);
+}
+
 impl Crowd {
     /// Returns a host of a cluster in which all tunnels are known to work.
     #[expect(clippy::disallowed_methods, reason = "start of simulated time")]
@@ -211,6 +241,7 @@ impl Crowd {
             rng: StdRng::seed_from_u64(seed),
             bytes: 0,
             last_large: None,
+            probed: BTreeSet::new(),
         };
         let network = (id(0), MTU, crowd.hosts.clone());
         crowd.probes.set([network].into_iter(), crowd.now);
@@ -223,6 +254,7 @@ impl Crowd {
         for (network, due) in self.probes.start_due(self.now, 32, || 7) {
             self.bytes += due.bytes + 46 + 2 * HEADERS;
             self.last_large = (due.bytes == MTU).then_some(due.host).or(self.last_large);
+            self.probed.insert(due.host);
             let fits = self.limits.get(&due.host).is_none_or(|it| due.bytes <= *it);
             if fits && !self.rng.random_bool(self.loss) {
                 let tunnel = (&network, due.host);
