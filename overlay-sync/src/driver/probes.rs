@@ -383,7 +383,7 @@ impl Prober {
 
     /// Sends the probes that are due. Returns true if there were any.
     fn send(&mut self, mut now: Instant) -> bool {
-        self.probes.slowdown = self.db.slowdown();
+        self.probes.set_slowdown(self.db.slowdown(), now);
         let is_beat = self.probes.is_beat_due(now);
         if is_beat {
             self.prepare_turns(now);

@@ -35,8 +35,8 @@ pub(crate) struct ProbeTable {
     pub(super) faulty: BTreeSet<IpAddr>,
     /// No probes can be sent.
     pub(super) is_paused: bool,
-    /// Factor of the timeouts of new probes.
-    pub(super) slowdown: u32,
+    /// Factor of the timeouts.
+    slowdown: u32,
     /// States that turns have found, if a tunnel had another one before, or let larger packets pass.
     pub(super) news: Vec<(IpAddr, TunnelState)>,
     /// Hosts whose results have changed.
@@ -136,6 +136,18 @@ impl ProbeTable {
                 self.hosts.insert(*host, Host::new(now));
                 self.changed.insert(*host);
                 self.active.insert(*host);
+            }
+        }
+    }
+
+    /// Sets the factor of the timeouts, also for the probes that await their replies.
+    pub(super) fn set_slowdown(&mut self, factor: u32) {
+        if std::mem::replace(&mut self.slowdown, factor) == factor {
+            return;
+        }
+        for host in self.hosts.values_mut() {
+            if let Some(probe) = &mut host.in_flight {
+                probe.lost_at = probe.sent + host.timeout * factor;
             }
         }
     }

@@ -35,7 +35,7 @@ pub(crate) struct Probes {
     /// Number of bursts. Each begins with another network, so that all are served under overload.
     bursts: usize,
     /// Factor of the intervals and timeouts, while this host gets too little CPU time.
-    pub(crate) slowdown: u32,
+    slowdown: u32,
     /// Number of beats that are left out before the next one.
     skipped: u32,
 }
@@ -75,6 +75,20 @@ impl Probes {
     /// Sets the number of other members of the cluster.
     pub(crate) fn set_members(&mut self, count: usize) {
         self.budget.members = count;
+    }
+
+    /// Sets the factor of the intervals and timeouts. Running waits follow it, so that a short peak of the load causes no long pause.
+    pub(crate) fn set_slowdown(&mut self, factor: u32, now: Instant) {
+        self.slowdown = factor;
+        for table in self.tables.values_mut() {
+            table.set_slowdown(factor);
+        }
+        while self.skipped >= factor
+            && let Some(next) = self.next_beat.as_mut().filter(|at| **at >= now + INTERVAL)
+        {
+            *next -= INTERVAL;
+            self.skipped -= 1;
+        }
     }
 
     /// Stops or continues the turns of unused tunnels, because the node hears no member.
@@ -150,7 +164,6 @@ impl Probes {
         due.rotate_left(first);
         let (mut started, mut news) = (Vec::new(), Vec::new());
         for (network, table) in due {
-            table.slowdown = self.slowdown;
             let probes = table.start_due(now, most - started.len(), &mut number);
             started.extend(probes.into_iter().map(|probe| (network.clone(), probe)));
             news.append(&mut table.news);

@@ -349,6 +349,14 @@ impl Paths {
         links
             .filter_map(|(link, site)| link.deadline(&self.topology, site, self.patience, now))
             .min()
+            // The slowdown may have ended by then.
+            .map(|at| {
+                if self.patience.slowdown > 1 {
+                    at.min(now + DOUBT_TIME)
+                } else {
+                    at
+                }
+            })
     }
 
     /// Returns the path to a peer.

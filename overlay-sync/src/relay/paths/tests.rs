@@ -484,6 +484,8 @@ fn starved_host_with_many_broken_paths_lets_their_handshakes_end() {
     assert_eq!(world.pings, 0);
     world.run(30 * SECOND);
     assert_eq!(world.pings, 29);
+    let wakes = world.agents[0].as_ref().unwrap().deadline(world.now);
+    assert_eq!(wakes, Some(world.now + 3 * SECOND));
 }
 
 #[test]

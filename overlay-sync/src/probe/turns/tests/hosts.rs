@@ -217,7 +217,7 @@ fn starved_host_lets_most_handshakes_end_and_still_finds_the_repair() {
     let mut crowd = Crowd::new(1, 100);
     crowd.loss = 1.0;
     crowd.play(20);
-    crowd.probes.slowdown = 9;
+    crowd.probes.set_slowdown(9, crowd.now);
     crowd.play(40);
     crowd.probed.clear();
     crowd.play(90);
@@ -225,6 +225,19 @@ fn starved_host_lets_most_handshakes_end_and_still_finds_the_repair() {
     crowd.loss = 0.0;
     let all = crowd.hosts.iter().copied().collect();
     assert!(crowd.until(&all, TunnelState::Passing, |_| ()) <= 30);
+}
+
+#[test]
+fn short_peak_of_the_load_does_not_delay_the_news_of_a_repair() {
+    let mut crowd = Crowd::new(1, 12);
+    let all = crowd.hosts.iter().copied().collect();
+    crowd.loss = 1.0;
+    crowd.until(&all, TunnelState::Unreachable, |_| ());
+    crowd.probes.set_slowdown(9, crowd.now);
+    crowd.play(2);
+    crowd.loss = 0.0;
+    crowd.probes.set_slowdown(1, crowd.now);
+    assert!(crowd.until(&all, TunnelState::Passing, |_| ()) <= 3);
 }
 
 impl Crowd {
