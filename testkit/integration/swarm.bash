@@ -61,6 +61,15 @@ at_last() {
     eventually "$@"
 }
 
+# Waits until the manager has a network, and knows that some hosts have our plugin: await_swarm_network NETWORK HOST...
+await_swarm_network() {
+    local host
+    at_last at 1 docker network inspect "$1" >/dev/null
+    for host in "${@:2}"; do
+        at_last at 1 sh -c "docker node inspect host$host | grep networkdb-swarm"
+    done
+}
+
 # Answers with its host name and the client's address, and goes on for a second after SIGTERM.
 # shellcheck disable=SC2016,SC2034 # The container expands it.
 SERVER='mkdir -p /www/cgi-bin; cd /www/cgi-bin

@@ -194,7 +194,7 @@ END
     at 3 docker plugin rm --force networkdb-swarm
     for host in 1 2 3; do
         eventually at $host docker network inspect app-local
-        eventually at $host sh -c 'docker plugin ls | grep true'
+        at_last at $host sh -c 'docker plugin ls | grep true'
     done
     eventually at 1 docker network inspect app
     at 3 docker run --rm --network app box hostname

@@ -24,6 +24,7 @@ setup_file() {
     done
     start_agents
     at 1 networkdb network create --swarm net1
+    await_swarm_network net1 1 2 3
     at 1 docker network create -d overlay --attachable ov2
     service create --name s1 --network ov2 --mode global --endpoint-mode dnsrr --stop-signal KILL box sleep 10000
     service create --name s2 --network net1 --mode global --stop-signal KILL box nc -ll -p 80 -e hostname

@@ -72,6 +72,7 @@ time_docker() {
 
 @test "the agent installs the plugin with the rights of its unit" {
     at 1 networkdb network create --swarm app
+    await_swarm_network app 1 2
     service create --name web --network app --mode global --hostname '{{.Node.Hostname}}' \
         --container-label networkdb.publish=8080:80 box sh -c "$SERVER"
     eventually all_is_well
