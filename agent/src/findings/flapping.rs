@@ -3,6 +3,8 @@
 //! A member that was declared down returns under the next epoch. After a partition both sides do, because each has declared the
 //! other one down. So a return counts only if this node has missed the member itself, and if it has missed most of them at once,
 //! the return counts for this node.
+//!
+//! A host behind a NAT that has just started may declare healthy members down, because its tunnels are not ready. No return counts then.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,6 +12,7 @@ use std::time::{Duration, Instant};
 use networkdb::NodeId;
 use networkdb::internal::Epoch;
 use networkdb::internal::node::{MemberState, MemberStatus};
+use overlay_sync::relay::is_inner;
 
 use super::codes;
 use super::facts::{Facts, is_silent};
@@ -22,12 +25,17 @@ const RETURN_TIME: Duration = Duration::from_secs(300);
 /// Longest time between events of one outage.
 const OUTAGE: Duration = Duration::from_secs(10);
 
+/// Time after its start in which a host behind a NAT finds its paths.
+const PATHS_TIME: Duration = Duration::from_secs(20);
+
 /// Recent returns of members.
 #[derive(Debug, Default)]
 pub(super) struct Returns {
     /// The epoch of each member, and the last time at which it did not answer.
     members: BTreeMap<NodeId, (Epoch, Option<Instant>)>,
     returns: VecDeque<(Instant, NodeId)>,
+    /// The last start of a member behind a NAT.
+    started: Option<Instant>,
 }
 
 impl Returns {
@@ -38,6 +46,10 @@ impl Returns {
         members: &[MemberStatus],
         now: Instant,
     ) -> BTreeMap<NodeId, usize> {
+        if members.iter().any(|it| self.starts_behind_nat(it)) {
+            self.started = Some(now);
+        }
+        let is_settled = self.started.is_none_or(|at| now > at + PATHS_TIME);
         if !self.members.keys().eq(members.iter().map(|it| &it.id)) {
             let known = |it: &MemberStatus| {
                 self.members
@@ -55,7 +67,7 @@ impl Returns {
             let was_missed = missed.is_some_and(|at| now.saturating_duration_since(at) <= OUTAGE);
             // A new process has a much higher epoch.
             let later = member.epoch.0.saturating_sub(last.0);
-            let count = match later < Epoch::RESTART {
+            let count = match is_settled && later < Epoch::RESTART {
                 // A node that stalls can return several times between two of its own looks.
                 true if member.id == *me => later,
                 true if was_missed => later.min(1),
@@ -72,6 +84,15 @@ impl Returns {
             .retain(|(at, _)| now.saturating_duration_since(*at) < RETURN_TIME);
         let up = members.iter().filter(|it| !is_silent(it));
         self.count(me, up.count().saturating_sub(1))
+    }
+
+    fn starts_behind_nat(&self, member: &MemberStatus) -> bool {
+        let is_restarted = |last: Epoch| member.epoch.0.saturating_sub(last.0) >= Epoch::RESTART;
+        member.addr.is_some_and(|it| is_inner(it.ip()))
+            && self
+                .members
+                .get(&member.id)
+                .is_none_or(|it| is_restarted(it.0))
     }
 
     fn count(&self, me: &NodeId, others: usize) -> BTreeMap<NodeId, usize> {
@@ -132,6 +153,26 @@ mod tests {
             now += Duration::from_secs(30);
         }
         members.map(|it| counts.get(&it.id).copied().unwrap_or(0))
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "some instant to count from")]
+    fn returns_do_not_count_while_a_host_behind_a_nat_starts() {
+        let mut members = [member("n1", 1), member("n2", 2)];
+        members[1].addr = Some(([240, 0, 0, 2], 7_946).into());
+        let (me, start) = (members[0].id.clone(), Instant::now());
+        let mut returns = Returns::default();
+        returns.update(&me, &members[..1], start);
+        let mut return_at = |seconds, rise| {
+            members[0].epoch.0 += 1;
+            members[1].epoch.0 += rise;
+            let now = start + Duration::from_secs(seconds);
+            returns.update(&me, &members, now).get(&me).copied()
+        };
+        assert_eq!([return_at(30, 0), return_at(45, 0)], [None; 2], "it joins");
+        assert_eq!(return_at(60, 0), Some(1), "it has its paths");
+        assert_eq!(return_at(90, Epoch::RESTART), Some(1), "it restarts");
+        assert_eq!(return_at(120, 1), Some(2), "it returns");
     }
 
     #[test]
