@@ -333,7 +333,9 @@ impl Reader {
         let is_cut_off = self
             .silence
             .is_cut_off(received, self.db.member_count(), now());
-        let called = if is_cut_off { &[] } else { others };
+        // Members would report the calls of a revoked host once its router has another address.
+        let is_quiet = is_cut_off || self.tables.revoked.contains(self.db.id());
+        let called = if is_quiet { &[] } else { others };
         let answers = self.tcp.as_mut().map(|tcp| tcp.update(called));
         Ok((is_cut_off, answers.unwrap_or_default()))
     }

@@ -2,7 +2,7 @@
 //!
 //! Every host stores all records. So an agent that restarts knows its peers, also while no other agent runs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -36,6 +36,9 @@ pub struct Revocations(BTreeMap<String, Revoked>);
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 struct Revoked {
     address: Option<IpAddr>,
+    /// The sources of its packets, if it was behind a NAT. Release 0.1.3 ignores them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    routers: BTreeSet<IpAddr>,
 }
 
 /// The verified records of the table, because a signature takes some time.
@@ -237,10 +240,12 @@ impl Revocations {
             .filter_map(|(key, it)| Some((tag_in(key)?, it.address)))
     }
 
-    /// Returns true if a revoked host had an address.
+    /// Returns true if a revoked host or its router had an address.
     #[must_use]
     pub fn had_address(&self, address: IpAddr) -> bool {
-        self.0.values().any(|it| it.address == Some(address))
+        self.0
+            .values()
+            .any(|it| it.address == Some(address) || it.routers.contains(&address))
     }
 }
 
@@ -283,7 +288,15 @@ impl Membership {
     /// Revokes the key of a host's node. The host still has the gossip key, with which it can become another node.
     pub async fn revoke(&self, node: &NodeId, address: Option<IpAddr>) -> Result<(), WriteError> {
         let key = format!("{REVOKED}{}", node.tag());
-        let value = serde_json::to_vec(&Revoked { address }).expect("an address is JSON");
+        // The members stop observing a host when it is revoked for the first time.
+        let earlier = Revocations::read(&self.0.node)
+            .0
+            .remove(&node.tag().to_string());
+        let mut routers = earlier.unwrap_or_default().routers;
+        let map = self.map();
+        let sites = map.iter().filter_map(|it| it.site.as_deref());
+        routers.extend(sites.filter_map(|it| Some(it.observed.get(&address?)?.ip())));
+        let value = serde_json::to_vec(&Revoked { address, routers }).expect("addresses are JSON");
         table(&self.0.node, SECURITY)
             .put(&key, &value)
             .await

@@ -30,6 +30,24 @@ relay_of() {
     eventually gets_no_reply c3 "10.50.0.1$other"
     eventually works_without 3 1 2 4
     gets_no_reply c3 10.50.0.12
+    redial 3 10.77.0.123
+    eventually sees 3 down 3
+    # A host calls the members that it misses within this time.
+    sleep 10
+    works_without 3 1 2 4
+}
+
+@test "a home that was off at its removal returns, and the members stay well" {
+    mixed_cluster server home plain
+    containers 1 2 3
+    power_off 2
+    eventually sees 1 down 1
+    on 1 networkdb key rotate --remove host2
+    eventually on 1 networkdb status --all
+    run named_up 2
+    eventually on 1 grep 'message refused.*from=10.77.0.102' /var/lib/networkdb/agent.log
+    sleep 5
+    on 1 networkdb status --all
 }
 
 # Succeeds if some hosts are well, and none has a rule for the inner address of another: works_without HOST HOST...
