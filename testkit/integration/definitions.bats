@@ -100,13 +100,14 @@ EOF
     [ "$(apply "$file")" = 'nothing to change' ]
 }
 
-@test "a dry run fails without a key for encryption, and without room for a VIP" {
+@test "a dry run fails without a key for encryption, without room for a VIP, and with large labels" {
     start_agent 1
     fails_with 'needs a gossip key' apply 'networks: [{name: a}, {name: b, encrypted: true}]' --dry-run --agent "$AGENT"
     small="{networks: [{name: a, subnets: [10.9.0.0/28]}], services: [$(printf '{name: s%s, network: a},' {1..13})"
     fails_with 'no address left' apply "$small {name: last, network: a}]}" --dry-run --agent "$AGENT"
     apply "$small]}" --agent "$AGENT"
     fails_with VIP on 1 networkdb service create --network a last --agent "$AGENT"
+    fails_with 'the limit is 65536' apply "networks: [{name: a, labels: {k: $(printf 'x%.0s' {1..70000})}}]" --dry-run --agent "$AGENT"
 }
 
 @test "ordinary spellings are accepted, and a name in another case is no other service" {

@@ -104,6 +104,12 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
         }
     }
     present.hosts = agent::call(client, &Hosts::get()).await?.hosts;
+    let plain = file
+        .networks
+        .iter()
+        .filter(|it| it.encrypted == Some(false));
+    present.encrypts = plain.clone().next().is_some()
+        && agent::call(client, &Encryption::get()).await?.new_networks;
     let refuse = |errors: Vec<String>| {
         for error in errors.iter().take(ERRORS_MAX) {
             print_error(&format!("{path}: {}", line(error)));
@@ -115,13 +121,15 @@ async fn apply_file(client: &Client, args: &ApplyArgs) -> Result<()> {
     if !errors.is_empty() {
         return Err(refuse(errors).into());
     }
-    let mut plain = file
-        .networks
-        .iter()
-        .filter(|it| it.encrypted == Some(false) && present.network(&it.name).is_none())
-        .peekable();
-    if plain.peek().is_some() && agent::call(client, &Encryption::get()).await?.new_networks {
-        plain.for_each(|it| print_error(&format!("warning: network {} will be encrypted, because the cluster encrypts all new networks", it.name)));
+    for Network { name, .. } in plain.filter(|_| present.encrypts) {
+        let state = match present.network(name) {
+            None => "will be",
+            Some(held) if held.encrypted => "is",
+            Some(_) => continue,
+        };
+        print_error(&format!(
+            "warning: network {name} {state} encrypted, because the cluster encrypts all new networks"
+        ));
     }
     if steps.is_empty() {
         print_line("nothing to change");

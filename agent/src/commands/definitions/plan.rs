@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use libnetwork::definitions::{NetworkOptions, SwarmNetwork};
 use libnetwork::services::{Port, Ports};
 use libnetwork::{Name, NetworkDefinition, Subnets};
+use networkdb::internal::Config;
 use overlay_sync::Vni;
 use overlay_sync::record::Protocol;
 
@@ -22,6 +23,8 @@ pub(super) struct Present {
     pub(super) networks: Vec<NetworkDetails>,
     pub(super) services: Vec<ServiceDetails>,
     pub(super) hosts: Vec<Host>,
+    /// The cluster encrypts all new networks.
+    pub(super) encrypts: bool,
     /// The names of the containers by their addresses, with the ids of their networks.
     pub(super) containers: BTreeMap<(String, IpAddr), String>,
 }
@@ -51,7 +54,7 @@ pub(super) fn plan(file: &File, present: &Present) -> Result<Vec<Step>, Vec<Stri
     for (at, network) in file.networks.iter().enumerate() {
         let planned = match present.network(&network.name) {
             _ if !names.insert(&network.name) => Err("it is in the file twice".to_owned()),
-            Some(held) => update_network(network, held),
+            Some(held) => update_network(network, held, present.encrypts),
             None => create_network(network, &file.networks[..at], present),
         };
         match planned {
@@ -123,6 +126,12 @@ fn check_settings(network: &Network, subnets: Subnets) -> Result<(), String> {
         subnets,
     };
     definition.config().map_err(|error| error.to_string())?;
+    let (bytes, bytes_max) = (definition.encode().len(), Config::lan().value_bytes_max);
+    if bytes > bytes_max {
+        return Err(format!(
+            "it has {bytes} bytes with its labels, and the limit is {bytes_max}"
+        ));
+    }
     if network.swarm {
         SwarmNetwork::new(network.name.to_string()).map_err(|error| error.to_string())?;
     }
@@ -169,7 +178,11 @@ fn create_network(
     Ok(vec![Step::CreateNetwork(request)])
 }
 
-fn update_network(network: &Network, details: &NetworkDetails) -> Result<Vec<Step>, String> {
+fn update_network(
+    network: &Network,
+    details: &NetworkDetails,
+    encrypts: bool,
+) -> Result<Vec<Step>, String> {
     let held = &details.definition;
     if held.driver != overlay() {
         return Err(format!(
@@ -194,7 +207,7 @@ fn update_network(network: &Network, details: &NetworkDetails) -> Result<Vec<Ste
         ),
         (
             "encryption",
-            network.encrypted == Some(false) && details.encrypted,
+            network.encrypted == Some(false) && details.encrypted && !encrypts,
         ),
         (
             "other ip_ranges, gateways or aux_addresses",
