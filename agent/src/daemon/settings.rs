@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use networkdb::internal::Config;
+use networkdb::internal::input::SmallFile;
 use networkdb::internal::node::NodeConfig;
 use networkdb::{Keyring, NetworkId};
+use serde_json::Value;
 
 use crate::datapath::DataPathSettings;
 use crate::names::shown;
@@ -125,23 +127,36 @@ pub(crate) fn check_settings(flags: &AgentArgs) -> Result<()> {
             shown(member)
         );
     }
-    let secrets = [
-        &args.key_file,
-        &args.diagnostic_token_file,
-        &args.diagnostic_read_token_file,
-        &args.diagnostic_tls_cert,
-        &args.diagnostic_tls_key,
-        &args.diagnostic_tls_client_ca,
-    ];
+    check_node_id(&args)?;
     // A pipe has its content only once, and that is for the agent.
-    if secrets
-        .into_iter()
-        .flatten()
+    if args
+        .secret_files()
         .any(|it| it.metadata().is_ok_and(|it| it.file_type().is_fifo()))
     {
         return DataPathSettings::read(&args).map(drop);
     }
     Settings::of(args)?.node.protocol.check()?;
+    Ok(())
+}
+
+/// Refuses an id that differs from the one in the state directory. A damaged state is no error of the settings.
+fn check_node_id(args: &AgentArgs) -> Result<()> {
+    let (Some(configured), Some(dir)) = (&args.node_id, &args.state_dir) else {
+        return Ok(());
+    };
+    let text = SmallFile::open(&dir.join("node.json")).and_then(SmallFile::text);
+    let state = text
+        .ok()
+        .and_then(|it| serde_json::from_str::<Value>(&it).ok());
+    if let Some(stored) = state.as_ref().and_then(|it| it["node_id"].as_str()) {
+        // A copy of a node adds a suffix to its id.
+        ensure!(
+            stored.starts_with(configured.as_str()),
+            "node-id: the state directory belongs to node {}, not to {}",
+            shown(stored),
+            shown(configured.as_str())
+        );
+    }
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Finds an edit of the config file after which the agent would not start again.
+//! Finds a change after which the agent would not start again: of the config file, or of a key or certificate that it names.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use networkdb::internal::tasks;
 use super::codes;
 use super::tracker::Cause;
 use crate::settings::args::AgentArgs;
+use crate::settings::read_config;
 
 /// Limit on the length of the error in a finding.
 const ERROR_MAX: usize = 300;
@@ -23,8 +24,8 @@ pub(crate) struct ConfigFile {
     path: PathBuf,
     flags: AgentArgs,
     check: fn(&AgentArgs) -> Result<()>,
-    /// The file when it was last found valid.
-    valid: Stamp,
+    /// The files when they were last found valid.
+    valid: Vec<(PathBuf, Stamp)>,
 }
 
 impl ConfigFile {
@@ -32,21 +33,22 @@ impl ConfigFile {
     pub(crate) fn new(flags: &AgentArgs, check: fn(&AgentArgs) -> Result<()>) -> Option<Self> {
         let path = flags.config.clone().filter(|it| it.is_file())?;
         Some(Self {
-            valid: stamp(&path),
+            valid: stamps(&path, flags),
             flags: flags.clone(),
             path,
             check,
         })
     }
 
-    /// Checks the file if it has changed. With `is_full`, the cause is a finding at once.
+    /// Checks the files if one has changed. With `is_full`, the cause is a finding at once.
     pub(super) async fn cause(&mut self, is_full: bool) -> Option<Cause> {
-        let present = stamp(&self.path);
-        if present == self.valid {
+        if self.valid.iter().all(|(path, valid)| stamp(path) == *valid) {
             return None;
         }
-        let (flags, check) = (self.flags.clone(), self.check);
-        let Err(error) = tasks::blocking(move || check(&flags)).await else {
+        let (path, flags, check) = (self.path.clone(), self.flags.clone(), self.check);
+        let (present, checked) =
+            tasks::blocking(move || (stamps(&path, &flags), check(&flags))).await;
+        let Err(error) = checked else {
             self.valid = present;
             return None;
         };
@@ -57,6 +59,16 @@ impl ConfigFile {
         let cause = Cause::new("settings", coded);
         Some(if is_full { cause.after(0) } else { cause })
     }
+}
+
+/// Returns the config file and the files that the settings name. A pipe is not among them, because it changes when it is read.
+fn stamps(config: &Path, flags: &AgentArgs) -> Vec<(PathBuf, Stamp)> {
+    let own = (config.to_owned(), stamp(config));
+    // The check reports an invalid file.
+    let settings = flags.clone().or(read_config(config).unwrap_or_default());
+    let named = settings.secret_files().filter(|it| it.is_file());
+    let named = named.map(|it| (it.clone(), stamp(it)));
+    named.chain([own]).collect()
 }
 
 fn stamp(path: &Path) -> Stamp {

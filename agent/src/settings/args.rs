@@ -168,7 +168,7 @@ pub(crate) struct AgentArgs {
     /// removed from the kernel [default: 60]
     #[arg(long, value_name = "DURATION")]
     pub(crate) data_path_hold: Option<TimeSpan>,
-    /// Directory of the network namespaces [default: /run/networkdb/netns]
+    /// Directory of the network namespaces. A change cuts off the containers, and the systemd units need the default [default: /run/networkdb/netns]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_path_dir: Option<PathBuf>,
     /// Load balancer for services; auto selects IPVS if available, else nftables [default: auto]
@@ -322,6 +322,19 @@ impl AgentArgs {
             log_level: self.log_level.or(file.log_level),
             log_format: self.log_format.or(file.log_format),
         }
+    }
+
+    /// Returns the files of keys, tokens and certificates.
+    pub(crate) fn secret_files(&self) -> impl Iterator<Item = &PathBuf> {
+        let all = [
+            &self.key_file,
+            &self.diagnostic_token_file,
+            &self.diagnostic_read_token_file,
+            &self.diagnostic_tls_cert,
+            &self.diagnostic_tls_key,
+            &self.diagnostic_tls_client_ca,
+        ];
+        all.into_iter().flatten()
     }
 
     /// Returns the path of the Unix socket, or `None` if no default applies.

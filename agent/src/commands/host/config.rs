@@ -230,6 +230,16 @@ async fn apply(before: &Config, after: &Config, changed: &[&str]) -> Result<&'st
         );
     }
     ensure!(
+        !changed.contains(&"data-path-dir"),
+        "nothing has changed: another data-path-dir would cut off the containers of this host"
+    );
+    ensure!(
+        !(changed.contains(&"diagnostic-socket")
+            && after.contains_key("diagnostic-socket")
+            && service::has_systemd()),
+        "nothing has changed: the unit networkdb.service sets diagnostic-socket"
+    );
+    ensure!(
         !(changed.contains(&"encrypted") && after.contains_key("encrypted")),
         "nothing has changed: encrypted is a setting of the whole cluster, which each start of this agent would overwrite. Use `networkdb up --encrypted` or `networkdb up --encrypted=false`"
     );
