@@ -120,6 +120,11 @@ impl Directory {
         self.hosts.get(id).map_or(id, String::as_str)
     }
 
+    /// Returns true if the cluster has several hosts, up or down.
+    pub(crate) fn has_other_hosts(&self) -> bool {
+        self.hosts.len() > 1
+    }
+
     /// Returns the name of a network, or its id if it has none.
     pub(crate) fn network<'a>(&'a self, id: &'a str) -> &'a str {
         self.networks.get(id).map_or(id, String::as_str)

@@ -76,6 +76,9 @@ fn lines(status: &CodedStatus) -> Vec<String> {
     let node = directory.host(node.as_str());
     if status.findings.is_empty() {
         return vec![match members {
+            1 if directory.has_other_hosts() => {
+                format!("good: node {node} is up, but no other member answers at the moment")
+            }
             1 => format!("good: node {node} is up, and has no other member"),
             _ => format!("good: node {node} is up, and sees {members} members"),
         }];
