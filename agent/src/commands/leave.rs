@@ -23,7 +23,12 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
     if args.node.is_none() && args.server.agent.is_none() && host::can_leave() {
         return host::leave(args).await;
     }
+    if args.disconnect {
+        print_error("--disconnect needs root on a host of `networkdb up`, and no --agent");
+        return Ok(ExitCode::from(2));
+    }
     let client = args.server.client()?;
+    let keeps_key = args.node.is_none() && host::is_started_by_up(&client).await;
     let (request, done) = match &args.node {
         Some(node) => (
             api::remove_member(node, args.force),
@@ -34,6 +39,11 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
     match client.call(&request).await {
         Ok(()) => {
             print_line(done);
+            if keeps_key {
+                print_error(
+                    "warning: its host keeps the gossip key, and joins as a new node when the agent starts again, for example after a reboot. To prevent that, on that host run: networkdb leave",
+                );
+            }
             Ok(ExitCode::SUCCESS)
         }
         Err(ClientError::Refused(problem)) => bail!("{problem}"),

@@ -88,9 +88,23 @@ paste_remedy() {
     typed 'networkdb up --encrypted --fast-path' | grep 'In encrypted networks it only'
     typed 'sudo networkdb network create --encrypted=false app 2>&1' | grep 'encrypted despite'
     typed 'echo "networks: [{name: b, encrypted: false}]" | networkdb apply --dry-run - 2>&1' | grep 'b will be encrypted'
+    typed 'echo "networks: [{name: app, encrypted: false}]" | networkdb apply --dry-run - 2>&1' | grep 'app is encrypted, because'
     typed networkdb | grep 'Common commands'
     fails_with 'networkdb: only root may' typed 'networkdb network rm app'
     in_system 1 install -m 600 /dev/stdin /etc/read.token <<<0123456789abcdef
     typed 'cd /etc; sudo networkdb config set diagnostic-read-token-file read.token'
     fails_with 'with sudo' typed 'networkdb status'
+}
+
+@test "the settings of init outlast a config file that is moved away" {
+    fails_with 'gossip has that port' typed 'networkdb init --wireguard-port 7947'
+    typed 'networkdb init'
+    before=$(typed 'sudo networkdb config get')
+    in_system 1 sh -c 'echo , >>/var/lib/networkdb/agent.json'
+    fails_with 'move the file away' typed 'networkdb up'
+    typed 'sudo networkdb down; sudo mv /var/lib/networkdb/agent.json /root'
+    prints_no --join typed 'networkdb up'
+    [ "$(typed 'sudo networkdb config get')" = "$before" ]
+    typed 'sudo mv /var/lib/networkdb/agent.json /root; sudo networkdb leave'
+    in_system 1 test ! -e /var/lib/networkdb
 }

@@ -65,6 +65,11 @@ impl Home {
         self.0.join("agent.json")
     }
 
+    /// Returns the copy of the settings that a command has last written.
+    fn backup(&self) -> PathBuf {
+        self.0.join("agent.json.backup")
+    }
+
     pub(super) fn log(&self) -> PathBuf {
         self.0.join("agent.log")
     }
@@ -197,12 +202,41 @@ impl Home {
         if !path.exists() {
             return Ok(None);
         }
+        let remedy = match self.backup().exists() {
+            true => {
+                "correct it, or move the file away and run `networkdb up` to get the last settings that a command wrote"
+            }
+            false => "correct it, or move the file away to get the default settings",
+        };
         // For its errors, which name the key.
-        let remedy = "correct it, or move the file away to get the default settings";
         settings::read_config(&path).map_err(|error| anyhow!("{error:#}; {remedy}"))?;
         Ok(Some(serde_json::from_str(
             &SmallFile::open(&path)?.text()?,
         )?))
+    }
+
+    /// Returns true if a member has lost its config file, and has a backup of it.
+    pub(super) fn can_restore_config(&self) -> bool {
+        let keys = settings::read_config(&self.backup()).map(|it| it.key_file);
+        // Without its key or its state, the host may join another cluster.
+        !self.config().exists()
+            && self.0.join("node.json").exists()
+            && keys.is_ok_and(|it| it.is_some_and(|it| it.exists()))
+    }
+
+    /// Restores a lost config file, because the defaults would undo the safe settings of `init`.
+    pub(super) fn restore_config(&self) -> Result<()> {
+        if !self.can_restore_config() {
+            return Ok(());
+        }
+        let (path, backup) = (self.config(), self.backup());
+        write_private(&path, &SmallFile::open(&backup)?.text()?)?;
+        print_error(&format!(
+            "{} was missing, and is restored from {}",
+            path.display(),
+            backup.display()
+        ));
+        Ok(())
     }
 
     /// Returns the settings of a new member. It takes the gossip port of the cluster if that is free.
@@ -237,10 +271,9 @@ impl Home {
     }
 
     pub(super) fn write_config(&self, config: &Config) -> Result<()> {
-        write_private(
-            &self.config(),
-            &(serde_json::to_string_pretty(config)? + "\n"),
-        )
+        let text = serde_json::to_string_pretty(config)? + "\n";
+        write_private(&self.backup(), &text)?;
+        write_private(&self.config(), &text)
     }
 
     /// Removes the files, and the directory unless it has files of others.
@@ -248,6 +281,7 @@ impl Home {
         let log = self.log();
         for file in [
             self.config(),
+            self.backup(),
             self.own_keys(),
             self.claim(),
             self.0.join(keys::LEDGER),

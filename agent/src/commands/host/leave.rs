@@ -5,19 +5,21 @@ use std::time::Duration;
 
 use agent::api::hosts::Hosts;
 use anyhow::{Context as _, Result, ensure};
-use diagnostic::ClientError;
 use diagnostic::api::Node;
+use diagnostic::{Client, ClientError};
 use rustix::process::geteuid;
+use serde_json::Value;
 use tokio::time::timeout;
 
 use super::home::{Home, is_observer};
-use super::joining::Wait;
+use super::joining::{Wait, has_member};
 use super::{service, up};
 use crate::commands::args::LeaveArgs;
 use crate::commands::report::exit_code;
 use crate::engines::docker::leftovers::{self, Leftovers};
 use crate::names::argument;
 use crate::process::{print_error, print_line};
+use crate::routes::info::CONFIG;
 use crate::settings::system_hostname;
 
 /// The line after a success.
@@ -31,7 +33,15 @@ const NODE_FILES: [&str; 4] = ["state.redb", "node.json", "node.json.v1", "key"]
 
 /// Returns true if [`leave`] applies.
 pub(crate) fn can_leave() -> bool {
-    geteuid().is_root() && Home::default().config().exists()
+    let home = Home::default();
+    geteuid().is_root() && (home.config().exists() || home.can_restore_config())
+}
+
+/// Returns true if an agent, on any host, shows the config file of `networkdb up`.
+pub(crate) async fn is_started_by_up(client: &Client) -> bool {
+    let answer = client.get(CONFIG).await.ok();
+    let shown = answer.and_then(|it| serde_json::from_str::<Value>(&it.text()).ok());
+    shown.is_some_and(|it| it["config"].as_str() == Home::default().config().to_str())
 }
 
 /// Runs the command.
@@ -44,12 +54,13 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
             .await
             .map_or(true, |it| it.is_some_and(|it| it.are_used()));
     let (home, clears_docker) = (Home::default(), !keeps_networks && !is_observer());
+    home.restore_config()?;
     let was_running = matches!(
         timeout(WAIT_MAX, home.client().call(&Node::get())).await,
         Ok(Ok(_))
     );
     let started = if was_running {
-        Ok(true)
+        Ok(has_member(&home, &[]).await || is_alone(&home).await)
     } else {
         start(&home).await
     };
@@ -100,12 +111,17 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
 async fn start(home: &Home) -> Result<bool> {
     service::stop(home)?;
     up::wait_until_ready(home, &mut service::start_once(home)?).await?;
-    let hosts = agent::call(&home.client(), &Hosts::get()).await?.hosts;
     let wait = Wait {
         was_inner: false,
         ignored: Vec::new(),
     };
-    Ok(hosts.len() < 2 || wait.for_member(home, WAIT_MAX).await)
+    Ok(is_alone(home).await || wait.for_member(home, WAIT_MAX).await)
+}
+
+/// Returns true if the agent lists no other host.
+async fn is_alone(home: &Home) -> bool {
+    let listed = agent::call(&home.client(), &Hosts::get()).await;
+    listed.is_ok_and(|it| it.hosts.len() < 2)
 }
 
 /// Lets the agent leave. It can remove only the networks of Docker that have no containers.

@@ -12,7 +12,7 @@ use agent::api::endpoints::AttachedEndpoints;
 use agent::api::engines::{EngineState, Engines};
 use agent::api::networks::NetworkList;
 use agent::api::{Finding, Kind, Status};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use diagnostic::ClientError;
 use diagnostic::api::{Members, Node, StateName};
 use futures_util::FutureExt as _;
@@ -29,11 +29,12 @@ use super::service::{self, Started};
 use super::token::{JoinToken, Pass};
 use super::{Name, address, encryption, forms, has_finding, token_input};
 use crate::address::{read_stored, write_stored};
-use crate::commands::args::{Form, UpArgs};
+use crate::commands::args::{Form, HostFlags, UpArgs};
 use crate::commands::report::print_json;
 use crate::engines::{links, podman};
 use crate::process::sudo::for_reader;
 use crate::process::{print_error, print_line};
+use libnetwork::controller::EXPOSED_NAME;
 use libnetwork::membership::address::Stored;
 
 /// Longest wait for the agent to start, and then for another member.
@@ -58,6 +59,7 @@ const FINDING_END: Duration = Duration::from_secs(4);
 /// Runs the command.
 pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     let (pass, home) = (token_input::pass(args)?, Home::default());
+    home.restore_config()?;
     if args.form == Form::Init {
         forms::check_founder(&home)?;
     }
@@ -218,6 +220,7 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
         changed = encryption::set_up(home, args.flags.encrypted, &mut lines).await?;
         fast_path = describe_fast_path(home, &mut lines).await?;
         lines.extend(connect_engines(home).await);
+        keep_exposed_names(home).await;
     }
     let mut findings = findings(home).await;
     if changed && findings.iter().any(|it| it.kind == Kind::Port) {
@@ -242,6 +245,18 @@ async fn report(home: &Home, args: &UpArgs) -> Result<Report> {
         changed,
         lines,
     })
+}
+
+/// Enables the unit for the names of exposed networks, which the removal of a package disables.
+async fn keep_exposed_names(home: &Home) {
+    // An agent without a data path lists none.
+    let attached = agent::call(&home.client(), &AttachedEndpoints::get()).await;
+    let mut endpoints = attached.into_iter().flat_map(|it| it.endpoints);
+    if endpoints.any(|it| it.name.as_str() == EXPOSED_NAME)
+        && let Err(error) = service::allow_resolved()
+    {
+        print_error(&format!("warning: {error:#}"));
+    }
 }
 
 pub(super) async fn findings(home: &Home) -> Vec<Finding> {
@@ -316,6 +331,7 @@ pub(super) async fn start(
         None => home.new_config(token)?,
     };
     let config = with_settings(config, args, joining);
+    check_ports(&config, &args.flags)?;
     let selected = address::select(home, args, joining, future, before.is_none()).await?;
     let contacts = address::new_contacts(home, token, before.as_ref(), &config).await;
     home.provide_keys(with_keys)?;
@@ -361,6 +377,19 @@ fn check_running(args: &UpArgs, has_config: bool) -> Result<()> {
         !args.flags.foreground,
         "the agent runs already: run `networkdb down` first"
     );
+    Ok(())
+}
+
+/// Refuses a flag that gives the port of gossip to a tunnel.
+fn check_ports(config: &Config, flags: &HostFlags) -> Result<()> {
+    for (flag, port) in [
+        ("--data-path-port", flags.data_path_port),
+        ("--wireguard-port", flags.wireguard_port),
+    ] {
+        if let Some(port) = port.filter(|it| config.get("bind-port") == Some(&json!(it))) {
+            bail!("{flag} {port}: gossip has that port");
+        }
+    }
     Ok(())
 }
 
