@@ -44,7 +44,7 @@ native_format() {
 install_deb() {
     # A new host has no lists of packages yet.
     apt-get install --simulate "$1" >/dev/null 2>&1 || as_root apt-get update
-    as_root apt-get install -y "$1"
+    as_root apt-get install -y --reinstall "$1"
 }
 
 install_rpm() {

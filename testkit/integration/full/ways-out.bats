@@ -123,15 +123,79 @@ docker_is_healthy() {
     docker_is_healthy
 }
 
+@test "leave without root names the command that completes it" {
+    install_copy
+    join_with_containers
+    member=(root setpriv --reuid 65534 --regid 65534 --groups networkdb networkdb)
+    run -2 "${member[@]}" leave --force --disconnect
+    root docker stop web
+    run -0 "${member[@]}" leave
+    [[ $output == *'keeps the gossip key'*'run: sudo networkdb leave'* ]]
+    eventually has_left
+    root networkdb leave
+    root test ! -e /var/lib/networkdb
+    eventually has_left
+    on 2 networkdb status | grep 'has no other member'
+    docker_is_healthy
+}
+
+@test "leave in a partition names the command for the other hosts" {
+    install_copy
+    join_with_containers
+    root docker stop web
+    testkit hosts fault add "$HOSTS" 'partition=1|2'
+    eventually root sh -c 'networkdb node ls | grep -w down'
+    prints_no 'has no other member' root sh -c 'networkdb status || true'
+    run -0 root networkdb leave
+    [[ $output == *'no other host has learned of it'* ]]
+    testkit hosts fault clear "$HOSTS"
+    eventually on 2 sh -c "$(sed -n 's/.*one of them run: //p' <<<"$output")"
+    eventually has_left
+}
+
 @test "a removed package stays a member, and returns" {
     install_deb
     join_with_containers
+    root networkdb expose app
+    root docker run -d --name kept --network app --stop-signal KILL box sleep 1000
+    root docker create --name stopped --network app box ping -c 1 kept
     root dpkg --remove networkdb
-    docker_is_healthy
     install_deb
     root networkdb up
+    root systemctl is-active networkdb-resolved.socket
     eventually root docker network inspect app
+    eventually prints_no kept root networkdb ps
+    root docker network connect app kept
+    root docker network connect app stopped
+    root docker start --attach stopped
     eventually on 2 networkdb status --all
+    root dpkg --remove networkdb
+    docker_is_healthy
+}
+
+@test "a purge while Docker is stopped names a remedy that works without the program" {
+    install_deb
+    join_with_containers
+    root sh -c 'docker stop web; systemctl stop docker.socket docker'
+    run -0 root dpkg --purge networkdb
+    [[ $output == *'install this package and purge it again'* && $output != *'engine clear'* ]]
+    root systemctl start docker
+    install_deb
+    root sh -ec 'dpkg --purge networkdb; journalctl --rotate; sleep 2; journalctl --vacuum-time=1s'
+    docker_is_healthy
+}
+
+@test "the package takes over from a tar file that followed its removal, and keeps a unit of the administrator" {
+    copy_dist
+    install_deb
+    root sh -ec 'dpkg --remove networkdb; sh /mnt/install.sh /mnt tar'
+    join_with_containers
+    install_deb
+    prints_no . root find /etc/systemd/system -type f -name 'networkdb*'
+    root sh -ec 'systemctl cat networkdb.service >/root/unit; mv /root/unit /etc/systemd/system/networkdb.service; rm /usr/bin/ssd'
+    root sh /mnt/install.sh /mnt
+    root ls /usr/bin/ssd /etc/systemd/system/networkdb.service
+    eventually finds_web
 }
 
 @test "a purged package leaves the cluster" {
@@ -207,6 +271,12 @@ docker_is_healthy() {
     root curl -s localhost:2000/config | grep '"preset": "wan"'
     fails_with 'the agent runs again' root networkdb config set bind-addr 192.0.2.99
     fails_with 'not set' root networkdb config get bind-addr
+    fails_with 'would cut off the containers' root networkdb config set data-path-dir /run/other
+    fails_with 'the unit networkdb.service sets' root networkdb config set diagnostic-socket /run/other.sock
+    fails_with 'nothing has changed: node-id: the state directory belongs to' root networkdb config set node-id other
+    root mv /var/lib/networkdb/gossip.key /root
+    eventually fails_with 'would not start again' root networkdb status
+    root mv /root/gossip.key /var/lib/networkdb
     root sed -i '1a "loglevel": "DEBUG",' /var/lib/networkdb/agent.json
     fails_with 'would not start again' on 2 networkdb status --all
     fails_with 'Job for networkdb.service failed' root systemctl reload networkdb
