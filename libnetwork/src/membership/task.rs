@@ -352,6 +352,7 @@ impl Task {
                         && !address.seeds.is_empty()
                         && (!has_tables || status.uptime < NEW_TIME),
                     encrypts,
+                    last_connections: db.last_connections(),
                     plain: plain.map(|it| it.name.as_str()),
                 }),
         })

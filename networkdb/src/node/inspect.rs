@@ -1,9 +1,10 @@
 //! Status of a node: membership, tables and timings.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::driver::Command;
+use super::driver::{Command, now};
 use super::{Closed, NetworkDb, RefusedNode};
 use crate::engine::{Digest, MemberStatus, StateHash, TableStats};
 use crate::histogram::Histogram;
@@ -57,6 +58,13 @@ impl NetworkDb {
     pub async fn call(&self, addr: std::net::SocketAddr) {
         // The members show the result.
         drop(self.request(|to| Command::Join(addr, to)).await);
+    }
+
+    /// Returns the time since some addresses have last connected to this node outside of a tunnel. They need not have the gossip key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_connections(&self) -> BTreeMap<IpAddr, Duration> {
+        self.inbound.lock().ages(now())
     }
 
     /// Returns the members through which this node joins its cluster, each as `HOST[:PORT]`.

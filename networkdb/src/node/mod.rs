@@ -36,6 +36,7 @@ mod guest;
 mod history;
 mod host;
 mod hosts;
+mod inbound;
 mod inspect;
 mod join;
 mod member_signal;
@@ -223,6 +224,7 @@ pub struct NetworkDb {
     seeds: watch_channel::Sender<Vec<String>>,
     /// The configured port, which may be 0.
     own_port: u16,
+    inbound: Arc<crate::sync::Mutex<inbound::Inbound>>,
     stopped: watch_channel::Receiver<Option<StopReason>>,
     host: Host,
     protocol: CheckedConfig,

@@ -14,6 +14,7 @@ use super::disk::{Disk, DiskSync, Files};
 use super::driver::{self, Command, Driver, State as DriverState, Stop};
 use super::history::History;
 use super::host::{DatagramSocket, Host, StreamListener};
+use super::inbound::Inbound;
 use super::report::Report;
 use super::shared::SharedEngine;
 use super::source::Source;
@@ -245,11 +246,12 @@ impl NetworkDb {
             disk: DiskSync::new(&disk),
             seeds,
             own_port: config.bind.port(),
+            inbound: Arc::default(),
             stopped: stopped_receiver,
             host: host.clone(),
             protocol,
         };
-        let sockets = (host, socket, listener);
+        let sockets = (host, socket, listener, Arc::clone(&db.inbound));
         let driver = spawn(
             (config, keyring),
             engine,
@@ -265,7 +267,7 @@ impl NetworkDb {
 fn spawn(
     (config, keyring): (NodeConfig, watch::Sender<Option<Keyring>>),
     engine: Arc<SharedEngine>,
-    (host, socket, listener): (Host, DatagramSocket, StreamListener),
+    (host, socket, listener, inbound): (Host, DatagramSocket, StreamListener, Arc<Mutex<Inbound>>),
     commands: mpsc::Receiver<Command>,
     (disk, stopped): (Disk, watch::Sender<Option<StopReason>>),
 ) -> JoinHandle<()> {
@@ -304,12 +306,12 @@ fn spawn(
     match listener {
         StreamListener::Tcp(listener) => socket_tasks.spawn(named(
             "gossip-tcp",
-            tcp::accept(listener, Arc::clone(&context)),
+            tcp::accept(listener, Arc::clone(&context), Some(inbound)),
         )),
         #[cfg(feature = "test-util")]
         StreamListener::Memory(connections) => socket_tasks.spawn(named(
             "gossip-tcp",
-            tcp::accept(connections, Arc::clone(&context)),
+            tcp::accept(connections, Arc::clone(&context), Some(inbound)),
         )),
     };
     let driver = Driver {

@@ -22,6 +22,7 @@ use super::channel::{self, ChannelRequest};
 use super::driver::{Event, now};
 use super::guest::{self, GuestRequest};
 use super::host::{Host, Listener, Stream};
+use super::inbound::Inbound;
 use super::refusals::{Limit, Refusals};
 use super::source::Source;
 use super::udp::SealedSocket;
@@ -141,8 +142,12 @@ enum End {
     Channel,
 }
 
-/// Accepts connections until the driver ends.
-pub(crate) async fn accept(mut listener: impl Listener, context: Arc<Context>) {
+/// Accepts connections until the driver ends. The listener of a tunnel has no `inbound`.
+pub(super) async fn accept(
+    mut listener: impl Listener,
+    context: Arc<Context>,
+    inbound: Option<Arc<Mutex<Inbound>>>,
+) {
     loop {
         let accepted = tokio::select! {
             biased;
@@ -151,6 +156,9 @@ pub(crate) async fn accept(mut listener: impl Listener, context: Arc<Context>) {
         };
         match accepted {
             Ok((socket, peer)) => {
+                if let Some(inbound) = &inbound {
+                    inbound.lock().note(peer.ip(), now());
+                }
                 let number = context.accepted.fetch_add(1, Ordering::Relaxed) + 1;
                 start_incoming(StreamId::Incoming(number), peer, socket, &context);
             }

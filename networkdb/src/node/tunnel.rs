@@ -58,7 +58,7 @@ impl NetworkDb {
         let _in_use = InUse(&context.source);
         tokio::select! {
             () = udp::receive(&context.socket, &receiver, &context.events) => {}
-            () = tcp::accept(listener, Arc::clone(&context)) => {}
+            () = tcp::accept(listener, Arc::clone(&context), None) => {}
         }
         Ok(())
     }
@@ -68,7 +68,7 @@ impl NetworkDb {
         let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;
         socket.set_only_v6(true)?;
         let listener = listen(socket, (Ipv6Addr::UNSPECIFIED, self.bound.port()).into())?;
-        tcp::accept(listener, self.context().await?).await;
+        tcp::accept(listener, self.context().await?, None).await;
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use super::reach::Reach;
 use super::search::{EAGER, Search};
@@ -26,6 +27,8 @@ pub(in crate::membership) struct Standing<'a> {
     pub(in crate::membership) is_new: bool,
     /// The cluster has an encrypted network, or encrypts the next one.
     pub(in crate::membership) encrypts: bool,
+    /// The time since some addresses have last connected to this host outside of the tunnels.
+    pub(in crate::membership) last_connections: BTreeMap<IpAddr, Duration>,
     /// A plain network that the host is in.
     pub(in crate::membership) plain: Option<&'a str>,
 }

@@ -178,7 +178,8 @@ impl Reach {
             Some((member, at))
         });
         let live: Vec<(SocketAddr, SocketAddr)> = live.collect();
-        self.start_test(&live, facts.status.uptime, standing);
+        let is_hidden = map.site().is_some_and(|it| it.is_inner);
+        self.start_test(&live, is_hidden, facts.status.uptime, standing);
         // A live member is no proof that it reaches a private address, because a relay can lead to it.
         let is_untested = |member: &SocketAddr| {
             standing.may_move
@@ -199,9 +200,12 @@ impl Reach {
     }
 
     /// Selects the next member in turn, after a period or after a change of the addresses of this host.
+    ///
+    /// A test takes 5 kB. Members connect to each other for their findings, so one that has done so within the period needs none.
     fn start_test(
         &mut self,
         live: &[(SocketAddr, SocketAddr)],
+        is_hidden: bool,
         now: Duration,
         standing: &Standing<'_>,
     ) {
@@ -213,13 +217,19 @@ impl Reach {
         let own = outer_addresses(standing.host);
         let has_changed = !self.own.is_empty() && self.own != own;
         self.own = own;
-        if !live.is_empty()
-            && (has_changed || now >= self.tested_at + period * host_factor(live.len() + 1))
-        {
-            // Hosts begin at different members.
-            let first = live.partition_point(|it| it.0 < standing.address);
-            self.testing = Some(live[(first + self.tests) % live.len()].1);
-            (self.tests, self.tested_at) = (self.tests + 1, now);
+        if !has_changed && now < self.tested_at + period * host_factor(live.len() + 1) {
+            return;
+        }
+        let needs_test = |(member, at): &&(SocketAddr, SocketAddr)| {
+            let age = standing.last_connections.get(&member.ip());
+            has_changed || is_hidden || member != at || age.is_none_or(|it| *it >= period)
+        };
+        // Hosts begin at different members.
+        let first = live.partition_point(|it| it.0 < standing.address) + self.tests;
+        let mut turns = (0..live.len()).map(|it| (it, &live[(first + it) % live.len()]));
+        if let Some((skipped, (_, at))) = turns.find(|it| needs_test(&it.1)) {
+            self.testing = Some(*at);
+            (self.tests, self.tested_at) = (self.tests + skipped + 1, now);
         }
     }
 

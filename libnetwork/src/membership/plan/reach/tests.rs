@@ -40,6 +40,7 @@ fn judge(own: &str, local: &str, differences: &Value) -> String {
         may_move: host.find(own).is_some() && all["is_fixed"] != true,
         is_new: all["is_new"] == true,
         encrypts: true,
+        last_connections: BTreeMap::new(),
         plain: all["plain"].as_str(),
     };
     let site = Site::new(Number::wrapping(1), vec![own], 1);
@@ -126,4 +127,40 @@ fn host_follows_its_router_only_if_that_forwards_the_ports() {
         format!("Follow({ROUTER})")
     );
     assert_eq!(judge(PUBLIC, PRIVATE, &json!({"source": ROUTER})), "Hide");
+}
+
+/// Returns the members, of 1 to 3, that test a host in a minute. `ages` has the seconds since their last connections.
+fn testers(ages: &[(u8, u64)], is_hidden: bool, forwarded: Option<u8>) -> Vec<u8> {
+    let ip = |number: u8| IpAddr::from([192, 0, 2, number]);
+    let live = [1, 2, 3].map(|it| {
+        let port = 1 + u16::from(forwarded == Some(it));
+        (SocketAddr::new(ip(it), 1), SocketAddr::new(ip(it), port))
+    });
+    let ages = ages.iter().map(|it| (ip(it.0), Duration::from_secs(it.1)));
+    let standing = Standing {
+        address: SocketAddr::new(ip(9), 1),
+        host: &HostView::default(),
+        may_move: true,
+        is_new: false,
+        encrypts: true,
+        last_connections: ages.collect(),
+        plain: None,
+    };
+    let mut reach = Reach::default();
+    let tested = (0..=60).filter_map(|second| {
+        reach.start_test(&live, is_hidden, Duration::from_secs(second), &standing);
+        let at = reach.testing.take()?;
+        (1..=3).find(|it| ip(*it) == at.ip())
+    });
+    tested.collect()
+}
+
+#[test]
+fn only_members_that_have_not_connected_test_a_host() {
+    let all = [(1, 0), (2, 5), (3, 14)];
+    assert_eq!(testers(&[], false, None), [1, 2, 3, 1]);
+    assert_eq!(testers(&all, false, None), [0; 0]);
+    assert_eq!(testers(&[(1, 0), (2, 15)], false, None), [2, 3, 2, 3]);
+    assert_eq!(testers(&all, true, None), [1, 2, 3, 1]);
+    assert_eq!(testers(&all, false, Some(2)), [2; 4]);
 }
