@@ -58,7 +58,12 @@ pub(super) fn run(mode: Mode, report: Report) -> Result<()> {
             report.add(format!("docker run: {what}"), Unit::Seconds, &[figure]);
         }
         let what = format!("docker run: added {what}, relative to overlay");
-        report.add(what, Unit::Number, &[(ours - bridge) / (overlay - bridge)]);
+        // With few rounds, the noise can exceed what the overlay adds. A negative ratio would meet the target.
+        if overlay > bridge {
+            report.add(what, Unit::Number, &[(ours - bridge) / (overlay - bridge)]);
+        } else {
+            println!("{what} is not measured: the overlay added nothing in this run");
+        }
     }
     Ok(())
 }
