@@ -73,7 +73,8 @@ pub(super) struct Facts {
     pub(super) tunnelled: BTreeSet<NodeId>,
     /// Results of connections to gossip ports.
     pub(super) tcp: BTreeMap<SocketAddr, TcpAnswer>,
-    /// The addresses that it was given, and its own earlier ones. It calls them, although others may have them now.
+    /// The addresses that it was given, those of the members of its last run, and its own earlier ones. It calls them, although others
+    /// may have them now. They are read only if a node is refused.
     pub(super) called: Vec<IpAddr>,
     /// Other nodes through which this one should join its cluster.
     pub(super) seeds: Vec<SocketAddr>,
@@ -306,7 +307,7 @@ impl Reader {
             is_cut_off,
             tunnelled: map.tunnelled().cloned().collect(),
             tcp,
-            called: self.called(&map),
+            called: self.called(&map, &node),
             seeds: self.seeds.clone(),
             syncs,
             differing: self.db.timings().await?.differing,
@@ -374,11 +375,15 @@ impl Reader {
         Ok(node)
     }
 
-    fn called(&self, map: &HostMap) -> Vec<IpAddr> {
+    fn called(&self, map: &HostMap, node: &NodeStatus) -> Vec<IpAddr> {
+        if node.refused.is_empty() {
+            return Vec::new();
+        }
         let site = map.get(self.db.id()).and_then(|it| it.site.as_ref());
-        let seeds = self.membership.given_addresses().into_iter();
+        let given = self.membership.given_addresses().into_iter();
+        let members = given.chain(self.db.remembered_members());
         let former = site.into_iter().flat_map(|it| it.former.iter().copied());
-        former.chain(seeds.map(|it| it.ip())).collect()
+        former.chain(members.map(|it| it.ip())).collect()
     }
 
     /// Reads the addresses of the members to join while there is no other member.

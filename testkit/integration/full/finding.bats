@@ -138,6 +138,33 @@ load ../mesh
     on 1 networkdb status
 }
 
+@test "another cluster at the address that a member had before a restart is only a note" {
+    mixed_hosts plain plain plain plain
+    named_up 1
+    named_join 2
+    named_join 3
+    eventually prints 10.77.0.4 on 2 networkdb node ls
+    on 2 networkdb down
+    lease 3 10.77.0.50
+    eventually prints 10.77.0.50 on 1 networkdb node ls
+    lease 4 10.77.0.4
+    in_network 2 'ip neigh flush all'
+    named_up 4
+    named_up 2
+    eventually prints 'also looks for members at 10.77.0.4' on 2 networkdb status
+    on 2 networkdb status
+}
+
+@test "a host keeps the address of a replaced peer that seems alive" {
+    mixed_hosts plain plain
+    keyed_up 1 --peer 10.77.0.2
+    keyed_up 2 --peer 10.77.0.2
+    eventually sees 2 alive 2
+    keyed_up 2 --peer 10.77.0.50
+    on 2 grep -F 10.77.0.2:7947 "$STATE_DIR"/address.json
+    keyed_up 2 --peer 10.77.0.50 -o json | grep '"changed": false'
+}
+
 @test "an address that cannot be this host's is refused" {
     mixed_cluster server plain
     fails_with 'address of another member' named_up 1 --advertise-addr host2

@@ -51,15 +51,14 @@ pub(super) async fn new_contacts(
     };
     let (own, others) = super::members(home).await.unwrap_or_default();
     let live = others.into_iter().filter(|it| it.state == StateName::Alive);
-    let known: Vec<String> = live
-        .filter_map(|it| it.addr)
-        .chain([own])
-        .chain(seeds(config))
-        .collect();
+    let live: Vec<String> = live.filter_map(|it| it.addr).collect();
+    let known = [seeds(config), vec![own]].concat();
     let of_token = token
         .into_iter()
         .flat_map(|it| it.members.iter().chain(&it.further))
+        .filter(|it| !live.contains(it))
         .cloned();
+    // A seed stays even if its member seems alive, because that member may have just left the address.
     of_token
         .chain(before.into_iter().flat_map(seeds))
         .filter(|it| !known.contains(it))
