@@ -71,10 +71,13 @@ def hold(go, address, port):
 
 
 def load(stop, source, port, *addresses):
-    """Sends requests to addresses in turn until a file exists. Prints how often it got each answer."""
+    """Sends requests to addresses in turn until a file exists. Counts the answers, and errors by their address and time."""
     answers = collections.Counter()
     while not os.path.exists(stop):
-        answers.update(request("tcp", source, address, port) for address in addresses)
+        for address in addresses:
+            began = time.strftime("%T", time.gmtime())
+            answer = request("tcp", source, address, port)
+            answers[f"{answer} from {address} at {began}" if answer.endswith("Error") else answer] += 1
         time.sleep(0.01)
     for answer, count in sorted(answers.items()):
         print(count, answer)
