@@ -183,6 +183,7 @@ impl Sessions {
 
     /// Schedules a round of questions, unless an earlier one is due.
     fn schedule_questions(&mut self, after: Duration, now: Instant, io: &mut Io) {
+        let after = after.max(self.questions.gap(now));
         let at = now + after;
         if self.questions.due.is_none_or(|due| at < due) {
             self.questions.due = Some(at);
@@ -193,9 +194,9 @@ impl Sessions {
     /// Ends the searches that are complete or late, and sends questions for the others.
     pub(crate) fn question_round(&mut self, view: View<'_>, io: &mut Io) {
         let now = view.now;
-        self.questions.due = None;
-        self.report_slow(now, io);
         let members = other_members(io);
+        self.questions.begin_round(members.len(), now);
+        self.report_slow(now, io);
         self.end_first_reads(&members, view, io);
         let mut open = self.open_questions(&members, view);
         let needed: BTreeSet<NodeTag> = open.iter().map(|(node, ..)| node.tag()).collect();

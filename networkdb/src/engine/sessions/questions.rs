@@ -6,6 +6,9 @@
 //! that they need to agree. So after three for each member, a search asks about the cluster only a hundred times per second. A node
 //! that lags asks less often, and waits for few answers at a time, because all others may be asking too.
 //!
+//! A round of questions looks at all members, and each of them is due at a time of its own. So in a large cluster, only a few
+//! rounds follow each other without a gap.
+//!
 //! Implements `docs/internals/protocol.md`, sections "First read" and "Overload".
 
 use std::collections::BTreeMap;
@@ -25,6 +28,13 @@ const QUICK: (u32, usize) = (3, 64);
 
 /// Number of answers that a node waits for while it lags.
 const WINDOW: usize = 32;
+
+/// Mean gap between two rounds for each member, and the number of members that need none.
+const GAP: (Duration, usize) = (Duration::from_micros(50), 64);
+/// Longest gap. Questions are repeated at this interval anyway.
+const GAP_MAX: Duration = Duration::from_millis(80);
+/// Rounds without a gap after a quiet time. A search without faults needs no more.
+const QUICK_ROUNDS: u32 = 8;
 
 /// A member that was asked and has not shown yet that nothing is missing.
 #[derive(Debug)]
@@ -47,12 +57,30 @@ pub(super) struct Questions {
     pub round: u64,
     /// Time of the next round, `None` if no search is running.
     pub due: Option<Instant>,
+    /// Mean gap between rounds, and the time until which the past rounds would have lasted with it.
+    spacing: Option<(Duration, Instant)>,
     pub asked: BTreeMap<NodeTag, Asked>,
     /// Time until which the questions about the cluster would have lasted at [`PACE`], since the last search began.
     pub paced_until: Option<Instant>,
 }
 
 impl Questions {
+    /// Records that a round begins.
+    pub(super) fn begin_round(&mut self, members: usize, now: Instant) {
+        let more = u32::try_from(members.saturating_sub(GAP.1)).expect("the members are limited");
+        let gap = (GAP.0 * more).min(GAP_MAX);
+        let until = self.spacing.map_or(now, |(_, until)| until.max(now));
+        self.spacing = Some((gap, until.min(now + gap * QUICK_ROUNDS) + gap));
+        self.due = None;
+    }
+
+    /// Returns the shortest time until the next round.
+    pub(super) fn gap(&self, now: Instant) -> Duration {
+        self.spacing.map_or(Duration::ZERO, |(gap, until)| {
+            until.saturating_duration_since(now + gap * QUICK_ROUNDS)
+        })
+    }
+
     /// Returns true if more questions about the cluster have been sent than pace and quick ones allow.
     pub(super) fn is_too_fast(&self, members: usize, now: Instant) -> bool {
         let members = u32::try_from(members.max(QUICK.1)).expect("the members are limited");

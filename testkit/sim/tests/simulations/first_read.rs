@@ -3,9 +3,11 @@
 //! All nodes start at once and do the same: join through the first node, join the network, read it, write an entry.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use networkdb::internal::engine::Rule;
+use networkdb::internal::wire::{self, DigestsKind, Message};
 use simulate::check::{Failure, World};
 use simulate::sim::{Conditions, Setup, Sim};
 
@@ -163,6 +165,36 @@ fn questions_about_the_cluster_slow_down_while_many_members_do_not_agree() {
     let is_ready = |sim: &Sim| sim.ready(0).contains(&(network(), true));
     let took = sim.run_until(BUDGET, is_ready).expect("all members answer");
     assert!(took < Duration::from_secs(5), "{took:?}");
+}
+
+#[test]
+fn questions_to_many_members_share_their_rounds() {
+    static ROUNDS: AtomicU64 = AtomicU64::new(0);
+    let other = networkdb::NetworkId::new("other").expect("a valid name");
+    let mut sim = Sim::acquainted(Setup::new(1), 265, &other);
+    sim.set_conditions(Conditions {
+        delay_max: Duration::from_millis(100),
+        ..Conditions::good()
+    });
+    sim.set_interceptor(Some(|message| {
+        for part in wire::decode(message.bytes.clone()).messages {
+            if let Message::Digests(digests) = part
+                && let DigestsKind::Question(round) = digests.kind
+            {
+                ROUNDS.fetch_max(round, Ordering::Relaxed);
+            }
+        }
+        Some(message.bytes.clone())
+    }));
+    sim.run_for(Duration::from_secs(3));
+    let before = ROUNDS.load(Ordering::Relaxed);
+    (0..20).for_each(|node| attach(&mut sim, node));
+    sim.run_for(Duration::from_millis(500));
+    // The quick ones, and then one each 10 ms.
+    let rounds = ROUNDS.load(Ordering::Relaxed) - before;
+    assert!((10..=60).contains(&rounds), "{rounds}");
+    let are_ready = |sim: &Sim| (0..20).all(|node| sim.ready(node).contains(&(network(), true)));
+    assert!(sim.run_until(Duration::from_secs(4), are_ready).is_some());
 }
 
 #[test]
