@@ -143,7 +143,9 @@ in_replica() {
 @test "a container of a service is checked at the port of the proxy too" {
     replicas -l networkdb.service=shop
     at 3 docker exec web httpd -p 81
-    survives at 3 docker exec web sh -c 'busybox killall httpd; httpd -p 81'
+    # The old server frees its port only after killall has returned.
+    # shellcheck disable=SC2016 # The shell of the container expands it.
+    survives at 3 docker exec web sh -c 'busybox killall httpd; for _ in $(busybox seq 100); do httpd -p 81 && exit; sleep 0.1; done; false'
 }
 
 @test "a replica on a dead host is avoided" {
