@@ -246,7 +246,7 @@ impl Claim<'_> {
                 .eq(endpoint.further_names().collect::<BTreeSet<_>>());
         let mac = self.attachment.mac.filter(|mac| *mac != endpoint.mac());
         // With the names, so that an alias never leads past the service.
-        let member = super::labels::member(facts, self.container, self.attachment);
+        let member = super::labels::member(facts, plan, self.container, self.attachment);
         let listed = super::listings::ports(facts, endpoint, self.container);
         let is_known = has_names
             && mac.is_none()

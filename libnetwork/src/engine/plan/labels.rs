@@ -15,12 +15,13 @@ use crate::services::{LABEL_PREFIX, Labels, Member, Ports, is_for_containers, re
 /// port belongs to one service.
 pub(super) fn member(
     facts: Facts<'_>,
+    plan: &Plan,
     container: &Container,
     attachment: &Attachment,
 ) -> Option<Member> {
     let (service, mut labels) = read(container).0?;
     let keep_ports = |name: &Name, labels: &mut Labels| {
-        if publishing_network(facts, container, Some(name)) != Some(attachment) {
+        if publishing_network(facts, plan, container, Some(name)) != Some(attachment) {
             labels.set_ports(Ports::default());
         }
     };
@@ -128,8 +129,9 @@ fn lower_key(network: &NetworkId, name: &Name) -> String {
 
 /// Reports the labels of a running container that have no effect, or come from its image.
 pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
+    let is_in_cluster = publishing_network(facts, plan, container, None).is_some();
     let inherited = container.inherited.iter().enumerate();
-    for (number, it) in inherited.filter(|_| publishing_network(facts, container, None).is_some()) {
+    for (number, it) in inherited.filter(|_| is_in_cluster) {
         let fault = it
             .cause(&container.name)
             .of(Subject::Service(container.name.clone()));
@@ -143,7 +145,7 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
         return;
     }
     let (member, mut errors) = read(container);
-    if member.is_some() && publishing_network(facts, container, None).is_none() {
+    if member.is_some() && !is_in_cluster {
         errors.push("it is in no network of the cluster, so it is in no service".to_owned());
     }
     if !errors.is_empty() {
@@ -176,14 +178,17 @@ fn read(container: &Container) -> (Option<(Name, Labels)>, Vec<String>) {
 /// Internal ones are the last.
 fn publishing_network<'a>(
     facts: Facts<'_>,
+    plan: &Plan,
     container: &'a Container,
     service: Option<&Name>,
 ) -> Option<&'a Attachment> {
     let ours = container.attachments.iter().filter_map(|attachment| {
         let network = facts.snapshot.network_of(attachment)?;
-        let place = facts.memory.bound.get(&network.id).zip(service);
+        // The memory is empty in the first plan of an agent.
+        let earlier = facts.memory.bound.get(&network.id).map(|(id, _)| id);
+        let place = plan.bound.get(&network.id).or(earlier).zip(service);
         let has_ports =
-            place.is_some_and(|((id, _), name)| facts.published.contains(&lower_key(id, name)));
+            place.is_some_and(|(id, name)| facts.published.contains(&lower_key(id, name)));
         let order = (!has_ports, network.settings.internal, &network.name);
         network.is_ours.then_some((order, attachment))
     });

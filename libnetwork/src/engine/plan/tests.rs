@@ -5,6 +5,7 @@ use serde_json::json;
 use super::*;
 use crate::dns::Origin;
 use crate::engine::{Attachment, Container, Network};
+use crate::services::read_labels;
 
 mod swarm;
 
@@ -16,6 +17,7 @@ struct Host {
     held: BTreeSet<NetworkId>,
     attached: BTreeSet<NetworkId>,
     requested: BTreeMap<String, Requested>,
+    published: BTreeSet<String>,
     memory: Memory,
 }
 
@@ -39,6 +41,7 @@ impl Host {
             held: BTreeSet::new(),
             attached: BTreeSet::new(),
             requested: BTreeMap::new(),
+            published: BTreeSet::new(),
             memory: Memory::default(),
             app,
         }
@@ -89,7 +92,7 @@ impl Host {
             attached: &self.attached,
             requested: &self.requested,
             held_services: &BTreeSet::new(),
-            published: &BTreeSet::new(),
+            published: &self.published,
             listings: &BTreeMap::new(),
             with_ipv6: &BTreeSet::new(),
             memory: &self.memory,
@@ -272,4 +275,27 @@ fn endpoints_of_another_engine_are_left_alone() {
     let key = format!("endpoint/{:032}", 2);
     assert!(matches!(host.step(&key), Some(Action::RemoveEndpoint(_))));
     assert!(!host.plan_of("podman").steps.contains_key(&key));
+}
+
+#[test]
+fn first_plan_after_a_restart_keeps_ports_in_their_network() {
+    let mut host = Host::new();
+    host.snapshot.networks.push(Network {
+        is_ours: true,
+        ..bridge("aaa")
+    });
+    host.run("web", &["aaa", "app"]);
+    host.snapshot.containers[0].labels = [("service", "web"), ("publish", "8080:80")]
+        .map(|(key, value)| (format!("networkdb.{key}"), value.to_owned()))
+        .into();
+    let publishes_in_app = |host: &Host| {
+        let Some(Action::Identify(_, identity)) = host.step(&format!("endpoint/{:032}", 2)) else {
+            panic!("no identity in {:?}", host.plan_of("docker"));
+        };
+        let (_, all) = read_labels(&host.snapshot.containers[0].labels).0.unwrap();
+        identity.member.flatten().unwrap().labels == Some(all)
+    };
+    assert!(!publishes_in_app(&host));
+    host.published.insert(format!("{}/web", host.app.id()));
+    assert!(publishes_in_app(&host));
 }
