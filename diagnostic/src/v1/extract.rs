@@ -22,6 +22,7 @@ use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Schema, Type};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
+use super::objects;
 use super::problem::Problem;
 use crate::upload::{BODY_BYTES_MAX, media_type};
 use crate::value;
@@ -159,7 +160,7 @@ pub(crate) async fn body(request: Request) -> Bytes {
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     // Editors add a byte order mark to the files that clients send (RFC 8259, section 8.1).
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    let (mut body, mut parsed) = (Cow::Borrowed(body), serde_json::from_slice(body));
+    let (mut body, mut parsed) = (Cow::Borrowed(body), objects::from_slice(body));
     for _ in 0..ZERO_FRACTIONS_MAX {
         let Some(fraction) = parsed
             .as_ref()
@@ -169,7 +170,7 @@ pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
             break;
         };
         body.to_mut()[fraction].fill(b' ');
-        parsed = serde_json::from_slice(&body);
+        parsed = objects::from_slice(&body);
     }
     parsed.map_err(|error| {
         let reason = shorten(&error.to_string(), REASON_BYTES_MAX).into_owned();
@@ -374,6 +375,35 @@ mod tests {
         for number in ["60.5", "60.50", "60.", "-1.0", "\"60.0\"", "1.0e-10"] {
             assert_eq!(read(&format!("[{number}, 1, 1]")), None, "{number}");
         }
+    }
+
+    #[test]
+    fn array_is_no_object_at_any_depth() {
+        #[derive(Debug, Default, Deserialize, Serialize)]
+        #[serde(default)]
+        struct Tree {
+            list: Vec<Self>,
+            maybe: Option<Branch>,
+            named: std::collections::BTreeMap<u8, Self>,
+        }
+        #[derive(Debug, Deserialize, Serialize)]
+        struct Branch(Box<Tree>);
+
+        let leaf = r#"{"list":[],"maybe":null,"named":{}}"#;
+        for form in [
+            "X",
+            r#"{"list":[X],"maybe":null,"named":{}}"#,
+            r#"{"list":[],"maybe":X,"named":{}}"#,
+            r#"{"list":[],"maybe":null,"named":{"7":X}}"#,
+        ] {
+            let read = |inner| parse::<Tree>(form.replace('X', inner).as_bytes());
+            let written = serde_json::to_string(&read(leaf).unwrap()).unwrap();
+            assert_eq!(written, form.replace('X', leaf));
+            for array in ["[]", "[[]]"] {
+                assert_eq!(read(array).expect_err(form).status(), 422);
+            }
+        }
+        assert_eq!(parse::<Tree>(b"{} {}").unwrap_err().status(), 400);
     }
 
     fn parsed(text: &str) -> Option<Tags> {
