@@ -152,6 +152,7 @@ stop_server() {
     in_network 2 "exec python3 $CLIENTS serve stub 127.0.0.53 53" >/dev/null 2>&1 3>&- &
     in_network 3 "exec python3 $CLIENTS serve own 0.0.0.0 8090" >/dev/null 2>&1 3>&- &
     own=$!
+    eventually served_by stub 127.0.0.53 53 on 2
     eventually served_by own 127.0.0.1 8090 on 3
     on 1 networkdb service update --publish-add 53:80,53:80/udp,8090:80 web 2>&1 | tee "$BATS_TEST_TMPDIR/out"
     grep 'warning: another program has 127.0.0.53:53/tcp on host' "$BATS_TEST_TMPDIR/out"

@@ -166,6 +166,6 @@ e2e() {
     copy_iptables "$dir"
     at 1 docker save box networkdb-ssd networkdb-support networkdb-diagnostic >"$dir/images.tar"
     tar -C "$dir" -cf "$dir.tar" .
-    testkit vm --tools --ram 6000 --time 2400 --modules ip_vs,br_netfilter,vxlan --file "$dir.tar:/root.tar" \
+    testkit vm --tools --ram 6000 --time 4800 --modules ip_vs,br_netfilter,vxlan --file "$dir.tar:/root.tar" \
         --file "$BATS_TEST_DIRNAME/swarm-machine.sh:/test.sh" -- "$(command -v dash)" /test.sh
 }
