@@ -121,6 +121,9 @@ pid_of() {
         # shellcheck disable=SC2086 # It has two arguments.
         eventually gives '0 *' far resolve 50 $target "$FAR"
         for host in 1 2 3; do in_network $host 'conntrack -F 2>/dev/null'; done
+        # The network's namespace still tracks the last round, and an address has too few ports for two rounds.
+        # shellcheck disable=SC2016 # The host expands it.
+        at 2 sh -ec 'for id in /run/networkdb/netns/*.id; do nsenter --net="${id%.id}" conntrack -F; done'
         # shellcheck disable=SC2086
         read -r lost seconds < <(far resolve 200000 $target 203.0.113.{2..5})
         echo "# $target: $lost lost in $seconds s" >&3
