@@ -16,7 +16,7 @@ at() {
     nsenter -t "$pid" --all -- "$@"
 }
 
-# Starts Docker on a host, and loads the image `box`: start_engine HOST
+# Starts Docker on a host, and loads the image `box`: start_engine HOST [OPTION...]
 start_engine() {
     local dir=$BATS_FILE_TMPDIR/engine$1
     mkdir -p "$dir/lib" "$dir/cgroup"
@@ -38,7 +38,7 @@ start_engine() {
         echo $$ >"$0/pid"
         exec sleep infinity' "$dir" "$1" >"$dir/log" 2>&1 3>&- &
     eventually test -s "$dir/pid"
-    start_docker "$1"
+    start_docker "$@"
     image | at "$1" docker import - box >/dev/null
 }
 

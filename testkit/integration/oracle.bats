@@ -8,7 +8,8 @@ load stack
 
 setup_file() {
     start_cluster 3
-    start_engine 3
+    # Docker's default pools include the subnets that the sequences request.
+    start_engine 3 --default-address-pool base=172.16.0.0/12,size=20
 }
 
 teardown_file() {

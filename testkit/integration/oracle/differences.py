@@ -59,7 +59,7 @@ def name_is_taken_on_other_host(step: Step) -> bool:
 
 
 def network_runs_on_other_host(step: Step) -> bool:
-    hosts = {container.host for container in step.bridge_before.users(step.command.words[-1]) if container.pid}
+    hosts = {container.host for container in step.bridge_before.running() if step.command.words[-1] in container.attached()}
     return step.only_fails_on_bridge("has active endpoints") and hosts == {3 - step.command.host}
 
 
@@ -116,7 +116,7 @@ def internal_bridge_is_gateway(step: Step, question: Question, bridge: str, ours
     if not isinstance(question, (Lookup, ReverseLookup, WayOut)) or ours != NO_ANSWER or bridge.startswith("NOERROR ['"):
         return False
     client = step.bridge_after.containers[question.client]
-    networks = [step.bridge_after.networks[client.host][name] for name in client.endpoints]
+    networks = [step.bridge_after.networks[client.host][name] for name in client.attached()]
     return {network.is_internal for network in networks if network.host} == {True} and not all(it.is_internal for it in networks)
 
 
@@ -124,7 +124,7 @@ def internal_ipv6_network_answers(step: Step, question: Question, bridge: str, o
     if not isinstance(question, Lookup) or not ours.startswith("NOERROR"):
         return False
     client = step.bridge_after.containers[question.client]
-    networks = [step.bridge_after.networks[client.host][name] for name in client.endpoints]
+    networks = [step.bridge_after.networks[client.host][name] for name in client.attached()]
     endings = [f" in {network.name}'" for network in networks if network.is_internal and network.has_ipv6]
     has_other = any(not network.has_ipv6 for network in networks)
     return has_other and any(ending in bridge and ending not in ours for ending in endings)

@@ -182,7 +182,7 @@ def choose(before: State, after: State, changed: set[str], domains: tuple[str, .
 def about_pair(client: Container, target: Container, rng: random.Random) -> Iterator[Question]:
     for network, endpoint in target.endpoints.items():
         # Before version 27, Docker's bridges do not isolate IPv6.
-        for version in endpoint.addresses if network in client.endpoints else [4]:
+        for version in endpoint.addresses if network in client.attached() else [4]:
             yield Connection(client.key, target.key, network, version)
             yield ReverseLookup(client.key, target.key, network, version, rng.choice(["UDP", "TCP"]))
 

@@ -59,6 +59,10 @@ class Container:
     # It has got another name since its start. Only the world of Podman sets this.
     is_renamed: bool = False
 
+    def attached(self) -> list[str]:
+        """Returns the networks in which it has an address. Docker also lists those that have refused it."""
+        return [name for name, endpoint in self.endpoints.items() if endpoint.addresses]
+
     @classmethod
     def from_json(cls, data: dict[str, Any], host_pid: int) -> "Container":
         labels = data["Config"]["Labels"]
