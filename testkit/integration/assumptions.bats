@@ -22,13 +22,13 @@ is_encrypted() {
 
 # bats test_tags=push
 @test "a host that is cut off creates no plain network in an encrypted cluster" {
-    on 1 networkdb up
+    plain init_cluster on 1
     join 2
     on 1 networkdb network create before
     cut_off 2
     cut_off 3
     on 1 networkdb up --encrypted
-    run -1 join 3
+    run -1 join_with_token 3
     [[ $output == *'does not know whether the cluster encrypts'* ]]
     fails_with 'does not know whether its cluster encrypts' on 3 networkdb network create early
     on 3 networkdb up --encrypted
@@ -56,7 +56,7 @@ is_encrypted() {
 @test "a container without its route sends nothing in the clear through a bridge that leads to other hosts" {
     in_network 1 'ip link add br-lan up type bridge; ip address flush dev eth0; ip link set eth0 master br-lan
         ip address add 10.77.0.2/24 dev br-lan; ip route replace default via 10.77.0.1'
-    encrypted_cluster
+    cluster
     talk 1 2 3
     capture
     inside c1 ip route del 10.50.0.0/24
@@ -73,7 +73,7 @@ is_encrypted() {
 }
 
 @test "a member that claims the tunnel address of another host is a finding, and takes nothing" {
-    on 1 networkdb up --encrypted
+    init_cluster on 1
     join 2
     join 3
     containers 1 2
@@ -92,7 +92,7 @@ is_encrypted() {
             nft 'add table ip own; add chain ip own in { type filter hook input priority filter; }
                 add rule ip own in ip saddr { 10.77.0.2, 10.77.0.3 } th dport { 4788, 4789, 7947 } counter drop'"
     done
-    on 1 networkdb up --encrypted --advertise-addr 10.77.0.101
+    init_cluster on 1 --advertise-addr 10.77.0.101
     join 2 --advertise-addr 10.77.0.102
     containers 1 2
     on 1 networkdb status --all
@@ -102,13 +102,13 @@ is_encrypted() {
 
 # bats test_tags=push
 @test "a host that advertises an address to which the members have no route learns the one that they see" {
-    on 1 networkdb up
+    init_cluster on 1
     in_network 2 'ip address add 192.168.99.2/32 dev eth0'
     fails_with 'members see this host at 10.77.0.3' join 2 --advertise-addr 192.168.99.2
 }
 
 @test "a rule against link-local addresses is a finding for services, and its remedy opens them" {
-    on 1 networkdb up
+    init_cluster on 1
     on 1 networkdb network create app
     on 1 networkdb service create --network app --publish 8080:80 web
     ip netns add "$HOSTS-web"

@@ -100,15 +100,15 @@ teardown() {
     container 1 docker one
     reaches one 10.77.0.3
     on 1 iptables -S NETWORKDB-FORWARD | grep "br-${id:0:12}"
-    on 1 networkdb detach --agent $AGENT --network docker one
-    on 1 networkdb network rm --agent $AGENT docker
+    on 1 networkdb detach --network docker one
+    on 1 networkdb network rm docker
     prints_no "br-${id:0:12}" on 1 iptables -S
 }
 
 @test "the networks host and none need no definition" {
     namespace=$(on 1 readlink /proc/self/ns/net)
-    [ "$(on 1 networkdb run --agent "$AGENT" --network host --name a -- readlink /proc/self/ns/net)" = "$namespace" ]
-    run -0 on 1 networkdb run --agent "$AGENT" --network none --name b -- ip -br link
+    [ "$(on 1 networkdb run --network host --name a -- readlink /proc/self/ns/net)" = "$namespace" ]
+    run -0 on 1 networkdb run --network none --name b -- ip -br link
     [[ $output == lo*UNKNOWN* && ${#lines[@]} == 1 ]]
 }
 
@@ -125,8 +125,8 @@ teardown() {
     reaches two "$one"
     restart_agent 1 KILL
     reaches two "$one"
-    eventually on 1 networkdb detach --agent $AGENT --network plugged one two
-    on 1 networkdb network rm --agent $AGENT plugged
+    eventually on 1 networkdb detach --network plugged one two
+    on 1 networkdb network rm plugged
     prints_no pl on 1 ip -br link
     rm "$socket"
 }

@@ -8,7 +8,14 @@ load remedies
 setup_file() {
     export HOSTS
     routed_hosts 3
-    named_cluster 3
+    # The faults of VXLAN need a plain network.
+    plain named_cluster 3
+    on 1 networkdb network create clear --subnet 10.51.0.0/24
+    on 1 networkdb service create --network clear clear-web
+    container 1 clear clear-client
+    container 1 clear clear-near
+    replica 2 clear clear-web clear-server
+    as_named 1 networkdb up --encrypted
     on 1 networkdb network create app --subnet 10.50.0.0/24 --subnet fd50::/64
     on 1 networkdb network create other
     on 1 networkdb service create --network app -p 8080:80 web
@@ -28,6 +35,7 @@ teardown() {
     on_switch 'nft delete table bridge fault 2>/dev/null || true'
     in_network 2 'nft delete table inet fault 2>/dev/null || true; ip link set eth0 mtu 1500'
     eventually on 3 networkdb check client web:80
+    eventually on 3 networkdb check clear-client clear-web:80
 }
 
 teardown_file() {
@@ -127,7 +135,7 @@ listening() {
     ip=$(container 2 app ill | grep -o '10\.50\.0\.[0-9]*')
     eventually on 3 networkdb check client ill
     inside ill ip link set eth0 mtu 1300
-    blames large-packets 2 'ill has the MTU 1300 and client has 14' client ill
+    blames large-packets 2 'ill has the MTU 1300 and client has 1390' client ill
     inside ill ip route add 10.50.0.11 dev eth1
     blames address 2 'ill sends packets for 10.50.0.11 through eth1, not through eth0' client ill
     inside ill ip route replace unreachable 10.50.0.11
@@ -151,34 +159,34 @@ listening() {
 
 @test "a tunnel that is blocked" {
     block 'ip saddr 10.77.0.2'
-    blames tunnel 2 'packets from host1 do not reach host2, but those from host2 reach host1' client server:80
+    blames tunnel 2 'packets from host1 do not reach host2, but those from host2 reach host1' clear-client clear-server:80
     block 'ip saddr 10.77.0.3'
-    blames tunnel 1 'packets from host2 do not reach host1, but those from host1 reach host2' client web
-    replica 1 app web spare
-    eventually is_listed web 2/2 on 3
-    blames tunnel 1 'packets from host2 do not reach host1' client web:80
-    on 1 networkdb detach --network app spare
+    blames tunnel 1 'packets from host2 do not reach host1, but those from host1 reach host2' clear-client clear-web
+    replica 1 clear clear-web spare
+    eventually is_listed clear-web 2/2 on 3
+    blames tunnel 1 'packets from host2 do not reach host1' clear-client clear-web:80
+    on 1 networkdb detach --network clear spare
     block ''
-    blames tunnel '' 'no packet passes between host1 and host2: UDP port 4789 is blocked' client server
-    on 3 networkdb check client near
+    blames tunnel '' 'no packet passes between host1 and host2: UDP port 4789 is blocked' clear-client clear-server
+    on 3 networkdb check clear-client clear-near
 }
 
 @test "a firewall of a host, and its remedy" {
     in_network 2 "nft 'add table inet fault; add chain inet fault input { type filter hook input priority 0; }
         add rule inet fault input udp dport 4789 drop'"
-    blames tunnel 2 'the firewall of this host (nftables, chain inet fault input) closes 4789/udp' client server
+    blames tunnel 2 'the firewall of this host (nftables, chain inet fault input) closes 4789/udp' clear-client clear-server
     [[ $REMEDY == 'on "host2"'* ]]
     mend 2
-    on 3 networkdb check client server
+    on 3 networkdb check clear-client clear-server
 }
 
 @test "a small MTU between the hosts, and its remedy" {
     block 'ip length > 1400'
-    blames large-packets '' '; 1350 bytes do' client web:80
+    blames large-packets '' '; 1350 bytes do' clear-client clear-web:80
     mend 3
-    eventually on 3 networkdb check client web:80
+    eventually on 3 networkdb check clear-client clear-web:80
     on_switch 'nft delete table bridge fault'
-    on 3 networkdb network update app --mtu 1450
+    on 3 networkdb network update clear --mtu 1450
 }
 
 @test "servers" {

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Clusters of `networkdb up` on three routed hosts, with a container `cN` on each.
+# Clusters on three routed hosts, with a container `cN` on each.
 
 setup() {
     export HOSTS
@@ -15,11 +15,6 @@ teardown() {
     testkit hosts down "$HOSTS"
 }
 
-# Joins a host to the cluster of host 1: join HOST [FLAG...]
-join() {
-    on "$1" sh -c "$(on 1 networkdb token) ${*:2}"
-}
-
 # Attaches a container on each of some hosts, and waits until they reach each other: containers HOST...
 containers() {
     local host
@@ -33,9 +28,7 @@ containers() {
 
 # Forms a cluster of all hosts.
 cluster() {
-    on 1 networkdb up ${TESTKIT_FAST_PATH:+--fast-path}
-    join 2
-    join 3
+    form_cluster on 1 2 3
     containers 1 2 3
 }
 

@@ -58,7 +58,7 @@ assert [it["containers"] for it in hosts] == [1, 1, 0] and hosts[0]["round_trip_
 }
 
 @test "hosts that do not answer are named, and a common cause is printed once" {
-    start
+    plain start
     container 3 app c3 --ip 10.50.0.13
     on 1 networkdb network create other
     for host in 1 2 3; do

@@ -7,8 +7,8 @@ setup_file() {
     export HOSTS
     testkit hosts up "$HOSTS" --hosts 2 >/dev/null
     start_engine 1
-    at 1 networkdb up
-    command=$(at 1 networkdb token)
+    init_cluster at 1
+    command=$(at 1 networkdb invite)
     on 2 sh -c "$command"
     at 1 networkdb network create app
     eventually at 1 docker network inspect app

@@ -12,8 +12,8 @@ apply() {
 }
 
 define() {
-    on 1 networkdb up
-    on 1 networkdb network create app --subnet 10.50.0.0/24 --ip-range 10.50.0.128/25 --aux-address router=10.50.0.5 --label team=a --mtu 1400
+    init_cluster on 1
+    on 1 networkdb network create app --subnet 10.50.0.0/24 --ip-range 10.50.0.128/25 --aux-address router=10.50.0.5 --label team=a --mtu 1300
     on 1 networkdb network create batch --internal
     on 1 networkdb service create --network app -p 8080:80 -p 53:53/udp --alias www --check http:80/health web
     on 1 networkdb service create --network batch --endpoint-mode dnsrr jobs
@@ -22,7 +22,7 @@ define() {
 
 @test "an exported file gives another cluster the same definitions, and can be applied again" {
     define
-    on 2 networkdb up
+    init_cluster on 2
     run on 2 networkdb apply --dry-run "$BATS_TEST_TMPDIR/saved.json"
     [[ $status == 0 && ${#lines[@]} == 4 && ${lines[0]} == "network app would be created" ]]
     prints_no 'app|batch' on 2 networkdb network ls
@@ -101,7 +101,8 @@ EOF
 }
 
 @test "a dry run fails without a key for encryption, without room for a VIP, and with large labels" {
-    start_agent 1
+    on 1 networkdb agent --insecure-gossip --network-diagnostic-port 2000 --data-path on >/dev/null 2>&1 3>&- &
+    eventually on 1 networkdb network ls --agent "$AGENT"
     fails_with 'needs a gossip key' apply 'networks: [{name: a}, {name: b, encrypted: true}]' --dry-run --agent "$AGENT"
     small="{networks: [{name: a, subnets: [10.9.0.0/28]}], services: [$(printf '{name: s%s, network: a},' {1..13})"
     fails_with 'no address left' apply "$small {name: last, network: a}]}" --dry-run --agent "$AGENT"
@@ -111,7 +112,7 @@ EOF
 }
 
 @test "ordinary spellings are accepted, and a name in another case is no other service" {
-    on 1 networkdb up --encrypted=NO
+    on 1 networkdb init --encrypted=NO 3>&-
     on 1 networkdb network create --encrypted=false --internal=yes app
     on 1 networkdb service create --network app --endpoint-mode DNSRR --alias a,b --check http://localhost/health shop
     run on 1 networkdb service inspect shop

@@ -14,8 +14,7 @@ setup_file() {
     export HOSTS
     routed_hosts 3
     for host in 1 2 3; do start_engine $host; done
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    for host in 2 3; do at $host sh -c "$(at 1 networkdb token)"; done
+    form_cluster at 1 2 3
 }
 
 teardown() {

@@ -14,9 +14,7 @@ setup_file() {
         in_system $host systemctl enable --now docker
         image | in_system $host docker import - box
     done
-    in_system 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    command=$(in_system 1 networkdb token)
-    in_system 2 sh -c "$command"
+    form_cluster in_system 1 2
     in_system 1 networkdb network create app --subnet 10.60.0.0/24
     for host in 1 2; do
         eventually in_system $host docker network inspect app

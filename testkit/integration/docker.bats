@@ -9,10 +9,7 @@ setup_file() {
     for host in 1 2 3; do
         start_engine $host
     done
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    command=$(at 1 networkdb token)
-    at 2 sh -c "$command"
-    at 3 sh -c "$command"
+    form_cluster at 1 2 3
     at 1 networkdb network create app
     for host in 1 2 3; do
         eventually at $host docker network inspect app

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Encrypted clusters of `cluster.bash`, a capture of their network, and random steps.
+# A capture of the network of the hosts of `cluster.bash`, and random steps.
 
 WIRE=${BASH_SOURCE[0]%/*}/wire.py
 
@@ -9,14 +9,6 @@ prints() {
     printed=$("${@:2}" 2>&1) && [[ $printed =~ $1 ]] && return
     echo "expected '$1': $printed"
     return 1
-}
-
-# Forms a cluster whose networks are encrypted.
-encrypted_cluster() {
-    on 1 networkdb up --encrypted ${TESTKIT_FAST_PATH:+--fast-path}
-    join 2
-    join 3
-    containers 1 2 3
 }
 
 # Lets the containers of some hosts send marked datagrams to all: talk HOST...
@@ -84,10 +76,6 @@ in_tunnel() {
 in_overlay() {
     # shellcheck disable=SC2016 # The shell of the host expands it.
     with_mounts "$1" 'nsenter --net="$(echo [0-9a-f]*-????????????)" sh -ec "$0"' "DEV=\$(ip -br link | grep -Eo '^vxlan[0-9]+'); $2"
-}
-
-has_kernel_wireguard() {
-    unshare --net ip link add type wireguard 2>/dev/null
 }
 
 # Makes a host a member again, whatever has happened to it, and attaches its container: restore HOST

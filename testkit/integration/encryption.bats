@@ -19,7 +19,7 @@ gets_clear_frame() {
 
 # bats test_tags=push
 @test "a plain network shows its packets and takes clear frames, and after the conversion it does neither" {
-    run -0 on 1 networkdb up
+    run -0 plain init_cluster on 1
     [[ $output == *'is not encrypted.'* && $output != *--encrypted* ]]
     join 2
     join 3
@@ -40,7 +40,7 @@ gets_clear_frame() {
     on 3 networkdb down
     fails_with 'stays as it is' on 1 networkdb network update app --encrypted
     on 3 networkdb up
-    eventually on 1 curl -sf -X POST 'localhost:2000/v1/definitions/networks/app/encrypt?dry_run=true'
+    eventually on 1 curl -sf --unix-socket "$AGENT_SOCKET" -X POST 'localhost:2000/v1/definitions/networks/app/encrypt?dry_run=true'
     run -0 on 1 networkdb network update app --encrypted
     [[ $output == *'MTU becomes 1390'*'has confirmed'* ]]
     capture
@@ -63,7 +63,7 @@ gets_clear_frame() {
     # An operator's own tunnel may have any port.
     on 3 python3 "$BATS_TEST_DIRNAME/packets.py" answer other 4788 >"$BATS_TEST_TMPDIR/other" 2>&1 3>&- &
     eventually grep listening "$BATS_TEST_TMPDIR/other"
-    on 1 networkdb up --encrypted | grep 'UDP port 4788'
+    init_cluster on 1 | grep 'UDP port 4788'
     join 2
     join 3
     eventually prints 'is encrypted.*UDP port 4787' on 3 networkdb up
@@ -95,7 +95,7 @@ gets_clear_frame() {
 }
 
 @test "a removed host reaches nothing, and one that was left out returns with its state" {
-    encrypted_cluster
+    cluster
     fails_with 'cannot remove itself' on 1 networkdb key rotate --remove "$(id_of 1)"
     fails_with 'there is no host' on 1 networkdb key rotate --remove host9
     second=$(id_of 2)
@@ -127,11 +127,11 @@ gets_clear_frame() {
 }
 
 @test "a host without WireGuard refuses containers, and a closed port is a finding" {
-    ! has_kernel_wireguard || skip 'this kernel has WireGuard'
-    on 1 networkdb up --encrypted ${TESTKIT_FAST_PATH:+--fast-path}
+    needs_wireguard_go
+    init_cluster on 1
     join 2
     containers 1 2
-    on 3 unshare --mount --propagation slave sh -c "mount --bind /dev/null $(command -v wireguard-go); $(on 1 networkdb token)"
+    on 3 unshare --mount --propagation slave sh -c "mount --bind /dev/null $(command -v wireguard-go); $(on 1 networkdb invite)"
     eventually prints 'refuses the containers.*wireguard-go is not installed' on 3 networkdb up
     ip netns add "$HOSTS-c3"
     fails_with 'app is encrypted, and this host cannot encrypt' on 3 networkdb attach --network app --name c3 --netns "/run/netns/$HOSTS-c3"
@@ -150,7 +150,7 @@ gets_clear_frame() {
     own_subnet 1
     own_subnet 2
     profile_nat 3
-    on 1 networkdb up --encrypted ${TESTKIT_FAST_PATH:+--fast-path}
+    init_cluster on 1
     join 2
     join 3 "${FLAG[3]}"
     containers 1 2 3
@@ -163,7 +163,7 @@ gets_clear_frame() {
 }
 
 @test "no random step lets a clear packet out" {
-    encrypted_cluster
+    cluster
     random_steps "${TESTKIT_STEPS:-25}"
     wire_is_clean
     echo "# $(cat "$BATS_TEST_TMPDIR/wire")" >&3

@@ -1,7 +1,6 @@
 # Docker engines on simulated hosts. Each host has its own /run, /var/lib and host name while its engine runs.
 #
-# TESTKIT_DOCKER can name a directory with the programs of another Docker, as `.ci/docker` makes it. With TESTKIT_ENCRYPTED the
-# networks of the tests are encrypted.
+# TESTKIT_DOCKER can name a directory with the programs of another Docker, as `.ci/docker` makes it.
 
 if [ -n "${TESTKIT_DOCKER:-}" ]; then
     [ -x "$TESTKIT_DOCKER/dockerd" ] || { echo "TESTKIT_DOCKER: $TESTKIT_DOCKER has no dockerd" >&2; return 1; }

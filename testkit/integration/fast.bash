@@ -8,8 +8,13 @@ VIP=10.50.0.200
 
 # Forms a cluster with the network `app` and its service `web`, and attaches `client` to host 1: start [FLAG...]
 start() {
-    on 1 networkdb up "$@" >"$BATS_TEST_TMPDIR/up"
+    # The fast path receives only the packets of plain networks.
+    plain init_cluster on 1 "$@" >"$BATS_TEST_TMPDIR/up"
     join 2 >/dev/null
+    start_network
+}
+
+start_network() {
     on 1 networkdb network create app --subnet 10.50.0.0/24 --subnet fd50::/64
     on 1 networkdb service create --network app --vip $VIP web
     server 1 app client 10.50.0.11

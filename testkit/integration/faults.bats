@@ -14,9 +14,9 @@ has_codes() {
 
 @test "a finding has a code in the API, for the cluster and in the metrics, and ends with its cause" {
     cluster
-    in_network 2 'nft "add table inet own; add chain inet own input { type filter hook input priority 0; }; add rule inet own input udp dport 4789 drop"'
-    eventually has_codes 2 firewall-closes-port tunnel-blocked
-    eventually has_codes 1 tunnel-blocked
+    in_network 2 'nft "add table inet own; add chain inet own input { type filter hook input priority 0; }; add rule inet own input udp dport 4788 drop"'
+    eventually has_codes 2 firewall-closes-port wireguard-blocked
+    eventually has_codes 1 wireguard-blocked
     on 2 curl -s localhost:2000/metrics | grep -x 'networkdb_faults{code="firewall-closes-port"} 1'
     run on 2 networkdb status -o json
     [[ $output == *'"code": "firewall-closes-port"'* ]]

@@ -5,7 +5,6 @@ load firewall
 
 setup() {
     export HOSTS
-    rm -rf "${BATS_FILE_TMPDIR:?}"/[12]
     add_hosts
 }
 
@@ -50,7 +49,7 @@ arrives() {
     receives web 10.77.0.2/8080 on 3
     on 1 iptables -A FORWARD -s 10.77.0.4 -j REJECT
     eventually fails_with refused on 3 bash -c ': </dev/tcp/10.77.0.2/8080'
-    on 1 networkdb status --agent "$AGENT"
+    on 1 networkdb status
 
     receives web 127.0.0.1/8081 on 1
     inside lan sh -ec 'sysctl -qw net.ipv4.conf.eth0.route_localnet=1; ip route add 127.0.0.1 via 192.168.70.1'
@@ -76,7 +75,7 @@ for port in range($1):
     answer old 5000
     eventually ends_with "$answers" old
     on 1 conntrack -L -p udp | grep 'dport=5002 .* sport=5000 '
-    on 1 networkdb detach --agent "$AGENT" --network app old
+    on 1 networkdb detach --network app old
     # A later container gets the same address in the gateway network.
     prints_no 'dport=5002 .* sport=5000 ' on 1 conntrack -L -p udp
     container 1 other bystander
@@ -98,7 +97,7 @@ for port in range($1):
     inside first bash -c 'echo >/dev/udp/10.77.0.3/5001'
     inside old bash -c 'echo >/dev/udp/10.77.0.3/5002'
     on 1 conntrack -L -p udp | grep 'dport=5002 '
-    on 1 networkdb detach --agent "$AGENT" --network app old
+    on 1 networkdb detach --network app old
     eventually prints_no 'dport=5002 ' on 1 conntrack -L -p udp
     on 1 conntrack -L -p udp | grep 'dport=5001 '
 }
@@ -109,11 +108,11 @@ for port in range($1):
     container 1 app client
     on 1 sysctl -qw net.netfilter.nf_conntrack_udp_timeout=600
     inside client bash -c 'echo >/dev/udp/10.77.0.3/5001'
-    kill -STOP "$(cat "$BATS_FILE_TMPDIR/1/pid")"
+    kill -STOP "$(agent_on 1)"
     on 1 nft 'flush ruleset; table inet other { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }'
     inside client bash -c 'echo >/dev/udp/10.77.0.3/5002'
     on 1 conntrack -L -p udp | grep 'dport=5002 '
-    kill -CONT "$(cat "$BATS_FILE_TMPDIR/1/pid")"
+    kill -CONT "$(agent_on 1)"
     eventually prints_no 'dport=5002 ' on 1 conntrack -L -p udp
     on 1 conntrack -L -p udp | grep 'dport=5001 '
 }
@@ -126,7 +125,7 @@ for port in range($1):
     container 1 app second
     inside second bash -c 'echo >/dev/udp/10.77.0.3/5002'
     restart_agent 1 KILL
-    for name in old second; do eventually on 1 networkdb detach --agent "$AGENT" --network app $name; done
+    for name in old second; do eventually on 1 networkdb detach --network app $name; done
     restart_agent 1 KILL
     eventually container 1 app new
     on 1 conntrack -L -p udp | grep 'dport=5002 '
@@ -146,7 +145,7 @@ for port in range($1):
 
 # bats test_tags=push
 @test "VXLAN with our VNIs is accepted from members only" {
-    start_agent 1
+    plain start_agent 1
     create 1 app --vni 5000
     address=$(container 1 app web)
     answer web 9000
@@ -180,7 +179,7 @@ for port in range($1):
     eventually on 1 nft list table inet networkdb-tunnels
     only_members_arrive reloaded
     for host in 2 1; do
-        pid=$(cat "$BATS_FILE_TMPDIR/$host/pid")
+        pid=$(agent_on "$host")
         kill -9 "$pid"
         eventually ended "$pid"
     done
@@ -189,8 +188,8 @@ for port in range($1):
     only_members_arrive restarted
 
     start_agent 2
-    eventually on 1 sh -c "networkdb status --agent $AGENT | grep 'sees 2 members'"
-    on 2 networkdb leave --force --agent "$AGENT"
+    eventually on 1 sh -c "networkdb status | grep 'sees 2 members'"
+    on 2 networkdb leave --force
     eventually prints_no 10.77.0.3 on 1 nft list set inet networkdb-tunnels members4
 }
 
@@ -208,7 +207,7 @@ for port in range($1):
     eventually is_settled 1
     before=$(snapshot on 1)
 
-    on 1 networkdb up ${TESTKIT_FAST_PATH:+--fast-path}
+    init_cluster on 1
     on 1 networkdb network create app
     on 1 networkdb run --network app --name out --publish 8080:80 -- ping -c 1 192.168.70.2
     on 1 networkdb network create both --driver bridge --subnet 192.168.91.0/24 --subnet fd00:91::/64

@@ -1,11 +1,14 @@
 # Functions of the integration tests. Each file runs agents on simulated hosts of its own, as `testkit hosts` makes them.
 #
+# Clusters come from `init` and `join`. With TESTKIT_PLAIN, they do not encrypt.
 # With TESTKIT_FAST_PATH, the hosts have the fast path, and each container has a control group.
 
 bats_require_minimum_version 1.5.0
-AGENT=127.0.0.1:2000
+# shellcheck disable=SC2034 # The tests read them. Only the socket accepts changes.
+AGENT=127.0.0.1:2000 AGENT_SOCKET=/run/networkdb/networkdb.sock
 NAME_SERVER=10.77.0.1
-HOSTS=${HOSTS:-bats$$}
+# `.ci/sweep` finds the hosts of an interrupted check by their owner.
+HOSTS=${HOSTS:-${TESTKIT_OWNER:-bats}$$}
 HAS_GROUPS=${TESTKIT_FAST_PATH:-}
 
 # Runs a command on a host: on HOST COMMAND...
@@ -19,7 +22,48 @@ on() {
     testkit hosts exec "$HOSTS" "$host" -- "$@"
 }
 
-# Creates hosts with an agent each: up COUNT
+# Creates a cluster as the manual does. A runner is `on`, `at` or `in_system`: init_cluster RUNNER HOST [FLAG...]
+init_cluster() {
+    "$1" "$2" networkdb init ${TESTKIT_PLAIN:+--encrypted=false} ${TESTKIT_FAST_PATH:+--fast-path} "${@:3}" 3>&-
+}
+
+# Creates a cluster on the first host, which invites the others: form_cluster RUNNER HOST...
+form_cluster() {
+    local host command
+    init_cluster "$1" "$2" || return
+    for host in "${@:3}"; do
+        command=$("$1" "$2" networkdb invite) && "$1" "$host" sh -c "$command" 3>&- || return
+    done
+}
+
+# Runs a function whose cluster does not encrypt. It is for the cases that are about plain networks: plain FUNCTION...
+plain() {
+    TESTKIT_PLAIN=1 "$@"
+}
+
+# Runs a function with the program of a release, whose directory is RELEASED: released FUNCTION...
+released() {
+    PATH=${RELEASED:?}:$PATH "$@"
+}
+
+# Succeeds if a program has the command `init`, which came with release 0.1.4: has_init PROGRAM
+has_init() {
+    "$1" --help | grep -q '^ *init '
+}
+
+# Joins a host with an invitation of host 1: join HOST [FLAG...]
+join() {
+    local command
+    command=$(on 1 networkdb invite) && on "$1" sh -c "$command ${*:2}" 3>&-
+}
+
+# Joins with a token, which all releases take, and for which host 1 need not be within reach: join_with_token HOST [FLAG...]
+join_with_token() {
+    local command
+    command=$(on 1 networkdb token) && on "$1" networkdb up --join "${command##* }" "${@:2}" 3>&-
+}
+
+# Creates hosts, and forms a cluster of them: up COUNT
 up() {
     export HOSTS
     testkit hosts up "$HOSTS" --hosts "$1" >/dev/null
@@ -35,23 +79,45 @@ down() {
     testkit hosts down "$HOSTS"
 }
 
-# Starts the agent of a host, and waits until it can attach containers: start_agent HOST
+# Starts the agent of a host. At its first start, host 1 creates a cluster, and another host joins it: start_agent HOST
 start_agent() {
-    local dir=$BATS_FILE_TMPDIR/$1
-    mkdir -p "$dir/netns"
-    on "$1" sh -c 'echo $$ >"$0/pid"; exec networkdb agent --node-id "n$1" --insecure-gossip --network-diagnostic-port 2000 \
-        --data-path on --state-dir "$0/state" --data-path-dir "$0/netns" --join host1 ${TESTKIT_FAST_PATH:+--fast-path}' \
-        "$dir" "$1" >>"$dir/log" 2>&1 3>&- &
-    eventually networks "$1"
+    if on "$1" test -e /var/lib/networkdb/agent.json; then
+        on "$1" networkdb up 3>&-
+    elif [ "$1" = 1 ]; then
+        init_cluster on 1
+    else
+        join "$1"
+    fi
+}
+
+# Prints the process of a host's agent: agent_on HOST
+agent_on() {
+    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/' | sort -u
 }
 
 # Ends the agent of a host with a signal, and starts another one: restart_agent HOST SIGNAL
 restart_agent() {
     local pid
-    pid=$(cat "$BATS_FILE_TMPDIR/$1/pid")
+    pid=$(agent_on "$1")
     kill "-$2" "$pid"
     eventually ended "$pid"
     start_agent "$1"
+}
+
+# Skips the test, or fails in CI: lacks REASON
+lacks() {
+    [ -z "${CI:-}" ] || { echo "$1; no test may be skipped in CI"; return 1; }
+    echo "SKIPPED $BATS_TEST_DESCRIPTION: $1" >&3
+    skip "$1"
+}
+
+has_kernel_wireguard() {
+    unshare --net ip link add type wireguard 2>/dev/null
+}
+
+# Begins a test of `wireguard-go`, which an agent uses only if it must.
+needs_wireguard_go() {
+    ! has_kernel_wireguard || lacks 'this kernel has WireGuard; unload its module, and keep it from loading'
 }
 
 # Succeeds if a process has ended: ended PID
@@ -93,14 +159,14 @@ eventually() {
 
 # Lists the networks that a host knows: networks HOST
 networks() {
-    on "$1" networkdb network ls --agent $AGENT
+    on "$1" networkdb network ls
 }
 
 # Creates a network: create HOST NAME [ARGUMENT...]
 create() {
     local host=$1
     shift
-    on "$host" networkdb network create --agent $AGENT "$@"
+    on "$host" networkdb network create "$@"
 }
 
 # Creates a network namespace on a host, attaches it to a network, and prints its address: container HOST NETWORK NAME [ARGUMENT...]
@@ -108,7 +174,7 @@ container() {
     local host=$1 network=$2 name=$3
     shift 3
     [ -e "/run/netns/$HOSTS-$name" ] || ip netns add "$HOSTS-$name"
-    on "$host" networkdb attach --agent $AGENT --network "$network" --name "$name" --netns "/run/netns/$HOSTS-$name" "$@"
+    on "$host" networkdb attach --network "$network" --name "$name" --netns "/run/netns/$HOSTS-$name" "$@"
 }
 
 # Runs a command in a container: inside NAME COMMAND...

@@ -45,9 +45,9 @@ move_in() {
         ip route replace default via 192.168.1.1"
 }
 
-# A host with both IP versions that starts an encrypted cluster.
+# A host with both IP versions that the homes can reach.
 profile_server() {
-    FIRST_FLAG[$1]=--encrypted
+    :
 }
 
 # Each of these hosts has the same private address, behind a router of its own.

@@ -5,7 +5,7 @@ load helpers
 setup_file() {
     export HOSTS
     testkit hosts up "$HOSTS" --hosts 2 >/dev/null
-    on 1 networkdb up 3>&-
+    init_cluster on 1
     on 1 networkdb network create app
 }
 
@@ -36,7 +36,7 @@ refuses() {
 
 # Posts a file to the agent, and prints the answer and the status: post FILE PATH
 post() {
-    on 1 curl -s -w ' %{http_code}' -H 'Content-Type: application/json' --data-binary "@$PWD/$1" "$AGENT/$2"
+    on 1 curl -s --unix-socket "$AGENT_SOCKET" -w ' %{http_code}' -H 'Content-Type: application/json' --data-binary "@$PWD/$1" "$AGENT/$2"
 }
 
 @test "files are read as Windows and old Macs save them" {

@@ -17,9 +17,10 @@ setup_file() {
     for host in 1 2; do
         prepare_host $host
     done
-    in_system 1 networkdb up ${TESTKIT_FAST_PATH:+--fast-path} --advertise-addr "$(address_of 1)"
-    in_system 2 sh -c "$(in_system 1 networkdb token) --advertise-addr $(address_of 2)"
-    on 3 unshare --uts sh -c "hostname host3; $(in_system 1 networkdb token) --advertise-addr $(address_of 3)" 3>&-
+    # The table has rows for plain networks, which a cluster that encrypts does not create.
+    plain init_cluster in_system 1 --advertise-addr "$(address_of 1)"
+    in_system 2 sh -c "$(in_system 1 networkdb invite) --advertise-addr $(address_of 2)"
+    on 3 unshare --uts sh -c "hostname host3; $(in_system 1 networkdb invite) --advertise-addr $(address_of 3)" 3>&-
     for network in 0:plain: 1:secret:--encrypted 2:inner:--internal 3:shown:; do
         IFS=: read -r number name flag <<<"$network"
         in_system 1 networkdb network create "$name" ${flag:+"$flag"} --vni "505$number" --subnet "10.5$number.0.0/24" --subnet "fd5$number::/64"

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The journey of a user on hosts with systemd and Docker: up, join, network, names, traffic, published ports, reboot and leave.
+# The journey of a user on hosts with systemd and Docker: init, join, network, names, traffic, published ports, reboot and leave.
 
 # Size of the large transfer, and the server of each container.
 BYTES=3000000
@@ -71,10 +71,10 @@ install_program() {
     fi
 }
 
-# Runs `networkdb up` on a host. Behind a firewall, also runs the commands that it prints: join_cluster HOST
+# Runs `init` or `join` on a host. Behind a firewall, also runs the commands that it prints: join_cluster HOST
 join_cluster() {
-    local command="networkdb up ${FIRST_FLAG[$1]:-}" expected="Its address is ${ADDRESS[$1]}" printed
-    (($1 == 1)) || command=$(in_system 1 networkdb token)
+    local command="networkdb init ${TESTKIT_PLAIN:+--encrypted=false} ${FIRST_FLAG[$1]:-}" expected="Its address is ${ADDRESS[$1]}" printed
+    (($1 == 1)) || command=$(in_system 1 networkdb invite)
     printed=$(in_system "$1" sh -c "$command ${FLAG[$1]:-}") || has_firewall "$1"
     [ -z "${IS_INNER[$1]:-}" ] || expected='They reach it through WireGuard,'
     [[ $printed == *"$expected"[\ .]* ]] || { echo "$printed"; false; }

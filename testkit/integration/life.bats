@@ -6,7 +6,7 @@ load cluster
 load life
 
 @test "a dead host stays down over restarts, and any member removes it" {
-    cluster
+    plain cluster
     die 3
     restart_all 1 2
     eventually has_code host-down 1
@@ -20,7 +20,7 @@ load life
 }
 
 @test "a copy that starts first gives the identity back, and becomes a member of its own" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     containers 1 2
     id=$(node_id 2)
@@ -41,7 +41,7 @@ load life
     on 1 networkdb key rotate --force | grep "${ADDRESS[2]} .* left out"
     fails_with 'is outdated' on 2 networkdb up 3>&-
     fails_with 'is outdated' on 2 networkdb token
-    on 2 networkdb token --force | grep 'up --join'
+    on 2 networkdb token --force | grep '^networkdb join '
     eventually has_only own-key-outdated 2
     eventually has_only member-key-outdated 1
     join 2 3>&-

@@ -27,7 +27,7 @@ keyed_up() {
 
 # Runs the command that one host prints on another: join_with FROM HOST [FLAG...]
 join_with() {
-    named_up "$2" "$(on "$1" networkdb token | cut -d ' ' -f 3-)" "${@:3}"
+    named_up "$2" "$(token_of "$1")" "${@:3}"
 }
 
 # Cuts the power of a host that has a container, and empties its disk: wipe HOST

@@ -11,8 +11,7 @@ setup_file() {
     done
     stop_docker 2 TERM
     start_docker 2 --live-restore
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    at 2 sh -c "$(at 1 networkdb token)"
+    form_cluster at 1 2
     at 1 networkdb network create zone --subnet 10.61.0.0/24
     for host in 1 2; do
         eventually at $host docker network inspect zone

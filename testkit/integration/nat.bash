@@ -3,12 +3,8 @@
 
 # Applies a profile to each host, and forms a cluster of the hosts host1, host2 and so on: mixed_cluster PROFILE...
 mixed_cluster() {
-    local host
     mixed_hosts "$@"
-    named_up 1 --encrypted
-    for host in $(seq 2 $#); do
-        named_join "$host"
-    done
+    named_cluster $#
 }
 
 mixed_hosts() {
@@ -25,9 +21,25 @@ named_up() {
     on "$1" unshare --uts sh -ec "hostname host$1; networkdb up ${*:2}" 3>&-
 }
 
-# Runs the command that host 1 prints: named_join HOST [FLAG...]
+# The same for `networkdb init`: named_init HOST [FLAG...]
+named_init() {
+    init_cluster as_named "$@"
+}
+
+# Joins it with an invitation of host 1: named_join HOST [FLAG...]
 named_join() {
-    named_up "$1" "$(on 1 networkdb token | cut -d ' ' -f 3-)" "${@:2}"
+    local command
+    command=$(on 1 networkdb invite) && as_named "$1" sh -c "$command ${*:2}"
+}
+
+# Joins it with a token of host 1: named_join_with_token HOST [FLAG...]
+named_join_with_token() {
+    named_up "$1" "$(token_of 1)" "${@:2}"
+}
+
+# Prints the flag of `networkdb up` with the token of a host: token_of HOST
+token_of() {
+    on "$1" networkdb token | sed 's/.* /--join /'
 }
 
 # Succeeds if `node ls` on a host shows a path to another one: has_path FROM TO PATH
@@ -76,11 +88,6 @@ cut_off() {
 
 mend_cuts() {
     on_switch 'nft delete table bridge cuts'
-}
-
-# Runs a function with the released program.
-released() {
-    PATH=${RELEASED:?}:$PATH "$@"
 }
 
 unplug() {

@@ -10,10 +10,10 @@ load nat
 # bats test_tags=push
 @test "two homes join with the printed command, and talk directly or through the server" {
     mixed_hosts server home home
-    named_up 1 --encrypted
+    named_init 1
     prints 'behind a NAT .* through WireGuard, at 240\.0\.' named_join 2
-    # A token of a host at home names the server.
-    named_up 3 "$(on 2 networkdb token | cut -d ' ' -f 3-)"
+    # The invitation of a host at home names the server.
+    as_named 3 sh -c "$(on 2 networkdb invite)"
     containers 1 2 3
     eventually have_path 2 3 direct
     talk 1 2 3

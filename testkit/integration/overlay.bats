@@ -6,7 +6,7 @@ setup_file() {
     up 3
     create 1 app >/dev/null
     for host in 2 3; do
-        eventually on $host networkdb network inspect --agent $AGENT app
+        eventually on $host networkdb network inspect app
     done
 }
 
@@ -22,11 +22,11 @@ teardown() {
     container 1 app web
     serve web
     client() {
-        on 2 networkdb run --agent $AGENT --network app --name client -- timeout "${2:-30}" bash -c "$1"
+        on 2 networkdb run --network app --name client -- timeout "${2:-30}" bash -c "$1"
     }
     eventually client 'cat </dev/tcp/web/80' 2
     [ "$(client 'cat </dev/tcp/web.app/80')" = web ]
-    agent=$(cat "$BATS_FILE_TMPDIR/2/pid")
+    agent=$(agent_on 2)
     client "sleep 1; kill -STOP $agent && cat </dev/tcp/web/80; kill -CONT $agent" >"$BATS_TEST_TMPDIR/found"
     [ "$(cat "$BATS_TEST_TMPDIR/found")" = web ]
 }
@@ -40,7 +40,7 @@ teardown() {
     receives web 10.77.0.2/8080 inside client
     outer=$(inside web ip -4 -o addr show eth1 | grep -oP 'inet \K172[0-9.]*')
     gets_no_reply client "$outer"
-    on 1 networkdb detach --agent $AGENT --network app web
+    on 1 networkdb detach --network app web
     [ "$(inside web ls /sys/class/net)" = lo ]
     fails_with 'Connection refused' on 2 env LC_ALL=C timeout 5 bash -c 'cat </dev/tcp/10.77.0.2/8080'
 }

@@ -45,8 +45,8 @@ shim() {
 @test "the package is installed and upgraded, and containers keep their connections" {
     [[ $(dpkg-deb --field "$BATS_FILE_TMPDIR/1.deb" Depends) == "libc6 (>= 2."*nftables* ]]
     install_version 1
-    in_system 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    command=$(in_system 1 networkdb token)
+    init_cluster in_system 1
+    command=$(in_system 1 networkdb invite)
     on 2 sh -c "$command"
     in_system 1 networkdb network create app
     eventually in_system 1 docker network inspect app
@@ -61,7 +61,7 @@ shim() {
     [ "$(in_system 1 sh -c 'readlink /proc/$(systemctl show -P MainPID networkdb-shim)/exe')" = /usr/bin/networkdb ]
     [ "$(in_system 1 ps -o user:20= -C networkdb | sort -u)" = networkdb ]
     is_locked_out "$(shim)" in_system 1
-    [ -z "${TESTKIT_ENCRYPTED:-}" ] || unshare --net ip link add type wireguard || in_system 1 systemctl is-active networkdb-wireguard
+    has_kernel_wireguard || in_system 1 systemctl is-active networkdb-wireguard
 }
 
 @test "the socket for Docker refuses a large request" {
@@ -117,7 +117,7 @@ shim() {
     on 2 networkdb down
     # As `cargo install` leaves it with the umask 077.
     in_system 1 sh -c 'umask 077; cat >/root/networkdb && chmod 700 /root/networkdb' <"$BATS_FILE_TMPDIR/programs/networkdb"
-    in_system 1 /root/networkdb up
+    in_system 1 /root/networkdb init
     [ "$(in_system 1 stat -c %a /usr/local/bin/networkdb)" = 755 ]
     in_system 1 systemctl is-active networkdb networkdb-shim.socket networkdb-docker.socket
     is_locked_out "$(shim)" in_system 1

@@ -15,8 +15,7 @@ setup_file() {
     done
     copy_program 1
     copy_program 2
-    in_system 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    in_system 2 sh -c "$(in_system 1 networkdb token)"
+    form_cluster in_system 1 2
 }
 
 teardown_file() {

@@ -12,13 +12,13 @@ setup_file() {
     export HOSTS
     testkit hosts up "$HOSTS" --hosts 3 >/dev/null
     start_engine 1
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
+    init_cluster at 1
     at 1 networkdb network create --subnet 10.60.0.0/24 app
     local host
     for host in 2 3; do
         start_podman $host
         copy_program $host
-        in_system $host sh -c "$(at 1 networkdb token)" >"$BATS_FILE_TMPDIR/up$host"
+        in_system $host sh -c "$(at 1 networkdb invite)" >"$BATS_FILE_TMPDIR/up$host"
     done
     start_containerd 3
     eventually at 1 docker network inspect app
@@ -126,7 +126,7 @@ answers() {
         -p 8080-8081:80-81 -p 127.0.0.1:8090:80 box sh -c "$(server one)"
     eventually prints one on 1 curl -s -m 2 "$HOST2:8080"
     prints one on 2 curl -s -m 2 127.0.0.1:8090
-    run ! on 1 curl -s -m 2 "$HOST2:8090"
+    fails_with 'Connection refused' on 1 curl -sv -m 2 "$HOST2:8090"
     prints 'one one one' pages app first one.app 10.60.0.77
     podman run --rm --network app box ping -c 1 "$NAME_SERVER"
     prints 02:42:aa:bb:cc:dd podman exec one cat /sys/class/net/eth0/address
@@ -143,7 +143,7 @@ answers() {
     eventually prints one on 1 curl -s -m 2 "$HOST2:8080"
     prints one answers first
     podman rm -f one
-    run ! on 1 curl -s -m 2 "$HOST2:8080"
+    fails_with 'Connection refused' on 1 curl -sv -m 2 "$HOST2:8080"
     prints '' listed
 }
 

@@ -7,12 +7,18 @@ CONFIG=/var/lib/networkdb/agent.json
 setup_file() {
     export HOSTS
     testkit hosts up "$HOSTS" --hosts 1 >/dev/null
+    # Unlike `init`, it lets root change the cluster through port 2000.
     on 1 networkdb up 3>&-
     on 1 networkdb network create app
 }
 
 teardown_file() {
     testkit hosts down "$HOSTS"
+}
+
+# Creates a network through port 2000: create HOST NAME [FLAG...]
+create() {
+    on "$1" networkdb network create --agent "$AGENT" "${@:2}"
 }
 
 # Sets keys of the config file, and reloads it: configure JSON

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Hosts that differ. A profile is a function that changes a plain host, whose number is its argument. It sets FLAG if
-# `networkdb up` needs one there, FIRST_FLAG if only the first host of a cluster needs one, and ADDRESS to the address that the
+# `init` or `join` needs one there, FIRST_FLAG if only the first host of a cluster needs one, and ADDRESS to the address that the
 # host must then have in the cluster. homes.bash has the profiles that set ROUTER and IS_INNER.
 #
 # The switch is the router of all hosts, and has the addresses of a server outside.
@@ -19,13 +19,16 @@ in_network() {
     ip netns exec "tk-$HOSTS-$1" sh -ec "$2"
 }
 
+# Runs a command on a host with the name hostHOST: as_named HOST COMMAND...
+as_named() {
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    on "$1" unshare --uts sh -ec 'hostname "$0"; exec "$@"' "host$1" "${@:2}" 3>&-
+}
+
 # Forms a cluster of hosts with the names host1, host2 and so on: named_cluster COUNT
 named_cluster() {
-    local host up='networkdb up'
-    for host in $(seq "$1"); do
-        on "$host" unshare --uts sh -ec "hostname host$host; $up" >/dev/null 3>&-
-        up=$(on 1 networkdb token)
-    done
+    # shellcheck disable=SC2046 # They are numbers.
+    form_cluster as_named $(seq "$1") >/dev/null
 }
 
 # Creates plain hosts with a router: routed_hosts COUNT

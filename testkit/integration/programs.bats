@@ -1,4 +1,4 @@
-# What programs expect of a network: multicast, broadcast, and access from the host. TESTKIT_ENCRYPTED encrypts the networks.
+# What programs expect of a network: multicast, broadcast, and access from the host.
 
 load helpers
 load profiles
@@ -12,8 +12,7 @@ setup_file() {
     export HOSTS
     routed_hosts 3
     for host in 1 2; do start_engine $host; done
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    at 2 sh -c "$(at 1 networkdb token)"
+    form_cluster at 1 2
     at 1 networkdb network create app --subnet 10.50.0.0/24 --subnet fd50::/64
     at 1 networkdb network create aaa --subnet 10.51.0.0/24
     for host in 1 2; do eventually at $host docker network inspect app aaa; done

@@ -15,9 +15,8 @@ setup_file() {
     export HOSTS
     routed_hosts 3
     for host in 1 2; do start_engine $host; done
-    at 1 networkdb up --image-labels=false
-    at 2 sh -c "$(at 1 networkdb token)"
-    as_host3 "$(at 1 networkdb token)"
+    form_cluster at 1 2
+    as_host3 "$(at 1 networkdb invite)" 3>&-
     at 1 networkdb network create app --subnet 10.50.0.0/24 --discovery
     for host in 1 2; do eventually at $host docker network inspect app; done
 }
@@ -173,10 +172,10 @@ status_is() {
 }
 
 @test "metrics have no control characters" {
-    at 1 curl -sS 'localhost:2000/joinnetwork?nid=red%1B%5B31m%07%C2%9B'
+    at 1 curl -sS --unix-socket "$AGENT_SOCKET" 'localhost:2000/joinnetwork?nid=red%1B%5B31m%07%C2%9B'
     gives '*red\\\\u{1b}*' at 1 curl -sS localhost:2000/metrics
     prints_no '[[:cntrl:]]' at 1 curl -sS localhost:2000/metrics
-    at 1 curl -sS 'localhost:2000/leavenetwork?nid=red%1B%5B31m%07%C2%9B'
+    at 1 curl -sS --unix-socket "$AGENT_SOCKET" 'localhost:2000/leavenetwork?nid=red%1B%5B31m%07%C2%9B'
 }
 
 # Succeeds if the port of a container on Docker's gateway bridge has the filter of destinations: is_confined CONTAINER

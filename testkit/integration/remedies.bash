@@ -69,14 +69,9 @@ restart() {
     on "$1" env "${@:2}" networkdb up >/dev/null 3>&-
 }
 
-# Prints the process of a host's agent: agent_on HOST
-agent_on() {
-    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/' | sort -u
-}
-
 # Sends a request to `/v1/` of a host: api HOST METHOD PATH [OPTION-OF-CURL...]
 api() {
-    on "$1" curl -sS --fail-with-body -X "$2" "${@:4}" "localhost:2000/v1/$3"
+    on "$1" curl -sS --unix-socket "$AGENT_SOCKET" --fail-with-body -X "$2" "${@:4}" "localhost/v1/$3"
 }
 
 # Writes a shell script from standard input as a program in $BATS_TEST_TMPDIR/bin: stand_in NAME
@@ -104,8 +99,7 @@ mounted() {
 
 # Forms a cluster of hosts 1 and 2.
 pair() {
-    on 1 networkdb up
-    join 2
+    form_cluster on 1 2
     containers 1 2
 }
 
@@ -143,7 +137,7 @@ pair_without_nft() {
         stand_in "$installer" <<<"[ \"\$*\" = 'install -y nftables' ]; umount $nft"
     done
     own_mounts "mount --bind /dev/null $nft"
-    on 1 networkdb up
-    mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
+    init_cluster on 1
+    mounted 2 sh -c "$(on 1 networkdb invite)" 3>&-
     on 1 networkdb network create first
 }

@@ -9,7 +9,7 @@ load rules
 # Gives host 1 every table that this kernel can have, and lists them in TABLES with their places.
 all_tables() {
     local bridge
-    on 1 networkdb up --encrypted
+    init_cluster on 1
     join 2
     on 1 networkdb network create app --subnet 10.50.0.0/24
     on 1 networkdb service create --network app --publish 8080:80 --publish 8053:80/udp web

@@ -11,9 +11,7 @@ setup_file() {
     for host in 1 2 3; do
         start_engine $host
     done
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    at 2 sh -c "$(at 1 networkdb token)"
-    at 3 sh -c "$(at 1 networkdb token)"
+    form_cluster at 1 2 3
     at 1 networkdb network create app
     for host in 1 2 3; do
         eventually at $host docker network inspect app

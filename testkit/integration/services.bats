@@ -11,16 +11,10 @@ start() {
     for host in 1 2 3; do
         in_network $host 'ip -6 route add default via fd77::1; sysctl -qw net.ipv4.conf.all.rp_filter=1'
     done
-    on 1 networkdb up ${TESTKIT_FAST_PATH:+--fast-path}
+    init_cluster on 1
     join 2
     join 3
     on 1 networkdb network create app --subnet 10.50.0.0/24 "$@"
-}
-
-agent_on() {
-    ip netns pids "tk-$HOSTS-$1" | while read -r pid; do
-        ! grep -qzx agent "/proc/$pid/cmdline" || echo "$pid"
-    done
 }
 
 pid_in() {

@@ -6,8 +6,7 @@ start_cluster() {
     testkit hosts up "$HOSTS" --hosts "${1:-2}" >/dev/null
     start_engine 1
     start_engine 2
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    at 2 sh -c "$(at 1 networkdb token)"
+    form_cluster at 1 2
 }
 
 stop_cluster() {
@@ -44,13 +43,6 @@ remove_networks() {
     prints_no ' overlay ' at 1 networkdb network ls || return
     prints_no . at 1 docker network ls -q --filter driver=networkdb || return
     prints_no . at 2 docker network ls -q --filter driver=networkdb
-}
-
-# Skips the test, or fails in CI: lacks REASON
-lacks() {
-    [ -z "${CI:-}" ] || { echo "$1; no test may be skipped in CI"; return 1; }
-    echo "SKIPPED $BATS_TEST_DESCRIPTION: $1" >&3
-    skip "$1"
 }
 
 # Creates a network of the cluster through Docker: net HOST ARGUMENT...

@@ -270,6 +270,6 @@ db_is_taken_back() {
 @test "running containers are taken back after their host has left and joined again" {
     start_pair 172.28.10.0/24
     at 2 networkdb leave --force
-    at 2 sh -c "$(at 1 networkdb token)"
+    at 2 sh -c "$(at 1 networkdb invite)"
     db_is_taken_back
 }

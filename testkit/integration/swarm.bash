@@ -40,9 +40,7 @@ strip_programs() {
 
 # Makes the three hosts a cluster of ours.
 start_agents() {
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    at 2 sh -c "$(at 1 networkdb token)"
-    at 3 sh -c "$(at 1 networkdb token)"
+    form_cluster at 1 2 3
 }
 
 # Runs `docker service` on the manager, and waits for the result: service COMMAND ARGUMENT...

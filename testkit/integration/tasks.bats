@@ -23,7 +23,7 @@ task_names() {
 
 @test "the panic of each lasting task ends the agent with its name" {
     at 1 docker swarm init --advertise-addr 10.77.0.2
-    at 1 networkdb up
+    init_cluster at 1
     at 1 networkdb network create --discovery app
     eventually at 1 docker network inspect app
     at 1 docker run -d --network app --stop-signal KILL --label networkdb.service=web --label networkdb.publish=8080:80 box sleep 1000

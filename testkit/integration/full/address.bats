@@ -35,7 +35,7 @@ load ../cluster
     for host in 1 2; do
         in_network "$host" "ip address add 10.8.0.$host/24 dev wg0; ip link set wg0 up"
     done
-    on 1 networkdb up | grep -F 'It also has 10.8.0.1 (wg0)'
+    init_cluster on 1 | grep -F 'It also has 10.8.0.1 (wg0)'
     on 1 networkdb up --advertise-addr 10.8.0.0/24
     join 2 | grep -F 'Its address is 10.8.0.2 (wg0)'
     containers 1 2
@@ -46,12 +46,12 @@ load ../cluster
     run_remedies on 1
     run_remedies on 2
     # Neither knows the new address of the other.
-    join 2
+    join_with_token 2
     works 1 2
 }
 
 @test "a configured address that the host loses is replaced, and reported" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2 --advertise-addr 10.77.0.3
     containers 1 2
     lease 2 10.77.0.22
@@ -63,7 +63,7 @@ load ../cluster
 
 @test "a host with a fixed address behind a NAT is told so, and joins with the printed command once ports are forwarded" {
     behind_nat 2
-    on 1 networkdb up
+    init_cluster on 1
     fails_with 'this host is behind a NAT: members see it at 10.99.0.2' join 2 --advertise-addr 10.82.0.2
     on_switch 'nft add rule ip router in ip daddr 10.99.0.2 dnat to 10.82.0.2'
     run_remedies on 2
@@ -72,7 +72,7 @@ load ../cluster
 
 @test "containers follow a new public address of a NAT" {
     profile_nat 2
-    on 1 networkdb up
+    init_cluster on 1
     join 2 --advertise-addr 10.99.0.2
     containers 1 2
     on_switch "nft 'flush chain ip router in; flush chain ip router out
@@ -86,7 +86,7 @@ load ../cluster
 
 @test "a NAT that only passes gossip is named" {
     behind_nat 2
-    on 1 networkdb up
+    init_cluster on 1
     join 2 --advertise-addr 10.99.0.2
     on 1 networkdb network create app
     for host in 1 2; do
@@ -96,7 +96,7 @@ load ../cluster
 }
 
 @test "a mistyped address is named, and the printed command mends it" {
-    on 1 networkdb up
+    init_cluster on 1
     fails_with 'members see this host at 10.77.0.3' join 2 --advertise-addr 10.77.0.33
     run_remedies on 2
     containers 1 2
@@ -114,13 +114,13 @@ load ../cluster
 @test "a token that a host cannot use is refused at once" {
     in_network 1 'ip link add nat0 type bridge; ip address add 10.0.2.15/24 dev nat0; ip link set nat0 up'
     in_network 2 'ip link add nat0 type bridge; ip address add 10.0.2.15/24 dev nat0; ip link set nat0 up'
-    on 1 networkdb up --advertise-addr nat0
-    fails_with 'which is an address of this host' join 2
+    init_cluster on 1 --advertise-addr nat0
+    fails_with 'which is an address of this host' join_with_token 2
     # A member with both versions would take the host.
     in_network 1 'ip address del fd77::2/64 dev eth0'
     on 1 networkdb up --advertise-addr eth0
     profile_ipv6-only 3
-    fails_with 'no route to the member at 10.77.0.2' join 3
+    fails_with 'no route to the member at 10.77.0.2' join_with_token 3
     prints_no . on 3 ls -A /var/lib/networkdb
     # Hosts with both versions join over IPv6.
     in_network 1 'ip address add fd77::2/64 dev eth0 nodad'
@@ -150,11 +150,11 @@ load ../cluster
 }
 
 @test "joining hosts learn the settings of the cluster" {
-    on 1 networkdb up --diagnostic-changes socket
+    init_cluster on 1
     on 1 sed -i 's/"bind-port": 7947/"bind-port": 7000, "data-path-port": 4790, "cluster": "blue"/' /var/lib/networkdb/agent.json
     on 1 sh -c 'networkdb down && networkdb up'
     join 2
-    on 2 networkdb token | on 3 networkdb up --join -
+    on 2 networkdb invite | on 3 networkdb join -
     containers 1 2 3
     on 3 curl -s localhost:2000/v1/node | grep -F 10.77.0.4:7000
     [ "$(on 3 curl -s -o /dev/null -w '%{http_code}' -X DELETE localhost:2000/v1/node)" = 403 ]

@@ -18,10 +18,10 @@ setup() {
         files_of at $host /usr/bin/redis-cli "$BATS_TEST_TMPDIR/redis-server" |
             at $host docker import --change "ENV PATH=/usr/bin:$BATS_TEST_TMPDIR" - redis:7
     done
-    at 1 networkdb up --encrypted 3>&-
+    init_cluster at 1
     at 1 networkdb network create app
     for host in 2 3; do
-        at $host sh -c "$(at 1 networkdb token)" 3>&-
+        at $host sh -c "$(at 1 networkdb invite)" 3>&-
         eventually at $host docker network inspect app
     done
 }

@@ -1,4 +1,4 @@
-# Encryption with hosts of the released version, and its advice. RELEASED names the directory with the released `networkdb`.
+# Encryption with hosts of the released version, and its advice.
 
 load ../helpers
 load ../profiles
@@ -8,7 +8,7 @@ load ../encryption
 setup() {
     export HOSTS
     routed_hosts 4
-    OLD=${RELEASED:?}/networkdb
+    OLD=${RELEASED:-}/networkdb
 }
 
 join_old() {
@@ -17,8 +17,9 @@ join_old() {
     on 4 "$OLD" up --join "${token##* }"
 }
 
+# bats test_tags=older, older:86a5d80
 @test "an old member keeps encryption and rotation from starting" {
-    cluster
+    plain cluster
     join_old
     fails_with 'older agents cannot encrypt' on 1 networkdb up --encrypted
     fails_with 'older agents cannot encrypt' on 2 networkdb network create --encrypted secret
@@ -34,8 +35,9 @@ join_old() {
     works 1 2 3
 }
 
+# bats test_tags=older, older:86a5d80
 @test "an old agent that joins late is a finding, and carries nothing in the clear" {
-    encrypted_cluster
+    cluster
     talk 1 2 3
     capture
     join_old
@@ -49,7 +51,7 @@ join_old() {
         ((step % 20 == 1)) || continue
         run ! on 4 "$OLD" network create app --subnet 10.50.0.0/24
         run ! on 4 "$OLD" attach --network "$id" --name c4 --netns "/run/netns/$HOSTS-c4"
-        on 4 curl -s "localhost:2000/joinnetwork?nid=$id"
+        on 4 curl -s --unix-socket "$AGENT_SOCKET" "localhost:2000/joinnetwork?nid=$id"
     done
     for host in 1 2 3; do
         eventually restore $host
@@ -61,7 +63,7 @@ join_old() {
 }
 
 @test "the same random steps on a plain network show its packets" {
-    cluster
+    plain cluster
     random_steps 25
     exceeds clear 100
     echo "# $(cat "$BATS_TEST_TMPDIR/wire")" >&3
@@ -72,8 +74,11 @@ join_old() {
         in_network $host "ip -4 address flush dev eth0; sysctl -qw net.ipv6.conf.eth0.disable_ipv6=0
             ip address add 2001:db8::$host/64 dev eth0 nodad"
     done
-    on 1 networkdb up --advertise-addr 2001:db8::1 | grep 'is public.* networkdb up --encrypted'
-    encrypted_cluster
+    plain init_cluster on 1 --advertise-addr 2001:db8::1 | grep 'is public.* networkdb up --encrypted'
+    on 1 networkdb up --encrypted
+    join 2
+    join 3
+    containers 1 2 3
     talk 1 2 3
     capture
     inside c1 ping -c 1 -W 5 -M 'do' -s 1322 10.50.0.12
@@ -92,8 +97,8 @@ has_peers() {
 }
 
 @test "tunnels follow another VXLAN port, wrong endpoints, another namespace, a smaller MTU, and a host with a new key" {
-    on 1 networkdb up --data-path-port 4777
-    encrypted_cluster
+    init_cluster on 1 --data-path-port 4777
+    cluster
     for host in 1 2; do
         in_tunnel $host "wg show \$DEV peers | xargs -I KEY wg set \$DEV peer KEY endpoint 10.77.0.$((4 - host)):21771"
     done
@@ -119,7 +124,7 @@ has_peers() {
 }
 
 @test "each fault of the device is repaired by itself, and a host that obeys is removed" {
-    encrypted_cluster
+    cluster
     for kind in $(seq 10 21); do
         [ "$kind" != 16 ] || ! has_kernel_wireguard || continue
         echo "kind $kind"

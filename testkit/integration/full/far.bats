@@ -1,6 +1,6 @@
 # Links that are long, lose packets, or break between two hosts. No host has a setting for them.
 #
-# RELEASED is the directory with the programs of release 0.1.2. ROUND_TRIP replaces the 300 ms of the far link.
+# ROUND_TRIP replaces the 300 ms of the far link.
 
 load ../helpers
 load ../profiles
@@ -33,7 +33,7 @@ refutes() {
 }
 
 @test "20 of 20 joins succeed over a far link" {
-    on 1 networkdb up
+    init_cluster on 1
     far 2
     for _ in $(seq 20); do
         join 2
@@ -43,7 +43,7 @@ refutes() {
 }
 
 @test "status stays good with one far host" {
-    on 1 networkdb up
+    init_cluster on 1
     far 2
     join 2
     # A range needs the record of each host, which shows that it is not too old.
@@ -54,7 +54,7 @@ refutes() {
 }
 
 @test "status stays good with two near hosts and a far one" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     far 3
     join 3
@@ -62,9 +62,10 @@ refutes() {
     stays_good 1 2 3
 }
 
+# bats test_tags=older, older:9e4c7d8
 @test "a suspicion that is refuted is no failure, also if release 0.1.2 has raised it" {
     on 1 "${RELEASED:?}/networkdb" up
-    join 2
+    join_with_token 2
     # The count begins again when a host returns from a failure.
     eventually refutes 3
 }

@@ -1,4 +1,4 @@
-# The fast path with faults, other software and other kinds of hosts. RELEASED names the programs of release 9e4c7d8.
+# The fast path with faults, other software and other kinds of hosts.
 
 load ../helpers
 load ../profiles
@@ -176,7 +176,7 @@ both_say() {
     keep one talk 10.50.0.22
     are_fast 1
     in_network 1 "nft 'table inet operator { chain in { type filter hook input priority 0; udp dport 4789 drop; }; }'"
-    run ! inside client timeout 1 python3 "$FAST" ask 1 10.50.0.22
+    run -124 inside client timeout 1 python3 "$FAST" ask 1 10.50.0.22
     is_stalled() {
         local before
         before=$(fast_packets 1)
@@ -255,7 +255,7 @@ served_through_balancer() {
 
 @test "a host behind 1:1 NAT receives on the fast path" {
     profile_nat 2
-    on 1 networkdb up --fast-path
+    plain init_cluster on 1 --fast-path
     join 2 "${FLAG[2]}"
     on 1 networkdb network create app --subnet 10.50.0.0/24
     server 1 app client 10.50.0.11
@@ -265,21 +265,23 @@ served_through_balancer() {
     are_fast 1 2
 }
 
+# bats test_tags=older, older:9e4c7d8
 @test "an upgrade to the fast path and a downgrade lose no connection" {
-    [ -n "${RELEASED:-}" ] || skip 'RELEASED is not set'
-    PATH=$RELEASED:$PATH start
-    PATH=$RELEASED:$PATH server 2 app far 10.50.0.22 --service web
+    released on 1 networkdb up
+    released join_with_token 2
+    released start_network
+    released server 2 app far 10.50.0.22 --service web
     eventually served_through_balancer
     keep before talk "$VIP"
     on 1 sh -c 'networkdb down && networkdb up --fast-path'
     eventually gets "far 10.50.0.11 $VIP" "$VIP"
     keep mixed talk "$VIP"
     are_fast 1
-    PATH=$RELEASED:$PATH on 3 sh -c "$(on 1 networkdb token)"
+    released join_with_token 3
     on 2 sh -c 'networkdb down && networkdb up --fast-path'
     are_fast 2
     on 1 sh -c 'networkdb up --fast-path=false && networkdb down'
-    PATH=$RELEASED:$PATH on 1 networkdb up
+    released on 1 networkdb up
     eventually served_through_balancer
     still_talk before mixed
     eventually on 1 networkdb status

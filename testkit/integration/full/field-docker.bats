@@ -14,11 +14,10 @@ setup_file() {
     routed_hosts 3
     far_machine
     for host in 1 2 3; do start_engine $host; done
-    at 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
-    for host in 2 3; do at $host sh -c "$(at 1 networkdb token)"; done
+    form_cluster at 1 2 3
     # Some clients are in these subnets. Without the label, no other container may send to that of an encrypted network.
-    at 1 networkdb network create app --subnet 10.50.0.0/24 ${TESTKIT_ENCRYPTED:+--label networkdb.hides-routes=yes}
-    at 1 networkdb network create aaa --subnet 10.51.0.0/24 ${TESTKIT_ENCRYPTED:+--label networkdb.hides-routes=yes}
+    at 1 networkdb network create app --subnet 10.50.0.0/24 --label networkdb.hides-routes=yes
+    at 1 networkdb network create aaa --subnet 10.51.0.0/24 --label networkdb.hides-routes=yes
     for host in 1 2 3; do eventually at $host docker network inspect app aaa; done
 }
 

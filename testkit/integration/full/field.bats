@@ -1,4 +1,4 @@
-# Published ports in the situations of public bug reports, without an engine. TESTKIT_ENCRYPTED encrypts the network.
+# Published ports in the situations of public bug reports, without an engine.
 
 load ../helpers
 load ../profiles
@@ -10,7 +10,7 @@ load ../remedies
 # Forms a cluster with the network `app`, and the service `web` on port 8080.
 start() {
     far_machine
-    on 1 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} ${TESTKIT_FAST_PATH:+--fast-path}
+    init_cluster on 1
     join 2
     join 3
     on 1 networkdb network create app --subnet 10.50.0.0/24 --subnet fd50::/64
@@ -212,7 +212,7 @@ stop_server() {
 }
 
 @test "a freed VIP is the last address to be given away, and returns to its service" {
-    on 1 networkdb up
+    init_cluster on 1
     on 1 networkdb network create app --subnet 10.50.0.0/28
     vip=$(on 1 networkdb service create --network app api)
     on 1 networkdb service rm api
@@ -227,17 +227,18 @@ stop_server() {
     [ "$last" = "$vip" ]
 }
 
+# bats test_tags=older, older:9e4c7d8
 @test "an older agent refuses a port with an address, and never opens it" {
-    on 1 networkdb up
+    plain init_cluster on 1
     on 1 networkdb network create app
-    PATH=$RELEASED:$PATH join 2
+    released join_with_token 2
     fails_with 'upgrade networkdb' on 1 networkdb service create --network app -p 10.77.0.0/24:5432:80 db
-    PATH=$RELEASED:$PATH on 2 networkdb leave
+    released on 2 networkdb leave
     eventually on 1 networkdb service create --network app -p 10.77.0.0/24:5432:80 -p 8080:80 db
     replica 1 app db a
-    PATH=$RELEASED:$PATH join 3
+    released join_with_token 3
     eventually outside_gets "a $OUTSIDE" tcp "${ADDRESS[3]}" 8080
-    PATH=$RELEASED:$PATH on 3 networkdb service update --alias-add sql db
+    released on 3 networkdb service update --alias-add sql db
     eventually on 1 sh -c 'networkdb service inspect db | grep sql'
     outside_gets ConnectionRefusedError tcp "${ADDRESS[3]}" 5432
     outside_gets "a $OUTSIDE" tcp "${ADDRESS[1]}" 5432

@@ -1,4 +1,4 @@
-# Hosts find each other again after their addresses have changed, or their server. RELEASED names the directory with 9dcd6c27.
+# Hosts find each other again after their addresses have changed, or their server.
 
 load ../helpers
 load ../profiles
@@ -16,9 +16,9 @@ load ../mesh
     eventually prints 10.77.0.50 advertised 1
     eventually reports 'networkdb token' on 1
     eventually reports 'networkdb token' on 2
-    named_join 2
+    named_join_with_token 2
     works 1 2 3
-    named_join 2 -o json | grep '"changed": false'
+    named_join_with_token 2 -o json | grep '"changed": false'
 }
 
 @test "neighbours follow the name of their peer" {
@@ -34,7 +34,7 @@ load ../mesh
 @test "a name for the server's address reaches all homes, also if DNS is late" {
     mixed_hosts server home neighbour home
     name_is 10.77.0.2
-    prints 'address is 10.77.0.2' named_up 1 --encrypted --advertise-addr "$NAME"
+    prints 'address is 10.77.0.2' named_init 1 --advertise-addr "$NAME"
     named_join 2
     join_with 2 3
     join_with 3 4
@@ -53,7 +53,7 @@ load ../mesh
     containers 1 2 3
     lease 1 10.77.0.50
     eventually prints 10.77.0.50 advertised 1
-    named_join 2
+    named_join_with_token 2
     works 1 2 3
     restart_all 2 3
     lease 1 10.77.0.2
@@ -88,7 +88,7 @@ load ../mesh
     mixed_cluster server home
     containers 1 2
     wipe 1
-    named_up 1 --encrypted
+    named_init 1
     eventually reports 'another node answers at its address' on 2
     reports 'networkdb leave --force' on 2
     on 1 networkdb leave --force
@@ -123,14 +123,14 @@ load ../mesh
 
 @test "another cluster at the old address of the server is only a note" {
     mixed_hosts server home plain
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     lease 1 10.77.0.50
     eventually prints 10.77.0.50 advertised 1
-    named_join 2
+    named_join_with_token 2
     lease 3 10.77.0.2
     on_router 2 'ip neigh flush all'
-    named_up 3
+    named_init 3
     on 2 networkdb down
     named_up 2
     eventually prints 'also looks for members at 10.77.0.2' on 2 networkdb status
@@ -140,7 +140,7 @@ load ../mesh
 
 @test "another cluster at the address that a member had before a restart is only a note" {
     mixed_hosts plain plain plain plain
-    named_up 1
+    named_init 1
     named_join 2
     named_join 3
     eventually prints 10.77.0.4 on 2 networkdb node ls
@@ -149,7 +149,7 @@ load ../mesh
     eventually prints 10.77.0.50 on 1 networkdb node ls
     lease 4 10.77.0.4
     in_network 2 'ip neigh flush all'
-    named_up 4
+    named_init 4
     named_up 2
     eventually prints 'also looks for members at 10.77.0.4' on 2 networkdb status
     on 2 networkdb status
@@ -193,7 +193,7 @@ load ../mesh
     containers 1 2
     wipe 1
     eventually sees 1 down 2
-    token=$(on 2 networkdb token | cut -d ' ' -f 3-)
+    token=$(token_of 2)
     on 2 networkdb down
     on_switch "nft 'add table bridge cuts; add chain bridge cuts cuts { type filter hook forward priority filter; }; add rule bridge cuts cuts udp dport 4788 drop'"
     fails_with 'none has called this host' named_up 1 "$token"
@@ -210,7 +210,7 @@ load ../mesh
 @test "a rebuilt server with another address is found by its name" {
     mixed_hosts server home home
     name_is 10.77.0.2
-    named_up 1 --encrypted --advertise-addr "$NAME"
+    named_init 1 --advertise-addr "$NAME"
     named_join 2
     named_join 3
     containers 1 2 3
@@ -234,10 +234,10 @@ load ../mesh
     containers 1 2
 }
 
-@test "a home joins and returns while the name in its token gets no answer" {
+@test "a home joins and returns while the name in its invitation gets no answer" {
     mixed_hosts server home
     name_is 10.77.0.2
-    named_up 1 --encrypted --advertise-addr "$NAME"
+    named_init 1 --advertise-addr "$NAME"
     echo >"/etc/netns/tk-$HOSTS-2/hosts"
     silence_names 2
     within 18 named_join 2
@@ -302,7 +302,7 @@ load ../mesh
 
 @test "a copy remembers its original over a restart" {
     mixed_hosts plain plain
-    named_up 1
+    named_init 1
     copy_state 1 2
     named_up 2
     before=$(node_id 2)
@@ -318,9 +318,7 @@ load ../mesh
 
 @test "an encrypted cluster of the last release with two homes upgrades without loss" {
     mixed_hosts server home random-ports
-    released named_up 1 --encrypted
-    released named_join 2
-    released named_join 3
+    released named_cluster 3
     released containers 1 2 3
     for pair in 2:3 3:1; do
         inside "c${pair%:*}" ping -i 0.05 "10.50.0.1${pair#*:}" >"$BATS_TEST_TMPDIR/pings$pair" 3>&- &
@@ -338,10 +336,10 @@ load ../mesh
 @test "hosts of the last release take the tokens of this one, and reach a hidden host" {
     mixed_hosts server public home plain
     name_is 10.77.0.2
-    named_up 1 --encrypted --advertise-addr "$NAME"
+    named_init 1 --advertise-addr "$NAME"
     filter 2
     named_join 2
-    token=$(on 1 networkdb token | cut -d ' ' -f 3-)
+    token=$(token_of 1)
     released named_up 3 "$token"
     released named_up 4 "$token"
     containers 1 2 3 4

@@ -1,5 +1,4 @@
 # Hosts with firewalls of other programs. Each remedy of `status` is run. Host 1 is 10.77.0.2.
-# RELEASED names the directory with the released `networkdb`.
 # shellcheck disable=SC2016 # Inner shells expand the commands.
 
 load ../helpers
@@ -55,12 +54,16 @@ all_works() {
 # Starts a server on host 3, and a cluster on host 1.
 start() {
     on 3 python3 -m http.server 80 >/dev/null 2>&1 3>&- &
-    first networkdb up
+    first networkdb init ${TESTKIT_PLAIN:+--encrypted=false} 3>&-
 }
 
 # Lets host 2 join, and starts a container with a published port on host 1.
 join_and_publish() {
-    first networkdb token | grep -o '[^ ]*$' | tail -n 1 | on 2 networkdb up --join -
+    first networkdb invite | on 2 networkdb join - 3>&-
+    publish
+}
+
+publish() {
     first networkdb network create app
     first networkdb run --network app --name web --publish 8080:80 -- python3 -c "
 import socket
@@ -74,7 +77,7 @@ while True:
 # Opens a firewall that drops by default, and loads its stored rules again: journey NAME RELOAD_COMMAND
 journey() {
     start
-    mend "($1) closes 4789/udp, 7947/tcp, 7947/udp"
+    mend "($1) closes 4788/udp, 7947/tcp, 7947/udp"
     eventually first networkdb status
     join_and_publish
     run -1 first networkdb run --network app --name out -- sh -c "timeout 2 bash -c ': </dev/tcp/10.77.0.4/80' || exit 1"
@@ -87,10 +90,10 @@ journey() {
 @test "ufw" {
     first ufw --force enable
     journey ufw 'ufw reload; nft flush ruleset; ufw --force enable'
-    first sh -ec 'ufw delete allow 4789/udp; ufw deny from 10.77.0.3 to any port 4000:5000 proto udp; ufw deny 4789/udp'
-    mend '(ufw) closes 4789/udp'
+    first sh -ec 'ufw delete allow 4788/udp; ufw deny from 10.77.0.3 to any port 4000:5000 proto udp; ufw deny 4788/udp'
+    mend '(ufw) closes 4788/udp'
     first ufw default deny outgoing
-    mend '(ufw) closes 4789/udp, 7947/tcp, 7947/udp'
+    mend '(ufw) closes 4788/udp, 7947/tcp, 7947/udp'
     all_works
 }
 
@@ -101,8 +104,8 @@ journey() {
     eventually first firewall-cmd --state
     first sh -ec 'firewall-cmd --permanent --zone=work --add-interface=eth0; firewall-cmd --reload'
     journey firewalld 'firewall-cmd --reload'
-    first firewall-cmd --zone=work --add-rich-rule='rule port port=4789 protocol=udp drop'
-    mend '(firewalld) closes 4789/udp'
+    first firewall-cmd --zone=work --add-rich-rule='rule port port=4788 protocol=udp drop'
+    mend '(firewalld) closes 4788/udp'
     all_works
 }
 
@@ -139,7 +142,7 @@ table inet crowd {
 }
 END
     record_nft
-    start
+    plain start
     join_and_publish
     all_works
     for element in 'banned { 10.77.0.2/31 }' 'closed { 4789 }'; do
@@ -158,7 +161,7 @@ END
     join_and_publish
     all_works
     record_nft
-    first networkdb token | grep -o '[^ ]*$' | tail -n 1 | on 3 networkdb up --join -
+    first networkdb invite | on 3 networkdb join - 3>&-
     eventually sh -c "ip netns exec tk-$HOSTS-1 nft list set inet networkdb-tunnels members4 | grep -q 10.77.0.4"
     on 1 nft 'add element ip crowd banned { 44.0.0.1 }'
     eventually first networkdb status
@@ -181,7 +184,7 @@ with_iptables() {
 }
 
 @test "a port that is closed elsewhere leads to the host whose firewall has the rule" {
-    start
+    plain start
     join_and_publish
     on 2 networkdb run --network app --name idle -- sleep infinity >/dev/null 2>&1 3>&- &
     all_works
@@ -194,7 +197,7 @@ with_iptables() {
 }
 
 @test "dropped VXLAN is named if a tunnel is broken" {
-    start
+    plain start
     join_and_publish
     on 2 networkdb run --network app --name idle -- sleep infinity >/dev/null 2>&1 3>&- &
     all_works
@@ -209,7 +212,7 @@ with_iptables() {
 
 @test "a host that cannot write its rules or settings says so" {
     first sh -ec 'mount --bind /proc/sys /proc/sys; mount -o remount,bind,ro /proc/sys'
-    first sh -ec 'networkdb up; networkdb network create local --driver bridge'
+    first sh -ec 'networkdb init --encrypted=false; networkdb network create local --driver bridge'
     eventually reports 'net.ipv4.conf.all.forwarding is 0'
     on 1 sysctl -qw net.ipv4.ip_forward=1
     eventually first networkdb status
@@ -221,11 +224,13 @@ with_iptables() {
     first nft list table inet networkdb-tunnels
 }
 
-@test "the rules of the released version are taken over, and its hosts are members" {
-    old=${RELEASED:?must name a directory with the released networkdb}
+# bats test_tags=older, older:86a5d80
+@test "the rules of release 0.1.1 are taken over, and its hosts are members" {
     first sh -ec 'iptables -P FORWARD DROP; iptables -N DOCKER-USER; iptables -I FORWARD -j DOCKER-USER'
-    PATH=$old:$PATH start
-    PATH=$old:$PATH join_and_publish
+    on 3 python3 -m http.server 80 >/dev/null 2>&1 3>&- &
+    released first networkdb up
+    released first networkdb token | grep -o '[^ ]*$' | tail -n 1 | released on 2 networkdb up --join -
+    released publish
     first iptables -S DOCKER-USER | grep br-
     first sh -ec 'networkdb down; networkdb up'
     eventually prints_no br- first iptables -S DOCKER-USER
@@ -236,7 +241,7 @@ with_iptables() {
 @test "a program that turns forwarding on later gets it, also after leave" {
     add_lan 2
     on 3 ip route add 192.168.70.0/24 via 10.77.0.3
-    on 2 sh -ec 'networkdb up; networkdb network create app; networkdb run --network app --name once -- true'
+    on 2 sh -ec 'networkdb init; networkdb network create app; networkdb run --network app --name once -- true'
     is_unreachable 192.168.70.2 on 3
     on 2 sysctl -qw net.ipv4.ip_forward=1
     eventually on 3 ping -c 1 -W 1 192.168.70.2
@@ -251,7 +256,7 @@ with_iptables() {
         on 2 ip link add "tap$number" up master machines type veth peer eth0 netns "$HOSTS-vm$number"
         inside "vm$number" sh -ec "ip address add 192.168.71.$number/24 dev eth0; ip link set eth0 up"
     done
-    on 2 sh -ec 'networkdb up; networkdb network create app; networkdb run --network app --name once -- true'
+    on 2 sh -ec 'networkdb init; networkdb network create app; networkdb run --network app --name once -- true'
     on 2 nft list table inet networkdb-forwarding | grep machines
     eventually reaches vm1 192.168.71.2
 }
@@ -262,7 +267,7 @@ with_iptables() {
     stop_docker 2 TERM
     # As after a reboot.
     at 2 sh -ec 'nft flush ruleset; ip link del docker0; sysctl -qw net.ipv4.ip_forward=0'
-    at 2 sh -ec 'networkdb up; networkdb network create app; networkdb run --network app --name out -- ping -c 1 10.77.0.4'
+    at 2 sh -ec 'networkdb init; networkdb network create app; networkdb run --network app --name out -- ping -c 1 10.77.0.4'
     start_docker 2
     at 2 iptables -S FORWARD | grep -x -- '-P FORWARD DROP'
     eventually at 2 networkdb run --network app --name out -- ping -c 1 -W 1 10.77.0.4

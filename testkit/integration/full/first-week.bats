@@ -46,10 +46,11 @@ paste_remedy() {
 
 @test "a closed port is named at the first join, its remedy can be pasted, and tables need no VXLAN" {
     firewall
-    typed 'networkdb up --encrypted'
-    fails_with 'its firewall and its security group' on 2 sh -c "$(typed 'sudo networkdb token') 3>&-"
+    command=$(typed 'networkdb init' | tail -n 1)
+    fails_with 'firewall' on 2 sh -c "$command 3>&-"
     paste_remedy 'the firewall of this host'
     in_system 1 grep 'tcp dport 7947' /etc/nftables.conf
+    on 2 sh -c "$command" 3>&-
     eventually on 2 networkdb status
     prints_no 4789 in_system 1 cat /etc/nftables.conf
     typed 'sudo networkdb table put flags t k v; sleep 2; sudo networkdb status'
@@ -57,8 +58,8 @@ paste_remedy() {
 
 @test "a firewall that accepts only new connections is named, and the manual's rule restricts a port" {
     firewall 'ct state new accept'
-    typed 'networkdb up; sudo networkdb network create app; sudo networkdb status'
-    on 2 sh -c "$(typed 'sudo networkdb token')" 3>&-
+    typed 'networkdb init --encrypted=false; sudo networkdb network create app; sudo networkdb status'
+    on 2 sh -c "$(typed 'sudo networkdb invite')" 3>&-
     typed 'sudo networkdb service create --network app --publish 8080:80 web'
     on 2 networkdb run --network app --name web1 --service web -- sh -c "echo \$\$ >$BATS_TEST_TMPDIR/server; exec networkdb hello" >/dev/null 2>&1 3>&- &
     paste_remedy 'closes 4789/udp'
@@ -70,14 +71,14 @@ paste_remedy() {
 
 @test "sudo finds the program with the path of RHEL" {
     in_system 1 sed -i 's,secure_path=.*,secure_path = /sbin:/bin:/usr/sbin:/usr/bin,' /etc/sudoers
-    typed 'networkdb up; sudo networkdb status'
+    typed 'networkdb init; sudo networkdb status'
 }
 
 @test "wg show works without wireguard-go, and its unit runs it once it is installed" {
+    needs_wireguard_go
     in_system 1 mv /usr/bin/wireguard-go /root/
-    typed 'networkdb up; sudo wg show'
+    typed 'networkdb init --encrypted=false; sudo wg show'
     prints_no . in_system 1 systemctl --failed --no-legend
-    ! unshare --net ip link add type wireguard 2>/dev/null || return 0
     typed 'networkdb up --encrypted'
     printf '#!/bin/sh\nmv /root/wireguard-go /usr/bin/; sleep 5\n' | in_system 1 install /dev/stdin /usr/local/bin/apt-get
     paste_remedy 'wireguard-go is not installed'
@@ -85,7 +86,7 @@ paste_remedy() {
 }
 
 @test "switches without an effect and missing rights are named" {
-    typed 'networkdb up --encrypted --fast-path' | grep 'In encrypted networks it only'
+    typed 'networkdb init --fast-path' | grep 'In encrypted networks it only'
     typed 'sudo networkdb network create --encrypted=false app 2>&1' | grep 'encrypted despite'
     typed 'echo "networks: [{name: b, encrypted: false}]" | networkdb apply --dry-run - 2>&1' | grep 'b will be encrypted'
     typed 'echo "networks: [{name: app, encrypted: false}]" | networkdb apply --dry-run - 2>&1' | grep 'app is encrypted, because'

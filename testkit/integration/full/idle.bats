@@ -4,6 +4,8 @@
 
 load ../helpers
 
+IDLE=$HOSTS
+
 teardown() {
     for HOSTS in "${CLUSTERS[@]}"; do
         down
@@ -14,7 +16,7 @@ teardown() {
 # others the last one: form NAME COUNT PROGRAM [PROGRAM]
 form() {
     local host join
-    export HOSTS=idle$$$1
+    export HOSTS=$IDLE$1
     CLUSTERS+=("$HOSTS")
     testkit hosts up "$HOSTS" --hosts "$2" >/dev/null
     on 1 "$3" up --encrypted >/dev/null
@@ -36,7 +38,7 @@ container_on() {
 
 # Prints the bytes that the hosts of a cluster have sent: sent NAME
 sent() {
-    ip netns exec "tk-idle$$$1-sw" cat /proc/net/dev | awk '$1 ~ /^p[0-9]+:/ { sum += $2 } END { print sum }'
+    ip netns exec "tk-$IDLE$1-sw" cat /proc/net/dev | awk '$1 ~ /^p[0-9]+:/ { sum += $2 } END { print sum }'
 }
 
 # Compares two clusters for longer than a session of WireGuard: sends_no_more HOSTS
@@ -89,13 +91,13 @@ has_note() {
 
 @test "among many members without containers, a tunnel with traffic gets more probes than one without" {
     CLUSTERS=("$HOSTS")
-    up 3
+    plain up 3
     create 1 app --subnet 10.50.0.0/16
     for host in 1 2 3; do
         eventually container $host app "c$host" --ip "10.50.$host.1"
     done
     for number in $(seq 28); do
-        on 3 setsid networkdb agent --node-id "m$number" --insecure-gossip --bind-port 0 --join host1 >/dev/null 2>&1 3>&- &
+        on 3 setsid networkdb agent --node-id "m$number" --key-file /var/lib/networkdb/gossip.key --bind-port 0 --join host1:7947 >/dev/null 2>&1 3>&- &
     done
     eventually eventually has_members 31
     # New rows count as used for a while.

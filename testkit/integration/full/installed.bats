@@ -35,8 +35,7 @@ are_connected() {
 @test "the package and cargo install connect Docker containers by name, also after a reboot" {
     as_root 1 sh -c 'cat >/root/new.deb && dpkg --install /root/new.deb' <"${PACKAGE:?}"
     as_root 2 install /dev/stdin /usr/local/bin/networkdb <"${INSTALLED:?}"
-    as_root 1 networkdb up --encrypted
-    as_root 2 sh -c "$(as_root 1 networkdb token)"
+    form_cluster as_root 1 2
     as_root 2 networkdb network create app
     for host in 1 2; do
         eventually as_root $host docker network inspect app

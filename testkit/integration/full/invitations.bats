@@ -1,4 +1,4 @@
-# `init`, `join` and `invite`. tutorial.bats has them under systemd, and up.bats has `add`. RELEASED names the directory with 9dcd6c27.
+# `init`, `join` and `invite`. tutorial.bats has them under systemd, and up.bats has `add`.
 
 load ../helpers
 load ../profiles
@@ -102,11 +102,12 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     prints 'host1 +used .*host1 +used ' on 3 networkdb invite ls
 }
 
-@test "a cluster with a host of the last release takes an invited host" {
+# bats test_tags=older, older:9dcd6c27
+@test "a cluster with a host of release 0.1.3 takes an invited host" {
     mixed_hosts server server server
     released named_up 1 --encrypted
     fails_with 'agent is older' on 1 networkdb invite
-    named_join 2
+    named_join_with_token 2
     command=$(on 2 networkdb invite)
     released fails_with 'newer version' named_up 3 --join "${command##* }"
     named 3 "$command"

@@ -31,7 +31,7 @@ admin_host() {
     routed_hosts 1
     admin_host 1 /bin/sh
     install_program 1 plain
-    in_system 1 sh -c 'networkdb up && networkdb down && truncate -s 9 /var/lib/networkdb/node.json'
+    in_system 1 sh -c 'networkdb init && networkdb down && truncate -s 9 /var/lib/networkdb/node.json'
     fails_with 'the agent has ended: ' in_system 1 networkdb up
     fails_with 'node.json: EOF' in_system 1 networkdb up
 }
@@ -42,7 +42,7 @@ admin_host() {
     admin_host 1 /bin/sh
     install_program 1 plain
     for host in 'in_system 1' 'on 2'; do
-        $host networkdb up 3>&-
+        $host networkdb init 3>&-
         before=$($host cat /var/lib/networkdb/agent.json)
         fails_with 'VXLAN has that port' $host networkdb up --wireguard-port 4789 3>&-
         [ "$($host cat /var/lib/networkdb/agent.json)" = "$before" ]
@@ -54,8 +54,8 @@ admin_host() {
     routed_hosts 2
     admin_host 2 /bin/sh
     install_program 2 plain
-    on 1 networkdb up
-    in_system 2 sh -c "$(on 1 networkdb token)"
+    init_cluster on 1
+    in_system 2 sh -c "$(on 1 networkdb invite)"
     on 1 networkdb network create app
     in_system 2 systemd-run networkdb run --network app --name web -- sleep 1000
     eventually on 1 networkdb run --network app --name before -- ping -c 1 -W 1 web

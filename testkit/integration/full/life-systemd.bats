@@ -14,8 +14,7 @@ setup_file() {
         boot $host
         copy_program $host
     done
-    in_system 1 networkdb up --encrypted
-    in_system 2 sh -c "$(in_system 1 networkdb token)"
+    form_cluster in_system 1 2
     in_system 1 networkdb network create app
 }
 
@@ -77,9 +76,9 @@ reaches_first() {
 }
 
 @test "wireguard-go is replaced if it hangs" {
-    ! unshare --net ip link add type wireguard 2>/dev/null || skip 'this kernel has WireGuard'
+    needs_wireguard_go
     in_system 1 pkill -STOP wireguard-go
-    run ! reaches_first 2
+    fails_with '1 packets transmitted, 0 received' reaches_first 2
     patiently reaches_first 2
     patiently are_well 4
 }

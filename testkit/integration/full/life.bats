@@ -1,4 +1,4 @@
-# Each event in the life of a cluster, on real agents. RELEASED names the directory with the `networkdb` of release 0.1.2.
+# Each event in the life of a cluster, on real agents.
 
 load ../helpers
 load ../profiles
@@ -32,7 +32,7 @@ free_addresses() {
 }
 
 @test "a copy of a running host becomes a member of its own, also with a configured id" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     containers 1 2
     for id in '' second; do
@@ -56,7 +56,7 @@ free_addresses() {
 }
 
 @test "a copy that knows no member joins its original when it has met it" {
-    on 1 networkdb up
+    init_cluster on 1
     copy_state 1 2
     on 2 networkdb up 3>&-
     # The agent may start again before it answers.
@@ -65,7 +65,7 @@ free_addresses() {
 }
 
 @test "a backup on a new machine is the same host" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     on 1 networkdb network create app
     id=$(node_id 2)
@@ -89,7 +89,7 @@ free_addresses() {
 }
 
 @test "after rotations on both sides of a partition, one side takes the token of the other" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     containers 1 2
     testkit hosts fault add "$HOSTS" 'partition=1|2'
@@ -101,7 +101,7 @@ free_addresses() {
     is_decided() { [ "$( (codes 1; codes 2) | sort | xargs)" = 'member-key-outdated own-key-outdated' ]; }
     eventually is_decided
     if has_code own-key-outdated 2; then
-        join 2 3>&-
+        join_with_token 2
     else
         on 1 sh -c "$(on 2 networkdb token)" 3>&-
     fi
@@ -109,7 +109,7 @@ free_addresses() {
 }
 
 @test "dead hosts are named when they hold a subnet, and one command frees it" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     on 1 networkdb network create app --subnet 10.50.0.0/26
     container 1 app c1
@@ -125,12 +125,13 @@ free_addresses() {
     [ "$(free_addresses)" = "$before" ]
 }
 
+# bats test_tags=older, older:9e4c7d8
 @test "a cluster of release 0.1.2 with a dead host upgrades host by host" {
-    PATH=${RELEASED:?}:$PATH on 1 networkdb up --encrypted
-    PATH=$RELEASED:$PATH join 2
-    PATH=$RELEASED:$PATH join 3
-    PATH=$RELEASED:$PATH containers 1 2 3
-    PATH=$RELEASED:$PATH die 3
+    released on 1 networkdb up --encrypted
+    released join_with_token 2
+    released join_with_token 3
+    released containers 1 2 3
+    released die 3
     for host in 1 2; do
         restart_all $host
         eventually has_code host-down $host
@@ -143,7 +144,7 @@ free_addresses() {
 }
 
 @test "ephemeral hosts leave nothing after ten minutes, and one that was cut off returns" {
-    on 1 networkdb up --encrypted
+    init_cluster on 1
     join 2 --ephemeral
     containers 1 2
     before=$(free_addresses)

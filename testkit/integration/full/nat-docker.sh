@@ -104,10 +104,10 @@ for host in 1 2 3; do
     tar -C /image -c . | on $host docker import - box
 done
 
-# An emulated host can take longer than `up` waits.
-eventually on 1 networkdb up --encrypted
-join=$(on 1 networkdb token)
+# An emulated host can take longer than `init` waits.
+eventually on 1 networkdb init
 for host in 2 3; do
+    join=$(on 1 networkdb invite)
     eventually on $host sh -c "$join | grep 'They reach it through WireGuard'"
 done
 eventually on 2 networkdb network create app

@@ -1,4 +1,4 @@
-# Hosts behind a NAT, and relays: faults, settings, and clusters that began elsewhere. RELEASED names the directory with 9e4c7d8.
+# Hosts behind a NAT, and relays: faults, settings, and clusters that began elsewhere.
 
 load ../helpers
 load ../profiles
@@ -94,7 +94,7 @@ works_without() {
     lease 1 10.77.0.50
     eventually prints 10.77.0.50 advertised 1
     eventually reports 'is down' on 2
-    named_join 2
+    named_join_with_token 2
     works 1 2
 }
 
@@ -105,7 +105,7 @@ works_without() {
         on_router $home 'nft flush chain ip home in
             sysctl -qw net.netfilter.nf_conntrack_udp_timeout=30 net.netfilter.nf_conntrack_udp_timeout_stream=30'
     done
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     named_join 3
     containers 1 2 3
@@ -119,7 +119,7 @@ works_without() {
 
 @test "twelve hosts of all kinds join at once, and outlive a server" {
     mixed_hosts server plain home neighbour random-ports neighbour pppoe home random-ports ipv6-guest ipv4-only home
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     for host in {3..12}; do
         named_join "$host" || true &
@@ -176,7 +176,7 @@ works_without() {
 
 @test "a host with --relay=false neither is a relay nor uses one" {
     mixed_hosts server random-ports random-ports
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     named_join 3
     containers 1 2 3
@@ -195,7 +195,7 @@ works_without() {
 
 @test "blocked UDP and a plain network say so, and the printed command mends it" {
     mixed_hosts plain home
-    named_up 1
+    plain named_init 1
     on 1 networkdb network create app --subnet 10.50.0.0/24
     on_router 2 'nft add rule ip home through meta l4proto udp drop'
     fails_with 'WireGuard gets no answer from 10.77.0.2:4788' named_join 2
@@ -209,7 +209,7 @@ works_without() {
 
 @test "a server says so while another program has its port for IPv6" {
     mixed_hosts server ipv6-guest
-    named_up 1 --encrypted
+    named_init 1
     on 1 networkdb down
     ip netns exec "tk-$HOSTS-1" python3 -c "import socket, time
 server = socket.create_server(('::', 7947), family=socket.AF_INET6)
@@ -225,8 +225,8 @@ time.sleep(600)" 3>&- &
 
 @test "a knock with an ended key changes nothing" {
     mixed_hosts server home
-    named_up 1 --encrypted
-    token=$(on 1 networkdb token | cut -d ' ' -f 3-)
+    named_init 1
+    token=$(token_of 1)
     on 1 networkdb key rotate
     fails_with refused named_up 2 "$token"
     [ "$(advertised 2)" = 192.168.1.10 ]
@@ -250,7 +250,7 @@ time.sleep(600)" 3>&- &
 @test "a home joins over a far and lossy line, and its relayed path lasts" {
     mixed_hosts server random-ports random-ports
     testkit hosts fault add "$HOSTS" hosts=1 delay=150ms loss=2% seed=1
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     named_join 3
     containers 1 2 3
@@ -263,12 +263,12 @@ time.sleep(600)" 3>&- &
 
 @test "a cluster that began at home takes a server" {
     mixed_hosts home neighbour plain
-    named_up 1
+    plain named_init 1
     named_join 2
     containers 1 2
     on_switch 'ip address add 203.0.113.1/24 dev br0'
     in_network 3 'ip -4 address flush dev eth0; ip address add 203.0.113.3/24 dev eth0; ip route add default via 203.0.113.1'
-    fails_with 'networkdb up --peer 203.0.113.3:7947' named_join 3
+    fails_with 'networkdb up --peer 203.0.113.3:7947' named_join_with_token 3
     fails_with 'networkdb network update app --encrypted' named_up 1 --peer 203.0.113.3:7947
     on 1 networkdb network update app --encrypted
     # The second host learns of the server from the first one.
@@ -294,7 +294,7 @@ time.sleep(600)" 3>&- &
 
 @test "two hosts that have got one number in a partition part" {
     mixed_hosts server home home plain
-    named_up 1 --encrypted
+    named_init 1
     named_join 4
     named_join 2
     cut_off 10.77.0.2 10.77.0.5
@@ -302,7 +302,7 @@ time.sleep(600)" 3>&- &
     cut_off 10.77.0.103 10.77.0.2
     cut_off 10.77.0.103 10.77.0.102
     eventually sees 1 alive 4
-    named_up 3 "$(on 4 networkdb token | cut -d ' ' -f 3-)"
+    named_up 3 "$(token_of 4)"
     on 3 networkdb down
     number=$(on 2 sed -En 's/.*"number": ([0-9]+).*/\1/p' /var/lib/networkdb/address.json)
     on 3 sed -Ei "s/\"number\": [0-9]+/\"number\": $number/" /var/lib/networkdb/address.json
@@ -331,7 +331,7 @@ time.sleep(600)" 3>&- &
 
 @test "a copy of a host at home becomes a member of its own" {
     mixed_hosts server home neighbour
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     containers 1 2
     copy_state 2 3
@@ -343,7 +343,7 @@ time.sleep(600)" 3>&- &
 
 @test "the members keep their IP version while a new host has another one" {
     mixed_hosts server plain ipv6-guest
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     # With a fixed address, it stays in the state that a slow host passes through.
     fails_with 'networkdb up --advertise-addr eth0' named_join 3 --advertise-addr fd77::4
@@ -354,7 +354,7 @@ time.sleep(600)" 3>&- &
 
 @test "a cluster with IPv6 takes a host that has only IPv4" {
     mixed_hosts ipv6-only plain home
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     named_join 3
     containers 1 2 3
@@ -363,11 +363,12 @@ time.sleep(600)" 3>&- &
     transfers 3 1
 }
 
-@test "a cluster of the last release upgrades without loss, and then takes a host at home" {
+# bats test_tags=older, older:9e4c7d8
+@test "a cluster of release 0.1.2 upgrades without loss, and then takes a host at home" {
     mixed_hosts server plain plain home
     released named_up 1 --encrypted
-    released named_join 2
-    released named_join 3
+    released named_join_with_token 2
+    released named_join_with_token 3
     released containers 1 2 3
     inside c2 ping -i 0.05 10.50.0.13 >"$BATS_TEST_TMPDIR/pings" 3>&- &
     for host in 1 2; do

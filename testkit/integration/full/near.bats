@@ -1,6 +1,4 @@
 # Services with the scheduler `near`. Hosts 1 and 2 share a site, and hosts 3 and 4 are 100 ms away.
-#
-# RELEASED is the directory with the programs of release 0.1.3.
 
 load ../helpers
 load ../profiles
@@ -17,7 +15,7 @@ setup() {
 sites() {
     local host
     testkit hosts fault add "$HOSTS" hosts=3,4 delay=50ms jitter=10ms
-    on 1 networkdb up "$@"
+    init_cluster on 1 "$@"
     for host in 2 3 4; do join $host; done
     on 1 networkdb network create app --subnet 10.50.0.0/24
     VIP=$(on 1 networkdb service create --network app -p 8080:80 --scheduler near web)
@@ -112,7 +110,7 @@ follows_the_nearest() {
 @test "inspect says why it marks no container while the data path hangs" {
     local programs=$BATS_TEST_TMPDIR/programs
     mkdir "$programs"
-    on 1 sh -ec "mount --bind $programs /usr/local/sbin; networkdb up"
+    on 1 sh -ec "mount --bind $programs /usr/local/sbin; networkdb init"
     on 1 networkdb network create app
     on 1 networkdb service create --network app --scheduler near web
     replica 1 app web w1
@@ -136,14 +134,15 @@ follows_the_nearest() {
     eventually uses w2
 }
 
+# bats test_tags=older, older:9dcd6c27
 @test "release 0.1.3 serves such a service with all containers, and keeps the setting" {
-    PATH=${RELEASED:?}:$PATH on 2 networkdb up
+    released on 2 networkdb up
     on 1 networkdb up --join "$(on 2 networkdb token | awk '{ print $NF }')"
     on 1 networkdb network create app
     on 1 networkdb service create --network app -p 8080:80 --scheduler near web 2>&1 | grep 'its scheduler has no effect'
     for host in 1 2; do replica $host app web w$host; done
     eventually served_by w1,w2 "${ADDRESS[2]}" 8080 on 2
-    PATH=$RELEASED:$PATH on 2 networkdb service update --alias-add www web
+    released on 2 networkdb service update --alias-add www web
     eventually on 1 sh -c 'networkdb service inspect web | grep www'
     served_by w1 "${ADDRESS[1]}" 8080 on 1
     eventually read_finding 'needs a newer version on some hosts' on 1

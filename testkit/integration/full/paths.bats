@@ -12,7 +12,7 @@ load ../mesh
 @test "a home with a VPN for all traffic runs containers" {
     mixed_hosts server home
     vpn 2 1420
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     containers 1 2
     [ "$(mtu_of 2)" = 1290 ]
@@ -35,7 +35,7 @@ load ../mesh
     mixed_hosts server home
     vpn 2 1300
     in_network 2 'ip route add 10.77.0.0/24 via 192.168.1.1'
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     containers 1 2
     [ "$(mtu_of 2)" = 1362 ]
@@ -46,7 +46,7 @@ load ../mesh
     mixed_hosts server home
     vpn 2 1420
     in_network 2 'ip rule delete not fwmark 51820 table 51820'
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     containers 1 2
     [ "$(mtu_of 2)" = 1362 ]
@@ -58,7 +58,7 @@ load ../mesh
 @test "the neighbour of a host with forwarded ports joins over the LAN" {
     mixed_hosts home neighbour plain
     forward 1
-    named_up 1 --encrypted --advertise-addr 10.77.0.101
+    named_init 1 --advertise-addr 10.77.0.101
     named_join 2
     named_join 3
     containers 1 2 3
@@ -76,7 +76,7 @@ load ../mesh
     mixed_hosts home neighbour home
     forward 1
     name_is 10.77.0.101
-    named_up 1 --encrypted --advertise-addr 10.77.0.101
+    named_init 1 --advertise-addr 10.77.0.101
     named_join 2
     on 1 cat "$STATE_DIR"/gossip.key | (umask 077 && cat >"$BATS_TEST_TMPDIR/key")
     keyed_up 3 --peer "$NAME"
@@ -95,14 +95,14 @@ load ../mesh
     keyed_up 1 --encrypted --peer 192.168.7.10
     keyed_up 2 --peer 10.77.0.101
     eventually sees 2 alive 1
-    named_join 3
+    named_join_with_token 3
     containers 1 2 3
 }
 
 @test "a host with forwarded ports and a neighbour takes the new address of its router" {
     mixed_hosts home neighbour plain
     forward 1
-    named_up 1 --encrypted --advertise-addr 10.77.0.101
+    named_init 1 --advertise-addr 10.77.0.101
     named_join 2
     named_join 3
     containers 1 2 3
@@ -120,7 +120,7 @@ load ../mesh
     forward 1
     on_router 1 "ip address add 198.18.0.1/32 dev lo
         nft 'add rule ip home ports ip daddr 198.18.0.1 dnat to 192.168.1.10; add rule ip home out ct status dnat masquerade'"
-    named_up 1 --encrypted --advertise-addr 198.18.0.1
+    named_init 1 --advertise-addr 198.18.0.1
     named_join 2
     eventually prints 240.0 advertised 2
     eventually are_members 1 2
@@ -136,7 +136,7 @@ load ../mesh
         nft 'add table ip6 home; add chain ip6 home through { type filter hook forward priority filter; }
             add rule ip6 home through oifname p2 ct state new drop'"
     in_network 2 'ip address flush dev eth0 scope global; ip address add 2001:db8:2::2/64 dev eth0 nodad; ip -6 route replace default via 2001:db8:2::1'
-    named_up 1 --encrypted
+    named_init 1
     named_join 2
     containers 1 2
     commands_work 1
@@ -171,7 +171,7 @@ load ../mesh
 @test "a host whose router has lost its forwarded ports keeps a path" {
     mixed_hosts server home
     forward 2
-    named_up 1 --encrypted
+    named_init 1
     named_join 2 --advertise-addr 10.77.0.102
     containers 1 2
     on_router 2 'nft flush chain ip home ports; conntrack --flush 2>/dev/null'
@@ -190,7 +190,7 @@ many_services() {
 joins_over_line() {
     mixed_hosts server home
     narrow 2 "$1"
-    named_up 1 --encrypted
+    named_init 1
     on 1 networkdb network create app --subnet 10.50.0.0/24 --mtu "$2"
     many_services "$2"
     named_join 2
@@ -214,7 +214,7 @@ joins_over_line() {
     mixed_hosts plain home
     forward 2
     narrow 2 1300
-    named_up 1
+    plain named_init 1
     on 1 networkdb network create app --subnet 10.50.0.0/24 --mtu 1200
     on_router 2 'nft add rule ip home ports iifname wan udp dport 4789 dnat to 192.168.1.10'
     many_services 1200
@@ -230,7 +230,7 @@ joins_over_line() {
     in_network 1 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }
         add rule inet own in iifname eth0 tcp dport 7947 accept; add rule inet own in iifname eth0 udp dport 4788 accept
         add rule inet own in ct state established,related accept; add rule inet own in iifname eth0 drop'"
-    named_up 1 --encrypted -o json | grep '"findings": \[\]'
+    named_init 1 -o json | grep '"findings": \[\]'
     named_join 2
     on 1 networkdb status
     containers 1 2

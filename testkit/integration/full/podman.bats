@@ -23,8 +23,7 @@ setup_file() {
     for host in 1 2; do
         in_system $host sh -c 'cat >/root/new.deb && dpkg --install /root/new.deb' <"$package"
     done
-    in_system 1 networkdb up
-    in_system 2 sh -c "$(in_system 1 networkdb token)"
+    form_cluster in_system 1 2
     in_system 2 networkdb network create app
     in_system 2 podman run -d --name web --network app box sh -c "$(server web)"
 }
@@ -50,9 +49,8 @@ teardown_file() {
 }
 
 @test "containers of Podman and of a released agent reach each other by name" {
-    local old=${RELEASED:?}/networkdb token
-    token=$(in_system 1 networkdb token)
-    on 4 "$old" up --join "${token##* }" 3>&-
+    local old=${RELEASED:?}/networkdb
+    released on 4 sh -c "$(in_system 1 networkdb invite)" 3>&-
     ip netns add "$HOSTS-former"
     eventually on 4 "$old" attach --network app --name former --netns "/run/netns/$HOSTS-former"
     eventually in_system 2 podman run --rm --network app box ping -c 1 -W 1 former
@@ -104,9 +102,9 @@ teardown_file() {
 @test "an agent without systemd starts the API of Podman" {
     copy_program 3
     in_system 3 mv /run/systemd/system /run/systemd/hidden
-    in_system 3 sh -c "$(in_system 1 networkdb token)" 3>&-
+    in_system 3 sh -c "$(in_system 1 networkdb invite)" 3>&-
     in_system 3 mv /run/systemd/hidden /run/systemd/system
-    run ! in_system 3 systemctl cat networkdb
+    fails_with 'No files found' in_system 3 systemctl cat networkdb
     prints web in_system 3 podman run --rm --network app box wget -qO- web
     in_system 3 networkdb status
 }

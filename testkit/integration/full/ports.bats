@@ -5,7 +5,6 @@ load ../firewall
 
 setup() {
     export HOSTS
-    rm -rf "${BATS_FILE_TMPDIR:?}/1"
     add_hosts
 }
 
@@ -40,7 +39,7 @@ teardown() {
     container 1 app many -p 20000-21023:20000-21023/udp
     fails_with 'at most 1024' container 1 app more -p 30000-31023 -p 80
     fails_with 'does not have the address 192.0.2.1' container 1 app more -p 192.0.2.1:80:80
-    eventually on 1 networkdb status --agent "$AGENT"
+    eventually on 1 networkdb status
 }
 
 @test "IPv6 addresses of the host lead to a container with IPv4 only" {
@@ -55,13 +54,13 @@ teardown() {
     inside web python3 "$PACKETS" answer web 5000 >/dev/null 3>&- &
     inside lan python3 "$PACKETS" ask fd00:70::1 5000 >"$BATS_TEST_TMPDIR/answers" 3>&- &
     eventually grep -x web "$BATS_TEST_TMPDIR/answers"
-    on 1 networkdb detach --agent "$AGENT" --network app web
+    on 1 networkdb detach --network app web
     eventually fails_with refused on 1 bash -c ': </dev/tcp/::1/8080'
 }
 
 @test "a host with IPv6 only has a way out and published ports" {
     add_lan 1
-    on 1 sh -ec 'ip -4 address flush dev eth0; ip -4 address flush dev eth1; networkdb up --advertise-addr fd00:70::1'
+    on 1 sh -ec 'ip -4 address flush dev eth0; ip -4 address flush dev eth1; networkdb init --advertise-addr fd00:70::1'
     create 1 app
     container 1 app web -p 8080:80
     eventually reaches web fd00:70::2
@@ -74,12 +73,12 @@ teardown() {
     load ../system
     prepare_system 1
     boot 1
-    in_system 1 sh -ec 'networkdb up; networkdb network create app'
+    in_system 1 sh -ec 'networkdb init; networkdb network create app'
     in_system 1 networkdb run --network app --name web -p 80:8000 -- python3 -m http.server >/dev/null 2>&1 3>&- &
     eventually on 2 curl -fsm 2 http://10.77.0.2/
     in_system 1 networkdb status
     # The agent reads the rules of others without being root.
-    in_system 1 iptables-legacy -A INPUT -p udp --dport 4789 -j DROP
-    eventually fails_with 'closes 4789/udp' in_system 1 networkdb status
+    in_system 1 iptables-legacy -A INPUT -p udp --dport 4788 -j DROP
+    eventually fails_with 'closes 4788/udp' in_system 1 networkdb status
     remove_systems 1
 }

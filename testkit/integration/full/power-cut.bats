@@ -13,8 +13,7 @@ setup_file() {
     done
     in_system 2 systemctl enable --now docker
     image | in_system 2 docker import - box
-    in_system 1 networkdb up
-    in_system 2 sh -c "$(in_system 1 networkdb token)"
+    form_cluster in_system 1 2
 }
 
 teardown_file() {

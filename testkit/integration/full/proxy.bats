@@ -11,8 +11,7 @@ setup_file() {
     TRAEFIK=$("$BATS_TEST_DIRNAME/../../../.ci/guides")/opt/traefik/bin/traefik
     routed_hosts 3
     for host in 1 2 3; do start_engine $host; done
-    at 1 networkdb up
-    for host in 2 3; do at $host sh -c "$(at 1 networkdb token)"; done
+    form_cluster at 1 2 3
     at 1 networkdb network create app --discovery
     for host in 1 2 3; do eventually at $host docker network inspect app; done
     at 1 docker run -d --name proxy --network app -p 80:80 --stop-signal KILL -v /usr:/usr:ro -v /lib:/lib:ro -v /lib64:/lib64:ro \
@@ -118,7 +117,7 @@ in_replica() {
 @test "a replica behind a broken tunnel is avoided, unless it is the last one" {
     replicas
     survives in_network 3 "nft 'add table inet fault; add chain inet fault in { type filter hook prerouting priority -500; }
-        add rule inet fault in ip saddr 10.77.0.2 udp dport 4789 drop'"
+        add rule inet fault in ip saddr 10.77.0.2 udp dport { 4788, 4789 } drop'"
     avoids 1
     at 2 docker rm -f web
     eventually avoids 0

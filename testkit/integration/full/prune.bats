@@ -8,7 +8,7 @@ setup_file() {
     export HOSTS
     testkit hosts up "$HOSTS" --hosts 1 >/dev/null
     start_engine 1
-    at 1 networkdb up
+    init_cluster at 1
 }
 
 teardown_file() {

@@ -33,7 +33,8 @@ plug() {
 # Forms a cluster of hosts 1 and 2, which have that network.
 pair_with_layout() {
     local host
-    on 1 networkdb up
+    # A layout in the settings is a plain network.
+    plain init_cluster on 1
     join 2
     for host in 1 2; do
         layout "$host" "$@"
@@ -100,7 +101,7 @@ pair_with_layout() {
 }
 
 @test "the kernel refuses a change" {
-    on 1 networkdb up
+    plain init_cluster on 1
     join 2
     # Another program has the VNI.
     on 2 ip link add rival type vxlan id 5000 dstport 4789
@@ -133,8 +134,8 @@ pair_with_layout() {
 
 @test "a namespace is left over" {
     own_mounts true
-    on 1 networkdb up
-    mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
+    plain init_cluster on 1
+    mounted 2 sh -c "$(on 1 networkdb invite)" 3>&-
     for dir in /run/networkdb/other /run/networkdb/netns; do
         configure 2 "{\"data-path-dir\": \"$dir\"}"
         layout 2
@@ -211,7 +212,7 @@ pair_with_layout() {
 
 # Does the same as `pair`, but no host leases a block with 10.50.0.7. The other one could not give that out during a partition.
 pair_with_range() {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     on 1 networkdb network create app --subnet 10.50.0.0/24 --ip-range 10.50.0.128/25
     containers 1 2
@@ -259,7 +260,7 @@ pair_with_range() {
         eventually test -S "$socket"
     }
     socket=/run/docker/plugins/$HOSTS.sock
-    on 1 networkdb up
+    init_cluster on 1
     start_plugin
     on 1 networkdb network create plugged --driver "$HOSTS"
     address=$(container 1 plugged one)

@@ -34,12 +34,12 @@ interrupt_rotation() {
 }
 
 @test "wireguard-go is not installed" {
-    ! has_kernel_wireguard || skip 'this kernel has WireGuard'
+    needs_wireguard_go
     program=$(command -v wireguard-go)
     stand_in apt-get <<<"[ \"\$*\" = 'install -y wireguard-go' ]; umount $program"
     own_mounts "mount --bind /dev/null $program"
-    on 1 networkdb up --encrypted
-    mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
+    init_cluster on 1
+    mounted 2 sh -c "$(on 1 networkdb invite)" 3>&-
     on 1 networkdb network create first
     follow 'wireguard-go is not installed' mounted 2
     eventually on 2 networkdb status
@@ -47,7 +47,7 @@ interrupt_rotation() {
 }
 
 @test "another program has the port of WireGuard" {
-    on 1 networkdb up --encrypted
+    init_cluster on 1
     on 2 python3 "$BATS_TEST_DIRNAME/../packets.py" answer other 4790 >"$BATS_TEST_TMPDIR/other" 2>&1 3>&- &
     eventually grep listening "$BATS_TEST_TMPDIR/other"
     join 2

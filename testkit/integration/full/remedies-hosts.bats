@@ -85,7 +85,7 @@ END
 }
 
 @test "two nodes have one id" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     join 3
     # A node that starts stops again if it finds its id in use, so the two start apart.
@@ -114,7 +114,7 @@ END
 }
 
 @test "no member answers a host that joins" {
-    on 1 networkdb up
+    init_cluster on 1
     command=$(on 1 networkdb token)
     on 1 networkdb down
     fails_with 'keeps trying' on 2 sh -c "$command 3>&-"
@@ -152,8 +152,8 @@ END
 
 @test "the disk is full" {
     own_mounts "mount -t tmpfs -o size=8m,mode=700 tmpfs $S"
-    on 1 networkdb up
-    mounted 2 sh -c "$(on 1 networkdb token)" 3>&-
+    init_cluster on 1
+    mounted 2 sh -c "$(on 1 networkdb invite)" 3>&-
     containers 1 2
     fails_with 'No space left' mounted 2 sh -c "cat /dev/zero >$S/filler"
     api 2 PUT networks/large
@@ -184,7 +184,7 @@ END
     # Probes are shorter than the request for a new network.
     in_network 2 "nft 'add table inet own; add chain inet own in { type filter hook input priority 0; }
         add rule inet own in udp dport 7947 udp length > 300 drop'"
-    run ! on 1 networkdb network create shop --label "padding=$(printf %0300d 0)"
+    fails_with 'no reply from' on 1 networkdb network create shop --label "padding=$(printf %0300d 0)"
     await_remedy 'is up but does not answer requests' on 1
     in_network 2 'nft delete table inet own'
     on 2 sh -ec "$REMEDY" 3>&-

@@ -99,7 +99,7 @@ in_app() {
     eventually in_app 'nft list table inet networkdb-ipvs | grep owner'
     start_web
     await_remedy 'the kernel refuses a service' on 2
-    run ! on 2 sh -ec "$REMEDY"
+    run -1 on 2 sh -ec "$REMEDY"
     touch "$BATS_TEST_TMPDIR/stop"
     wait "$owner"
     on 2 sh -ec "$REMEDY"

@@ -13,8 +13,8 @@ start() {
     BOOTED+=(1)
     boot 1
     install_program 1 plain
-    in_system 1 sh -ec 'networkdb up; networkdb network create app
-        systemd-run networkdb run --network app --name web -- sleep infinity'
+    in_system 1 sh -ec "networkdb init ${TESTKIT_PLAIN:+--encrypted=false}; networkdb network create app
+        systemd-run networkdb run --network app --name web -- sleep infinity"
     eventually finds_web
 }
 
@@ -50,8 +50,8 @@ hang() {
 }
 
 @test "wireguard-go does not start" {
-    ! unshare --net ip link add type wireguard 2>/dev/null || skip 'this kernel has WireGuard'
-    start
+    needs_wireguard_go
+    plain start
     in_system 1 sh -ec 'chmod 600 /dev/net/tun; networkdb network create --encrypted secret'
     await_remedy 'its WireGuard device cannot be set up' in_system 1
     shows '^crw------- .* /dev/net/tun' in_system 1

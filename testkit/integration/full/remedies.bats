@@ -14,20 +14,15 @@ mend() {
     works 1 2 3
 }
 
-# Prints the process of a host's agent: agent HOST
-agent() {
-    on "$1" ss -Hlnpt 'sport = :7947' | sed 's/.*pid=\([0-9]*\).*/\1/' | sort -u
-}
-
 @test "an agent is down" {
     cluster
-    kill -KILL "$(agent 2)"
+    kill -KILL "$(agent_on 2)"
     mend 'no agent runs there' 1 2
 }
 
 @test "an agent hangs" {
     cluster
-    kill -STOP "$(agent 2)"
+    kill -STOP "$(agent_on 2)"
     mend 'its agent hangs' 1 2
 }
 
@@ -42,9 +37,9 @@ agent() {
 }
 
 @test "a node has left through Docker's call" {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
-    on 2 curl -s 'localhost:2000/leave?members=10.77.0.3'
+    on 2 curl -s --unix-socket "$AGENT_SOCKET" 'localhost:2000/leave?members=10.77.0.3'
     eventually reports 'has left the cluster' on 2
     eventually reports 'cannot attach containers' on 2
     run_remedies on 2
@@ -54,6 +49,6 @@ agent() {
 @test "a record is invalid" {
     cluster
     network=$(on 1 networkdb network create app --subnet 10.50.0.0/24)
-    on 1 curl -s "localhost:2000/createentry?nid=$network&tname=overlay_peer_table&key=it%27s%20bad&value=eA=="
+    on 1 curl -s --unix-socket "$AGENT_SOCKET" "localhost:2000/createentry?nid=$network&tname=overlay_peer_table&key=it%27s%20bad&value=eA=="
     mend "it's bad" 1
 }

@@ -1,5 +1,4 @@
 # Services with nginx, with a host that fails, with a host of the released version, and with both load balancers.
-# RELEASED names the directory with the released `networkdb`.
 
 load ../helpers
 load ../profiles
@@ -18,7 +17,7 @@ run_nginx() {
 }
 
 start() {
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     on 1 networkdb network create app --subnet 10.50.0.0/24
 }
@@ -60,9 +59,10 @@ start() {
     eventually grep '^a ' "$BATS_TEST_TMPDIR/held"
 }
 
-@test "a host of the released version reaches the VIP, and opens the ports after its upgrade" {
-    start
-    PATH=${RELEASED:?}:$PATH join 3
+# bats test_tags=older, older:86a5d80
+@test "a host of release 0.1.1 reaches the VIP, and opens the ports after its upgrade" {
+    plain start
+    released join_with_token 3
     vip=$(on 1 networkdb service create --network app --publish 8080:80 web 2>"$BATS_TEST_TMPDIR/warning")
     grep 'older version: .*10.77.0.4' "$BATS_TEST_TMPDIR/warning"
     replica 1 app web a

@@ -10,8 +10,7 @@ setup_file() {
     export HOSTS
     routed_hosts 3
     for host in 1 2 3; do start_engine $host; done
-    at 1 networkdb up
-    for host in 2 3; do at $host sh -c "$(at 1 networkdb token)"; done
+    form_cluster at 1 2 3
     at 1 networkdb network create app --discovery
     for host in 1 2 3; do eventually at $host docker network inspect app; done
 }

@@ -18,8 +18,8 @@ teardown() {
 # command enters it: start_cluster [COMMAND...]
 start_cluster() {
     (($#)) || set -- on 1
-    "$@" networkdb up 3>&-
-    "$@" networkdb token | on 2 networkdb up --join - 3>&-
+    "$@" networkdb init 3>&-
+    "$@" networkdb invite | on 2 networkdb join - 3>&-
     on 1 networkdb network create app
     container 1 app web
     eventually finds_web 2
@@ -115,7 +115,7 @@ on_small() {
     local host ports=(- 7947 7947 7946)
     for host in 1 2 3; do
         on "$host" networkdb agent --insecure-gossip --bind-port "${ports[host]}" --network-diagnostic-port 2000 >/dev/null 2>&1 3>&- &
-        eventually networks "$host"
+        eventually on "$host" networkdb network ls --agent "$AGENT"
     done
     # As dockerd on a host of a swarm.
     on 2 python3 -c 'import socket, sys

@@ -28,8 +28,7 @@ setup_file() {
     done
     at 1 docker swarm init --advertise-addr 10.77.0.2
     join_swarm 2
-    at 1 networkdb up
-    at 2 sh -c "$(at 1 networkdb token)"
+    form_cluster at 1 2
 }
 
 teardown() {

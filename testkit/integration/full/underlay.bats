@@ -17,9 +17,9 @@ teardown() {
 # Makes a cluster of host 1 and others: cluster on|at HOST...
 cluster() {
     local host
-    "$1" 1 networkdb up >/dev/null
+    [ -n "$("$1" 1 ls /var/lib/networkdb)" ] || init_cluster "$1" 1 >/dev/null
     for host in "${@:2}"; do
-        "$1" "$host" sh -c "$("$1" 1 networkdb token)" >/dev/null
+        "$1" "$host" sh -c "$("$1" 1 networkdb invite)" >/dev/null
     done
 }
 
@@ -118,7 +118,7 @@ subnet() {
     on 1 networkdb network create app
     one=$(attach 1 app one)
     attach 2 app two
-    has_mtu one eth0 1450
+    has_mtu one eth0 1390
     has_mtu one eth1 1500
     eventually passes two "$one"
     eventually on 1 networkdb status
@@ -127,11 +127,11 @@ subnet() {
     three=$(attach 3 app three)
     has_mtu three eth1 1400
     eventually reaches one "$three"
-    command=$(remedy 'network app has the MTU 1450, but host .* allows only 1350' on 1)
-    [ "$command" = 'networkdb network update app --mtu 1350' ]
+    command=$(remedy 'network app has the MTU 1390, but host .* allows only 1290' on 1)
+    [ "$command" = 'networkdb network update app --mtu 1290' ]
     on 1 sh -c "$command"
-    eventually has_mtu one eth0 1350
-    eventually has_mtu two eth1 1350
+    eventually has_mtu one eth0 1290
+    eventually has_mtu two eth1 1290
     eventually passes one "$three"
     eventually passes three "$one"
     for host in 1 2 3; do
@@ -140,10 +140,10 @@ subnet() {
 
     set_mtu 2 9000
     set_mtu 3 9000
-    eventually sh -c "testkit hosts exec $HOSTS 1 -- sh -c 'networkdb network update app --mtu 0; networkdb network inspect app' | grep 'MTU: *8950'"
-    eventually has_mtu three eth0 8950
+    eventually sh -c "testkit hosts exec $HOSTS 1 -- sh -c 'networkdb network update app --mtu 0; networkdb network inspect app' | grep 'MTU: *8890'"
+    eventually has_mtu three eth0 8890
     eventually has_mtu three eth1 1500
-    eventually inside one ping -c 1 -W 1 -M 'do' -s 8922 "$three"
+    eventually inside one ping -c 1 -W 1 -M 'do' -s 8862 "$three"
     eventually on 3 networkdb status
 }
 
@@ -154,7 +154,7 @@ subnet() {
     on 1 networkdb network create app
     one=$(attach 1 app one)
     attach 2 app two
-    has_mtu one eth0 1430
+    has_mtu one eth0 1370
     ip -n "tk-$HOSTS-sw" link set p2 mtu 1400
     eventually reports 'do not reach the containers' on 1
     command=$(remedy 'do not reach the containers.* run: ' on 1)
@@ -186,23 +186,23 @@ subnet() {
     at 1 docker run -d --name one --network app --stop-signal KILL box sleep 1000
     cluster at 2
     eventually at 2 docker network inspect app
-    [ "$(at 2 docker run --rm --network app box cat /sys/class/net/eth{0,1}/mtu | xargs)" = '1350 1400' ]
-    command=$(remedy 'allows only 1350' at 1)
+    [ "$(at 2 docker run --rm --network app box cat /sys/class/net/eth{0,1}/mtu | xargs)" = '1290 1400' ]
+    command=$(remedy 'allows only 1290' at 1)
     at 1 sh -c "$command"
     mtus_are() {
         [ "$(at 1 docker exec one cat /sys/class/net/eth{0,1}/mtu | xargs)" = "$1" ]
     }
-    eventually mtus_are '1350 1350'
+    eventually mtus_are '1290 1290'
     eventually at 2 docker run --rm --network app box ping -c 1 -W 2 -s 20000 one
     eventually at 1 networkdb status
     eventually at 2 networkdb status
     set_mtu 2 1500
-    eventually sh -c "nsenter -t $(cat "$BATS_FILE_TMPDIR/engine1/pid") --all sh -c 'networkdb network update app --mtu 0; networkdb network inspect app' | grep 'MTU: *1450'"
-    eventually mtus_are '1450 1500'
+    eventually sh -c "nsenter -t $(cat "$BATS_FILE_TMPDIR/engine1/pid") --all sh -c 'networkdb network update app --mtu 0; networkdb network inspect app' | grep 'MTU: *1390'"
+    eventually mtus_are '1390 1500'
 }
 
 @test "a host with another VXLAN port is named, and the remedy connects it" {
-    cluster on 2 3
+    plain cluster on 2 3
     on 1 networkdb network create app
     on 3 networkdb up --data-path-port 8472
     one=$(attach 1 app one)
@@ -215,7 +215,7 @@ subnet() {
 }
 
 @test "wrong checksums of a network card are reported, and the remedy ends them" {
-    cluster on 2
+    plain cluster on 2
     on 1 networkdb network create app
     attach 1 app one
     two=$(attach 2 app two)
@@ -235,14 +235,14 @@ subnet() {
 @test "create says what it does not apply" {
     cluster on
     id=$(on 1 networkdb network create app --label a=1)
-    [ "$(on 1 networkdb network create app --label a=1 --mtu 1450)" = "$id" ]
-    fails_with 'run: networkdb network update app --mtu 1400' on 1 networkdb network create app --mtu 1400
+    [ "$(on 1 networkdb network create app --label a=1 --mtu 1390)" = "$id" ]
+    fails_with 'run: networkdb network update app --mtu 1300' on 1 networkdb network create app --mtu 1300
     fails_with 'exists with other settings' on 1 networkdb network create app --label a=2
     fails_with 'MTU 5 is not between' on 1 networkdb network create app --mtu 5
-    fails_with 'has the driver overlay' on 1 curl -s --fail-with-body -H Content-Type:application/json -d '{"name": "b", "driver": ""}' localhost:2000/v1/definitions/check-network
+    fails_with 'has the driver overlay' on 1 curl -s --unix-socket "$AGENT_SOCKET" --fail-with-body -H Content-Type:application/json -d '{"name": "b", "driver": ""}' localhost:2000/v1/definitions/check-network
     fails_with 'is not internal' on 1 networkdb network create app --internal
-    on 1 networkdb network update app --mtu 1400
-    [ "$(on 1 networkdb network create app --label a=1 --mtu 1400)" = "$id" ]
+    on 1 networkdb network update app --mtu 1300
+    [ "$(on 1 networkdb network create app --label a=1 --mtu 1300)" = "$id" ]
     run -0 on 1 networkdb network update app --mtu 9000
     [[ $output == *'warning: network app has the MTU 9000, but host'* ]]
     fails_with 'MTU 5 is not between' on 1 networkdb network update app --mtu 5
@@ -254,7 +254,7 @@ subnet() {
 
 @test "a network that a full disk does not store exists" {
     cluster on
-    token=$(on 1 networkdb token)
+    token=$(on 1 networkdb invite)
     on 2 sh -ec "mkdir -p /var/lib/networkdb; mount -t tmpfs -o size=16m tmpfs /var/lib/networkdb; $token
         cat /dev/zero >/var/lib/networkdb/ballast || true
         label=\$(head -c 20000 /dev/zero | tr '\\0' x)

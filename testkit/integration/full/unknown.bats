@@ -22,7 +22,7 @@ keeps_c2() {
 
 @test "names of a stopped agent stay on a host that attaches later, and end with its host" {
     start_name_server
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     join 3
     containers 1 2
@@ -35,7 +35,7 @@ keeps_c2() {
 
 @test "names of a stopped agent outlast a restart of the only other host of the network" {
     start_name_server
-    on 1 networkdb up
+    init_cluster on 1
     join 2
     containers 1 2
     on 2 networkdb down
@@ -45,8 +45,8 @@ keeps_c2() {
 }
 
 @test "wireguard-go is replaced if it hangs" {
-    ! unshare --net ip link add type wireguard 2>/dev/null || skip 'this kernel has WireGuard'
-    encrypted_cluster
+    needs_wireguard_go
+    cluster
     signal 2 STOP wireguard-go
     began=$SECONDS
     gets_no_reply c1 10.50.0.12
@@ -56,7 +56,7 @@ keeps_c2() {
 }
 
 @test "a lone host keeps its networks without its key, and says when it has lost them" {
-    on 1 networkdb up
+    init_cluster on 1
     on 1 networkdb network create app
     on 1 sh -c "networkdb down; rm $S/key; networkdb up" 3>&-
     on 1 networkdb network inspect app

@@ -7,9 +7,16 @@ load ../encryption
 load ../services
 load ../rules
 
-# Runs a function with the released program.
-released() {
-    PATH=${RELEASED:?}:$PATH "$@"
+# Forms a cluster of the first hosts, in the way that the manual of the release teaches: old_cluster COUNT
+old_cluster() {
+    local host
+    if has_init networkdb; then
+        # shellcheck disable=SC2046 # They are numbers.
+        form_cluster on $(seq "$1")
+        return
+    fi
+    on 1 networkdb up
+    for host in $(seq 2 "$1"); do join_with_token "$host"; done
 }
 
 # Prints a pattern for the version that `node ls` shows for the release. The program of 0.1.2 calls itself 0.1.0.
@@ -39,11 +46,9 @@ setup() {
 }
 
 @test "requests, the setting and rotations survive the upgrade of each host, and a downgrade" {
-    released on 1 networkdb up
+    released plain old_cluster 3
     released on 1 networkdb network create plain
     released on 1 networkdb up --encrypted
-    released join 2
-    released join 3
     released on 1 networkdb network create app --subnet 10.50.0.0/24
     released on 1 networkdb service create --network app --publish 8080:80 web
     for host in 1 2; do
@@ -79,8 +84,7 @@ setup() {
 }
 
 @test "an upgrade replaces altered rules, and loses no connection" {
-    released on 1 networkdb up
-    released join 2
+    released old_cluster 2
     released on 1 networkdb network create app --subnet 10.50.0.0/24
     released on 1 networkdb service create --network app --publish 8080:80 web
     released replica 1 app web a

@@ -28,10 +28,15 @@ setup_file() {
     for host in 1 2 3; do
         install_program "$host" "$OLD"
     done
-    as_root 1 networkdb up
-    JOIN=$(as_root 1 networkdb token)
-    as_root 2 sh -c "$JOIN"
-    as_root 3 sh -c "$JOIN"
+    if has_init "$OLD"; then
+        form_cluster as_root 1 2 3
+        JOIN=$(as_root 1 networkdb invite)
+    else
+        as_root 1 networkdb up
+        JOIN=$(as_root 1 networkdb token)
+        as_root 2 sh -c "$JOIN"
+        as_root 3 sh -c "$JOIN"
+    fi
     as_root 1 networkdb network create app
     start_containers app old
     for host in 1 2 3; do
@@ -181,7 +186,7 @@ upgrade() {
     upgrade 3
 }
 
-@test "a token of the released version admits a host with the new one" {
+@test "an invitation or a token of the released version admits a host with the new one" {
     on 4 sh -c "$JOIN"
     runs 4 "$NEW"
     eventually on 4 networkdb run --network app --name client -- ping -c 1 -W 1 old1

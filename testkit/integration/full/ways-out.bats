@@ -19,7 +19,7 @@ setup() {
     system_files 1 systemctl --root=. --quiet enable docker
     boot 1
     image | root docker import - box
-    on 2 networkdb up ${TESTKIT_ENCRYPTED:+--encrypted} 3>&-
+    init_cluster on 2
     on 2 networkdb network create app
 }
 
@@ -48,7 +48,7 @@ copy_dist() {
 
 # Joins host 1, and gives it the running container `web` and the stopped one `old`.
 join_with_containers() {
-    root sh -c "$(on 2 networkdb token)"
+    root sh -c "$(on 2 networkdb invite)"
     eventually root docker network inspect app
     root docker run --name old --network app box hostname
     root docker run -d --name web --network app --restart always --stop-signal KILL box sleep 1000

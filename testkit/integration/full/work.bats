@@ -13,11 +13,10 @@ counter() {
 
 @test "a new host announces itself a few times, and not once for each member" {
     testkit hosts up "$HOSTS" --hosts 16 >/dev/null
-    on 1 networkdb up >/dev/null
-    join=$(on 1 networkdb token)
+    init_cluster on 1
     for host in $(seq 2 16); do
         ((host != 13)) || before=$(counter 2 cluster_events_redundant)
-        on "$host" networkdb up --join "${join##* }" >/dev/null
+        join "$host"
     done
     eventually on 1 networkdb status --all
     repeated=$(($(counter 2 cluster_events_redundant) - before))
