@@ -1,4 +1,4 @@
-# A job may take six hours, so each step of .ci/full has its own. The last job joins their records.
+# Each night continues the record of the one before. A job may take six hours.
 name: nightly
 on:
   schedule:
@@ -6,55 +6,33 @@ on:
   workflow_dispatch:
 permissions:
   contents: read
+concurrency: nightly
 jobs:
-  list:
+  nightly:
     runs-on: ubuntu-24.04
-    outputs:
-      steps: ${{ steps.list.outputs.steps }}
-    steps:
-      - uses: actions/checkout@v4
-      - id: list
-        shell: bash
-        run: .ci/full --list | jq --raw-input --null-input --raw-output '"steps=\([inputs])"' >>"$GITHUB_OUTPUT"
-
-  step:
-    name: ${{ matrix.step }}
-    needs: list
-    runs-on: ubuntu-24.04
-    timeout-minutes: 270
-    strategy:
-      fail-fast: false
-      matrix:
-        step: ${{ fromJSON(needs.list.outputs.steps) }}
+    timeout-minutes: 350
     steps:
       - uses: actions/checkout@v4
         with:
           # The upgrade tests build earlier releases.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/cache/restore@v4
+        with:
+          path: ${{ runner.temp }}/results/nightly.tsv
+          key: nightly-${{ github.run_id }}-${{ github.run_attempt }}
+          restore-keys: nightly-
       - uses: ./.github/actions/debian
         with:
-          command: .ci/full ${{ matrix.step }}
+          command: BUDGET=330m .ci/nightly
           cache: bats
+      - uses: actions/cache/save@v4
+        if: always()
+        with:
+          path: ${{ runner.temp }}/results/nightly.tsv
+          key: nightly-${{ github.run_id }}-${{ github.run_attempt }}
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: results-${{ matrix.step }}
+          name: results
           path: ${{ runner.temp }}/results
-
-  record:
-    needs: step
-    if: ${{ !cancelled() }}
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
-        with:
-          pattern: results-*
-          path: ${{ runner.temp }}/results
-      - shell: bash
-        env:
-          RESULTS: ${{ runner.temp }}/results
-        run: |
-          cat "$RESULTS"/results-*/record.tsv >"$RESULTS/record.tsv"
-          .ci/full --status | tee "$GITHUB_STEP_SUMMARY"

@@ -1,4 +1,4 @@
-# A tag such as v0.1.4 builds the packages, and attaches them to the draft of a release.
+# A tag such as v0.1.4 checks the commit, builds the packages, and attaches them to the draft of a release.
 name: release
 on:
   push:
@@ -6,6 +6,20 @@ on:
 permissions:
   contents: read
 jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade test builds the last release.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/debian
+        with:
+          command: .ci/release
+          cache: bats
+
   build:
     strategy:
       matrix:
@@ -36,7 +50,7 @@ jobs:
             target/dist/install.sh
 
   draft:
-    needs: build
+    needs: [check, build]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

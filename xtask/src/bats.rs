@@ -1,6 +1,6 @@
-//! Finds the bats files whose cases do not all run in `.ci/run` or `.ci/full`.
+//! Finds the bats cases that no check runs, that a release runs twice, or that can skip unnoticed.
 //!
-//! It reads the commands that both scripts print with `--dry-run`, so a file in a comment or in an unused function does not count.
+//! It reads the commands that the scripts print with `--dry-run`, so a file in a comment or in an unused function does not count.
 
 use std::path::Path;
 use std::{fs, io};
@@ -8,60 +8,100 @@ use std::{fs, io};
 /// The one file that is no test. It records a release.
 const RECORDER: &str = "testkit/released/record.bats";
 
-/// Tag of the cases that `.ci/run` selects.
-const TAG: &str = "push";
+/// The commands of the three checks.
+#[derive(Debug, Default)]
+struct Checks {
+    push: String,
+    release: String,
+    nightly: String,
+}
+
+/// A case of a bats file.
+#[derive(Debug)]
+struct Case<'a> {
+    line: usize,
+    tags: Vec<&'a str>,
+}
 
 /// Returns the findings of a checkout.
 pub(crate) fn check(root: &Path) -> io::Result<Vec<String>> {
-    let mut commands = crate::output(root, &["bash", ".ci/run", "--dry-run"])?;
-    commands += &crate::output(root, &["bash", ".ci/full", "--dry-run"])?;
+    let commands = |script| crate::output(root, &["bash", script, "--dry-run"]);
+    let checks = Checks {
+        push: commands(".ci/run")?,
+        release: commands(".ci/release")?,
+        nightly: commands(".ci/nightly")?,
+    };
     let mut files = Vec::new();
     crate::collect(root, "bats", &mut files)?;
     files.sort();
     let mut findings = Vec::new();
     for file in files {
         let name = file.strip_prefix(root).unwrap_or(&file).to_string_lossy();
-        if name != RECORDER && !runs_whole(&commands, &name, &fs::read_to_string(&file)?) {
-            findings.push(format!(
-                "{name}: neither .ci/run nor .ci/full runs all its cases; add it to a step in .ci/steps"
-            ));
+        if name != RECORDER {
+            findings.extend(check_file(&checks, &name, &fs::read_to_string(&file)?));
         }
     }
     Ok(findings)
 }
 
-/// Returns true if one of the commands runs all cases of a file.
-fn runs_whole(commands: &str, name: &str, text: &str) -> bool {
-    commands.lines().any(|command| {
-        let words = command.split(' ').skip_while(|word| *word != "bats");
-        let words: Vec<&str> = words.collect();
-        let selects_all = |pair: &[&str]| match pair {
-            ["--filter-tags", TAG] => all_cases_are_tagged(text),
-            [option, _] => !option.starts_with("--filter") && *option != "-f",
-            _ => true,
-        };
-        words.contains(&name) && words.windows(2).all(selects_all)
-    })
-}
-
-/// Returns true if each case of a file has [`TAG`].
-fn all_cases_are_tagged(text: &str) -> bool {
-    let has_tag = |tags: &str| tags.split(',').any(|tag| tag.trim() == TAG);
-    let mut is_file_tagged = false;
-    let mut is_case_tagged = false;
-    for line in text.lines() {
-        if let Some(tags) = line.strip_prefix("# bats file_tags=") {
-            is_file_tagged = has_tag(tags);
-        } else if let Some(tags) = line.strip_prefix("# bats test_tags=") {
-            is_case_tagged = has_tag(tags);
-        } else if line.trim_start().starts_with("@test") {
-            if !is_file_tagged && !is_case_tagged {
-                return false;
+fn check_file(checks: &Checks, name: &str, text: &str) -> Vec<String> {
+    let mut findings = Vec::new();
+    for case in cases(text) {
+        let runs = |commands: &str| commands.lines().filter(|it| runs(it, name, &case)).count();
+        let problem = match (runs(&checks.push), runs(&checks.release)) {
+            (_, 2..) => ".ci/release runs this case more than once",
+            (1.., 0) => ".ci/run runs this case, but .ci/release does not",
+            (0, 0) if runs(&checks.nightly) == 0 => {
+                "no check runs this case; add it to a step in .ci/steps"
             }
-            is_case_tagged = false;
+            _ => continue,
+        };
+        findings.push(format!("{name}:{}: {problem}", case.line));
+    }
+    for (line, code) in (1..).zip(text.lines()) {
+        let mut commands = code.split(['|', '&', ';', '{']).map(str::trim);
+        if commands.any(|it| it.split(' ').next() == Some("skip")) {
+            findings.push(format!(
+                "{name}:{line}: a skipped case counts as passed; call `lacks`, which fails in CI"
+            ));
         }
     }
-    true
+    findings
+}
+
+/// Returns true if a command runs a case of a file. One that selects cases by their names does not count.
+fn runs(command: &str, name: &str, case: &Case<'_>) -> bool {
+    let words = command.split(' ').skip_while(|word| *word != "bats");
+    let words: Vec<&str> = words.collect();
+    let matches = |tag: &str| match tag.strip_prefix('!') {
+        Some(tag) => !case.tags.contains(&tag),
+        None => case.tags.contains(&tag),
+    };
+    let selects = |pair: &[&str]| match pair {
+        ["--filter-tags", tags] => tags.split(',').all(matches),
+        [option, _] => !option.starts_with("--filter") && *option != "-f",
+        _ => true,
+    };
+    words.contains(&name) && words.windows(2).all(selects)
+}
+
+fn cases(text: &str) -> Vec<Case<'_>> {
+    let mut of_file = "";
+    let mut of_case = "";
+    let mut cases = Vec::new();
+    for (line, code) in (1..).zip(text.lines()) {
+        if let Some(tags) = code.strip_prefix("# bats file_tags=") {
+            of_file = tags;
+        } else if let Some(tags) = code.strip_prefix("# bats test_tags=") {
+            of_case = tags;
+        } else if code.trim_start().starts_with("@test") {
+            let tags = of_file.split(',').chain(of_case.split(','));
+            let tags = tags.map(str::trim).collect();
+            cases.push(Case { line, tags });
+            of_case = "";
+        }
+    }
+    cases
 }
 
 #[cfg(test)]
@@ -70,9 +110,18 @@ mod tests {
 
     const CASE: &str = "@test \"it works\" {\n}\n";
 
+    fn findings(push: &str, release: &str, nightly: &str, text: &str) -> String {
+        let checks = Checks {
+            push: push.to_owned(),
+            release: release.to_owned(),
+            nightly: nightly.to_owned(),
+        };
+        check_file(&checks, "t/a.bats", text).join("\n")
+    }
+
     #[test]
     fn file_must_be_an_argument_of_bats_without_a_filter() {
-        let runs = |commands| runs_whole(commands, "t/a.bats", CASE);
+        let runs = |nightly| findings("", "", nightly, CASE).is_empty();
         assert!(runs("cargo build\nenv A=1 bats --timing t/b.bats t/a.bats"));
         assert!(runs("bats --filter works t/a.bats\nbats t/a.bats"));
         for commands in [
@@ -81,20 +130,38 @@ mod tests {
             "bats t/full/t/a.bats",
             "bats --filter works t/a.bats",
             "bats -f works t/a.bats",
-            "bats --filter-tags !slow t/a.bats",
+            "bats --filter-tags slow t/a.bats",
         ] {
             assert!(!runs(commands), "{commands}");
         }
     }
 
     #[test]
-    fn push_runs_a_file_whole_if_all_its_cases_are_tagged() {
-        let runs = |text: String| runs_whole("bats --filter-tags push a.bats", "a.bats", &text);
-        let tagged = format!("# bats test_tags=slow, push\n{CASE}");
-        assert!(runs(tagged.repeat(2)));
-        assert!(runs(format!("# bats file_tags=push\n{CASE}{CASE}")));
-        assert!(!runs(format!("{tagged}{CASE}")));
-        assert!(!runs(format!("{CASE}# bats file_tags=push\n{CASE}")));
-        assert!(!runs(format!("# bats test_tags=pushed\n{CASE}")));
+    fn case_that_one_command_leaves_out_needs_another() {
+        let text = format!("# bats test_tags=older, older:1\n{CASE}{CASE}");
+        let release = "bats --filter-tags !older,!slow t/a.bats";
+        let check = |nightly| findings("", release, nightly, &text);
+        assert_eq!(check("bats --filter-tags older:1 t/a.bats"), "");
+        let found = check("bats --filter-tags older:2 t/a.bats");
+        assert!(found.starts_with("t/a.bats:2: no check runs"), "{found}");
+        assert_eq!(found.lines().count(), 1);
+    }
+
+    #[test]
+    fn release_runs_each_case_of_a_push_once() {
+        let text = format!("# bats file_tags=push\n{CASE}");
+        let push = "bats --filter-tags push t/a.bats";
+        let check = |release: &str| findings(push, release, "bats t/a.bats", &text);
+        assert_eq!(check("bats t/a.bats"), "");
+        assert!(check("").contains(".ci/release does not"));
+        assert!(check(&format!("{push}\nbats t/a.bats")).contains("more than once"));
+    }
+
+    #[test]
+    fn case_must_not_skip_by_itself() {
+        let check = |line| findings("", "bats t/a.bats", "", &format!("{CASE}{line}"));
+        assert!(check("    ! has_it || skip 'no use'").contains(":3: a skipped case"));
+        assert!(check("    skip").contains(":3: a skipped case"));
+        assert_eq!(check("    has_it --skip one || lacks 'it'"), "");
     }
 }
