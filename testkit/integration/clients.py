@@ -1,6 +1,7 @@
 """Servers and clients of the tests of services."""
 
 import collections
+import contextlib
 import os
 import selectors
 import socket
@@ -31,7 +32,8 @@ def serve(name, address="::", port=80):
                 datagrams.sendto(text(client), client)
             else:
                 sockets.unregister(ready.fileobj)
-                with ready.fileobj as connection:
+                # A client that has given up resets its connection.
+                with ready.fileobj as connection, contextlib.suppress(ConnectionError):
                     request = connection.recv(1000)
                     is_sick = request.startswith(b"GET /health") and os.path.exists(os.environ.get("SICK", ""))
                     padding = b" " * 100_000 if request.startswith(b"GET /large") else b""

@@ -41,7 +41,7 @@ load life
     on 1 networkdb key rotate --force | grep "${ADDRESS[2]} .* left out"
     fails_with 'is outdated' on 2 networkdb up 3>&-
     fails_with 'is outdated' on 2 networkdb token
-    on 2 networkdb token --force | grep '^networkdb join '
+    on 2 networkdb token --force | grep 'up --join'
     eventually has_only own-key-outdated 2
     eventually has_only member-key-outdated 1
     join 2 3>&-
