@@ -100,6 +100,22 @@ fn help_begins_with_the_common_commands_and_guesses_get_an_answer() {
 }
 
 #[test]
+fn help_has_the_common_flags_first_and_the_connection_flags_last() {
+    for (command, parts) in [
+        ("init", "Options:|--advertise-addr <|Further|--relay"),
+        ("network create", "--subnet <|Further|--vni|Conn|--agent"),
+        ("service create", "--publish|Further|--vip|Conn|--cacert"),
+        ("status", "Options:|--all|Connection options:|--agent"),
+        ("leave", "--force|--node <|Connection options:|--agent"),
+    ] {
+        let help = run(&Vec::from_iter(command.split(' ').chain(["--help"]))).stdout;
+        let options = help.split_once("Usage:").unwrap().1;
+        let places = parts.split('|').map(|it| options.find(it).expect(it));
+        assert!(places.is_sorted(), "{help}");
+    }
+}
+
+#[test]
 fn version_names_the_commit_of_a_release_build() {
     let version = run(&["--version"]).stdout;
     let start = concat!("networkdb ", env!("CARGO_PKG_VERSION"), " (");

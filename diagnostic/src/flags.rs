@@ -21,23 +21,26 @@ pub use crate::compat::ServerAddr;
 /// Port of the diagnostic server in Docker's guides and ours.
 const PORT: u16 = 2000;
 
+/// Heading of these flags in `--help`.
+const HEADING: &str = "Connection options";
+
 /// Address and credentials for an agent.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ServerArgs {
     /// Address or Unix socket of the agent [default: the Unix socket of an agent on this host, else 127.0.0.1:2000]
-    #[arg(long, value_name = "IP:PORT|PATH")]
+    #[arg(long, value_name = "IP:PORT|PATH", help_heading = HEADING)]
     pub agent: Option<crate::ServerAddr>,
     /// Token file of the agent (--diagnostic-token-file); its first token is sent with every request
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = HEADING)]
     pub token_file: Option<PathBuf>,
     /// Certificate authorities for the agent's certificate, PEM; enables TLS
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = HEADING)]
     pub cacert: Option<PathBuf>,
     /// Client certificate, PEM
-    #[arg(long, value_name = "FILE", requires_all = ["key", "cacert"])]
+    #[arg(long, value_name = "FILE", requires_all = ["key", "cacert"], help_heading = HEADING)]
     pub cert: Option<PathBuf>,
     /// Private key of the client certificate, PEM
-    #[arg(long, value_name = "FILE", requires = "cert")]
+    #[arg(long, value_name = "FILE", requires = "cert", help_heading = HEADING)]
     pub key: Option<PathBuf>,
 }
 

@@ -53,47 +53,47 @@ pub(crate) enum Command {
     /// Serve a page with a greeting on port 80, to try networks
     #[command(hide = true)]
     Hello(HelloArgs),
-    /// Run a node until SIGTERM or Ctrl-C
+    /// Run the agent in the foreground, until SIGTERM or Ctrl-C
     ///
-    /// With --state-dir the node continues at its next start, and stays a member until then. Without it the node leaves the
-    /// cluster when it stops. `networkdb leave` removes a node for good.
+    /// With --state-dir the host stays in the cluster while the agent is stopped, until `networkdb leave`. Without it, the host leaves
+    /// the cluster when the agent stops.
     ///
     /// Prints one line per listener to stdout; logs go to stderr. SIGHUP reloads the config file and the files it names,
     /// and applies changes of the diagnostic server (address, on, off, access), gossip keys, network layouts and log level;
     /// all other changes require a restart. A layout that would cut off running containers is refused. A second SIGTERM or
     /// Ctrl-C exits immediately.
     Agent(Box<AgentArgs>),
-    /// Found a cluster with the safe settings, and print the command that adds a host
+    /// Create a cluster with the safe settings, and print the command that adds a host
     ///
     /// It is `networkdb up --encrypted --diagnostic-changes socket --image-labels=false`, but prints an invitation in place of a token.
     /// Hosts that join inherit the settings. The command calls sudo itself.
     ///
-    /// Exit codes: 0 this host is a member; 1 it is not, or it is in a cluster already; 2 wrong usage.
+    /// Exit codes: 0 done; 1 failed, or this host is in a cluster already; 2 wrong usage.
     Init(HostFlags),
     /// Join a cluster with an invitation
     ///
     /// Gets the gossip key from the issuer of the invitation, and then works as `networkdb up`. It can be repeated. Do not put sudo in
     /// front, which logs the invitation: the command calls sudo itself.
     ///
-    /// Exit codes: 0 this host is a member; 1 it is not; 2 wrong usage; 3 the issuer does not answer.
+    /// Exit codes: 0 this host is in the cluster; 1 it is not; 2 wrong usage; 3 the issuer does not answer.
     Join(JoinArgs),
     /// Print the command that adds one host within an hour, or list and revoke invitations
     ///
-    /// An invitation does not contain the gossip key. The new host must reach the issuer, which is this host, or a reachable member if this
+    /// An invitation does not contain the gossip key. The new host must reach the issuer, which is this host, or a reachable host if this
     /// one is behind a NAT. A rotation of the key ends all invitations.
     ///
     /// Exit codes: 0 done; 1 refused; 2 wrong usage; 3 agent not reachable.
     Invite(InviteArgs),
-    /// Make this host a member of a cluster, and print the command that adds another host
+    /// Start the agent of this host, or apply flags to it
     ///
     /// Starts the agent as a service that survives a reboot, or as a background process where systemd does not run. Returns when
-    /// containers can be attached. The first host creates a new cluster. All settings are in /var/lib/networkdb/agent.json.
+    /// containers can be attached. On a new host it creates a cluster without the safe settings, so use `networkdb init` there.
     ///
-    /// Exit codes: 0 this host is a member; 1 it is not; 2 wrong usage.
+    /// Exit codes: 0 this host is in the cluster; 1 it is not; 2 wrong usage.
     Up(UpArgs),
     /// Stop the agent of this host for a while. Containers keep their networks
     ///
-    /// The host stays a member: `networkdb up` or a reboot starts the agent again. `networkdb leave` leaves the cluster for good.
+    /// The host stays in the cluster: `networkdb up` or a reboot starts the agent again. `networkdb leave` leaves the cluster for good.
     Down,
     /// Show, change and validate the settings of this host
     ///
@@ -101,7 +101,7 @@ pub(crate) enum Command {
     Config(ConfigArgs),
     /// Print a command that adds any number of hosts, until the gossip key is rotated
     ///
-    /// Its token has the gossip key: who has it can read and change all data of the cluster. Prefer `networkdb invite`.
+    /// Its token contains the gossip key, so anyone who has it can read and change all data of the cluster. Prefer `networkdb invite`.
     Token {
         /// Print it although this host has not joined its cluster, or its key is outdated
         #[arg(long)]
@@ -111,18 +111,15 @@ pub(crate) enum Command {
     ///
     /// Runs `networkdb up` on this host first if necessary. Needs root on the other hosts, or sudo without a password.
     ///
-    /// Exit codes: 0 all hosts are members; 1 some are not; 2 wrong usage.
+    /// Exit codes: 0 all hosts are in the cluster; 1 some are not; 2 wrong usage.
     Add(AddArgs),
-    /// Take the node of this host out of the cluster for good, and end its agent; with --node remove a dead one
+    /// Take this host out of the cluster for good, and end its agent
     ///
-    /// Removes the entries of the node and the networks of its data path, and erases its state directory. The next start is a new
-    /// node. Refused while containers on this host use the networks. To restart or upgrade an agent, just stop it. A stopped
+    /// Removes the entries and the networks of this host, and erases its state directory. If it joins again, it counts as a new
+    /// host. Refused while containers on this host use the networks. To restart or upgrade an agent, just stop it. A stopped
     /// agent is started first, so that the other hosts learn of it.
     ///
-    /// With --node the command removes another node, which has failed and will not return. Its addresses are free at once, and not
-    /// only after a day. Refused while the node is up, or while its host still forwards packets.
-    ///
-    /// Exit codes: 0 the node has left, or was removed; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable.
+    /// Exit codes: 0 the host has left, or was removed; 1 refused, nothing has changed; 2 wrong usage; 3 agent not reachable.
     Leave(LeaveArgs),
     /// Create, list, show and remove the networks of the cluster
     ///
@@ -145,7 +142,7 @@ pub(crate) enum Command {
     Apply(ApplyArgs),
     /// Read, write and watch the tables of the database
     ///
-    /// Each network has tables, and each node that is attached to the network has a copy of them. Queries the agent of this host.
+    /// Each network has tables, and each host that is attached to the network has a copy of them. Queries the agent of this host.
     /// Exit codes: 0 done; 1 no such entry, or refused; 2 wrong usage; 3 the agent is not reachable or cannot know the answer.
     Table(tables::TableArgs),
     /// Attach a container of this host to a network, and print its address
@@ -178,7 +175,7 @@ pub(crate) enum Command {
     Manual(ManualArgs),
     /// Show the container engines of this host, connect a runtime of CNI, or take the networks of the cluster back
     ///
-    /// `networkdb up` connects the engines that it finds, and those that are installed later. Exit codes: 0 done; 1 refused, nothing has
+    /// The agent connects the engines that it finds, and those that are installed later. Exit codes: 0 done; 1 refused, nothing has
     /// changed; 2 wrong usage; 3 agent not reachable.
     Engine(EngineArgs),
     /// Replace the gossip key of the cluster, and remove hosts for good
@@ -206,19 +203,19 @@ pub(crate) enum Command {
     /// Find out why a container does not reach another one or a service, or why a published port does not answer
     ///
     /// Follows the way with real packets, from any host, and prints one line for each step. The first step that fails has the
-    /// cause, the host and the remedy. Needs the rights of a change. Exit codes: 0 it works; 1 it does not; 2 wrong usage; 3 it
+    /// cause, the host and the remedy. Run it with sudo. Exit codes: 0 it works; 1 it does not; 2 wrong usage; 3 it
     /// could not be checked.
     Check(CheckArgs),
     /// Collect diagnostic data in one archive and report problems
     ///
-    /// The archive contains the state of the local agent (node, members, networks, tables and their digests, counters,
+    /// The archive contains the state of the local agent (hosts, networks, tables and their digests, counters,
     /// settings, recent log lines) and of the kernel (links, addresses, routes, neighbours, FDB, nftables, iptables, IPVS,
     /// IPsec, sockets) on the host and in each of its named network namespaces. Each file starts with the command that
     /// produced it. The archive contains no keys or tokens. The summary, which is also printed, has the findings of
     /// `networkdb status`. Run it as root; otherwise much of the kernel state is missing.
     ///
     /// Exit codes: 0 archive written; 1 archive written, and something is not well, or the archive could not be written; 2
-    /// wrong usage; 3 archive written, but the agent or one of its peers did not respond.
+    /// wrong usage; 3 archive written, but the agent or another host did not respond.
     Support(Box<SupportArgs>),
     /// Show, verify, repair or remove the VXLAN data path of this host
     ///
@@ -241,18 +238,18 @@ pub(crate) enum Command {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LeaveArgs {
-    #[command(flatten)]
-    pub(crate) server: ServerArgs,
-    /// Remove this dead host, by name, id or address, instead of this one; the same as `networkdb node rm`
-    #[arg(long, value_name = "HOST")]
-    pub(crate) node: Option<NodeName>,
     /// Leave although containers on this host use the networks; they are cut off. Also leave if the agent does not start.
-    /// With --node: remove the node although its host still forwards packets
+    /// With --node: remove that host although it still forwards packets
     #[arg(long)]
     pub(crate) force: bool,
     /// Disconnect the running containers of Docker, and remove their networks from it. Otherwise they work again after a new join
     #[arg(long, requires = "force", conflicts_with = "node")]
     pub(crate) disconnect: bool,
+    /// Remove this dead host, by name, id or address, instead of this one; the same as `networkdb node rm`
+    #[arg(long, value_name = "HOST")]
+    pub(crate) node: Option<NodeName>,
+    #[command(flatten)]
+    pub(crate) server: ServerArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -356,7 +353,7 @@ pub(crate) struct DemoArgs {
     /// Port of this machine that leads to the diagnostic server of the first host; 0 selects a free one
     #[arg(long, value_name = "PORT", default_value_t = 2000)]
     pub(crate) network_diagnostic_port: u16,
-    /// Run only the database: nodes in one process, without containers. Their diagnostic servers use the given port and the
+    /// Run only the database: agents in one process, without containers. Their diagnostic servers use the given port and the
     /// following ones
     #[arg(long)]
     pub(crate) database: bool,

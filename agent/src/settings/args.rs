@@ -27,16 +27,16 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     pub(crate) config: Option<PathBuf>,
-    /// Directory that preserves the node and its entries across restarts [default: none, each start creates a new node]
+    /// Directory that preserves the identity of this host and its entries across restarts [default: none, each start creates a new identity]
     #[arg(long, value_name = "DIR")]
     pub(crate) state_dir: Option<PathBuf>,
-    /// Id of this node, unique in the cluster [default: from the state directory, else random]
+    /// Id of this host, unique in the cluster [default: from the state directory, else random]
     #[arg(long, value_name = "ID")]
     pub(crate) node_id: Option<NodeName>,
     /// Host name to report [default: host name of the system]
     #[arg(long, value_name = "NAME")]
     pub(crate) hostname: Option<String>,
-    /// Name of the cluster; nodes of different clusters reject each other [default: default]
+    /// Name of the cluster; hosts of different clusters reject each other [default: default]
     #[arg(long, value_name = "NAME")]
     pub(crate) cluster: Option<String>,
     /// Listen address for gossip [default: 0.0.0.0 or :: with keys or --insecure-gossip, else 127.0.0.1]
@@ -46,11 +46,11 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "PORT")]
     #[serde(deserialize_with = "lenient")]
     pub(crate) bind_port: Option<u16>,
-    /// Address or DNS name at which other nodes reach this node, or the interface or subnet that has it. With --state-dir the node keeps its
+    /// Address or DNS name at which other hosts reach this host, or the interface or subnet that has it. With --state-dir the host keeps its
     /// address while the host has it, and follows a change [default: the listen address; for 0.0.0.0 that of the default route]
     #[arg(long, value_name = "IP|NAME|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
-    /// Members through which to join the cluster; retried until one responds [default port: that of --bind-port, then 7946]
+    /// Hosts through which to join the cluster; retried until one responds [default port: that of --bind-port, then 7946]
     #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',')]
     #[serde(deserialize_with = "join_list")]
     pub(crate) join: Vec<String>,
@@ -70,13 +70,13 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) ephemeral: Option<bool>,
-    /// Protocol timing: a crashed node is detected within 4 s (default) or 2 s (fast), or later for slow links (wan)
+    /// Protocol timing: a crashed host is detected within 4 s (default) or 2 s (fast), or later for slow links (wan)
     /// [default: default]
     #[arg(long)]
     #[serde(deserialize_with = "lenient")]
     pub(crate) preset: Option<Preset>,
     /// Memory that the tables may use: bytes, a size such as 512M or 1.5G, or a share of the machine's memory or the cgroup's
-    /// limit with %. Writes that exceed it are refused. Should be equal on all nodes [default: 25%]
+    /// limit with %. Writes that exceed it are refused. Should be equal on all hosts [default: 25%]
     #[arg(long, value_name = "SIZE")]
     pub(crate) memory_max: Option<MemoryMax>,
     /// Listen address of the diagnostic server [default: 127.0.0.1]
@@ -105,7 +105,7 @@ pub(crate) struct AgentArgs {
     /// Certificate authorities for client certificates, PEM; each diagnostic client must present one
     #[arg(long, value_name = "FILE")]
     pub(crate) diagnostic_tls_client_ca: Option<PathBuf>,
-    /// Host name that diagnostic requests may use for this node in addition to its addresses; can be repeated
+    /// Name that diagnostic requests may use for this host in addition to its addresses; can be repeated
     #[arg(long, value_name = "NAME")]
     #[serde(deserialize_with = "text_list")]
     pub(crate) diagnostic_host: Vec<String>,
@@ -138,7 +138,7 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "PORT")]
     #[serde(deserialize_with = "lenient")]
     pub(crate) wireguard_port: Option<NonZeroU16>,
-    /// Make every new network of the cluster encrypted, as soon as all members can encrypt; false ends that [default: no change]
+    /// Make every new network of the cluster encrypted, as soon as all hosts can encrypt; false ends that [default: no change]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) encrypted: Option<bool>,

@@ -16,13 +16,13 @@ pub(crate) struct NodeArgs {
 pub(crate) enum NodeAction {
     /// List the hosts with address, state, version, round-trip time and the number of containers
     ///
-    /// States: up; down, if the host has failed or its agent is stopped; silent, if it is a member but does not answer; old, if
+    /// States: up; down, if the host has failed or its agent is stopped; silent, if its agent runs but does not answer; old, if
     /// its version cannot answer. An asterisk marks this host.
     #[command(alias = "list")]
     Ls(ListArgs),
     /// Remove hosts that are down and will not return, and free their addresses
     ///
-    /// It works on any member. A host that returns after all is a member again. Exit codes: 0 removed, 1 some were not, 2 wrong
+    /// It works on any other host. A host that returns after all is in the cluster again. Exit codes: 0 removed, 1 some were not, 2 wrong
     /// usage, 3 agent not reachable.
     #[command(alias = "remove")]
     Rm(RemoveArgs),

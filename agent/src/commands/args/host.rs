@@ -17,7 +17,7 @@ use libnetwork::membership::address::Wanted;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct UpArgs {
-    /// Join the cluster of this token, which `networkdb up` and `networkdb token` print on its members; - reads standard input.
+    /// Join the cluster of this invitation, or of a token from `networkdb token`; - reads standard input.
     /// Do not put sudo in front, which logs the token: the command calls sudo itself
     #[arg(long, value_name = "TOKEN")]
     pub(crate) join: Option<String>,
@@ -25,7 +25,7 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     pub(crate) key_file: Option<PathBuf>,
     /// Host of the cluster, which may be this one or may not be up yet. Give the same ones on all hosts. Needs --key-file, unless
-    /// this host is a member that calls a server from behind a NAT [default port: 7947]
+    /// this host is in the cluster and calls a server from behind a NAT [default port: 7947]
     #[arg(long = "peer", value_name = "HOST[:PORT]", value_delimiter = ',', conflicts_with = "join", value_parser = peer)]
     pub(crate) peers: Vec<String>,
     #[command(flatten)]
@@ -87,7 +87,7 @@ pub(crate) struct HostFlags {
     /// Run the agent in this process, for example as the first one of a container
     #[arg(long)]
     pub(crate) foreground: bool,
-    /// Output format. JSON has no token and no invitation, and its member `changed` is false if the host was as requested [default: text]
+    /// Output format. JSON has no token and no invitation, and its field `changed` is false if the host was as requested [default: text]
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "foreground")]
     pub(crate) output: Option<OutputFormat>,
 }
@@ -117,7 +117,7 @@ pub(crate) enum InviteAction {
         #[arg(short, long, value_name = "FORMAT", default_value = "text")]
         output: OutputFormat,
     },
-    /// End invitations. Hosts that have used them stay members
+    /// End invitations. Hosts that have used them stay in the cluster
     #[command(alias = "rm")]
     Revoke {
         /// An id that `networkdb invite ls` prints, or the invitation itself
@@ -131,7 +131,7 @@ pub(crate) struct AddArgs {
     /// Hosts as for ssh, with :PORT if it is not 22
     #[arg(value_name = "USER@HOST", required = true)]
     pub(crate) hosts: Vec<String>,
-    /// As for `networkdb up` on each of them. An interface or a subnet also applies to this host, if it is no member yet
+    /// As for `networkdb up` on each of them. An interface or a subnet also applies to this host, if it is in no cluster yet
     #[arg(long, value_name = "IP|NAME|INTERFACE|CIDR")]
     pub(crate) advertise_addr: Option<Wanted>,
     /// As for `networkdb up` on this host
@@ -181,9 +181,9 @@ pub(crate) struct KeyArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum KeyAction {
-    /// Give all members a new gossip key, end all earlier tokens, and list the hosts that have got it
+    /// Give all hosts a new gossip key, end all earlier invitations and tokens, and list the hosts that have got it
     ///
-    /// Each member gets the key sealed to its own. Traffic continues. If the command is interrupted, the cluster stays whole and
+    /// Each host gets the key sealed to its own. Traffic continues. If the command is interrupted, the cluster stays whole and
     /// earlier tokens may still be valid: run it again.
     Rotate(RotateArgs),
 }
@@ -193,7 +193,7 @@ pub(crate) struct RotateArgs {
     /// Name or id of a host to remove for good, even if it is up. It then reaches neither gossip nor any encrypted network
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub(crate) remove: Vec<String>,
-    /// Leave out members that are down or old. They are cut off until they join again with a new token, and keep their state
+    /// Leave out hosts that are down or old. They are cut off until they join again with a new token, and keep their state
     #[arg(long)]
     pub(crate) force: bool,
     /// Output format

@@ -1,4 +1,4 @@
-//! The list of the commands in `networkdb --help`, and the answers to commands that users guess.
+//! The order of the commands and flags in `--help`, and the answers to commands that users guess.
 
 use std::env;
 use std::net::{Ipv4Addr, TcpListener};
@@ -20,7 +20,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     (
         "Host",
         &[
-            "node", "up", "down", "add", "config", "token", "key", "leave",
+            "node", "config", "down", "up", "leave", "key", "add", "token",
         ],
     ),
     (
@@ -28,6 +28,22 @@ const GROUPS: [(&str, &[&str]); 4] = [
         &["run", "attach", "detach", "expose", "unexpose", "engine"],
     ),
     ("Data", &["export", "apply", "table"]),
+];
+
+/// The common flags of the commands that have many. Their remaining flags get a later heading.
+const COMMON_FLAGS: [(&str, &str); 3] = [
+    (
+        "init join up",
+        "advertise-addr encrypted ephemeral join key-file peer output",
+    ),
+    (
+        "create",
+        "subnet ip-range internal multicast discovery label network publish alias check scheduler output",
+    ),
+    (
+        "agent",
+        "config state-dir advertise-addr join key-file network-diagnostic-port log-level",
+    ),
 ];
 
 const UNINSTALL: &str = "there is no command `uninstall`. Run `sudo networkdb leave`, and then remove the package or this program";
@@ -84,6 +100,20 @@ fn grouped(command: Command) -> Command {
         .help_template(format!(
             "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{list}{{all-args}}"
         ))
-        .mut_subcommands(|it| it.hide(true))
+        .mut_subcommands(|it| common_flags_first(it).hide(true))
         .mut_args(|it| it.help_heading("Options of the demo"))
+}
+
+fn common_flags_first(command: Command) -> Command {
+    let has = |list: &str, word: &str| list.split(' ').any(|it| it == word);
+    let common = COMMON_FLAGS.iter().find(|it| has(it.0, command.get_name()));
+    let command = command.mut_subcommands(common_flags_first);
+    command.mut_args(
+        |arg| match (common, arg.get_long(), arg.get_help_heading()) {
+            (Some((_, common)), Some(name), None) if !has(common, name) => {
+                arg.help_heading("Further options")
+            }
+            _ => arg,
+        },
+    )
 }

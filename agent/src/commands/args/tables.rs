@@ -16,7 +16,7 @@ pub(crate) struct TableArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum TableAction {
-    /// List the networks of this node, the tables of a network, or the entries of a table with their owners
+    /// List the networks of this host, the tables of a network, or the entries of a table with their owners
     ///
     /// Shortens long values; `get` prints them whole. Shows the records of endpoint_table and overlay_peer_table decoded.
     #[command(alias = "list")]
@@ -27,16 +27,16 @@ pub(crate) enum TableAction {
     /// per line, with a tab after the key; a key or value that is not printable text is in quotes, with escapes. The records of
     /// endpoint_table and overlay_peer_table are decoded.
     Get(GetArgs),
-    /// Create or replace an entry. It lives as long as this node stays in the network
+    /// Create or replace an entry. It lives as long as this host stays in the network
     ///
-    /// Attaches this node to the network if necessary. The node becomes the owner of the entry, also if another one was.
+    /// Attaches this host to the network if necessary. The host becomes the owner of the entry, also if another one was.
     ///
-    /// The entry is removed when this node leaves the network or the cluster, or stops without a state directory. A host that has
-    /// joined a network for its containers leaves it with the last one. While the node is down, the other nodes hide the entry, and
-    /// after 24 h they remove it. A host of `networkdb up` keeps its entries over restarts.
+    /// The entry is removed when this host leaves the network or the cluster, or stops without a state directory. A host that has
+    /// joined a network for its containers leaves it with the last one. While the host is down, the other hosts hide the entry, and
+    /// after 24 h they remove it. A host that has joined with `networkdb init` or `join` keeps its entries over restarts.
     #[command(alias = "set")]
     Put(PutArgs),
-    /// Delete entries, whichever node owns them, and print their number
+    /// Delete entries, whichever host owns them, and print their number
     #[command(aliases = ["del", "delete", "remove"])]
     Rm(RmArgs),
     /// Print each change as a line, until Ctrl-C
@@ -44,7 +44,7 @@ pub(crate) enum TableAction {
     /// A line has PUT or DELETE, the table, the key and the value, with tabs between them. An entry whose owner fails counts as deleted.
     /// If the agent restarts or is detached, the command says so on stderr, waits, and then prints what has changed in the meantime.
     Watch(WatchArgs),
-    /// Take this node out of a network that `put` or --attach has attached it to. All nodes remove its entries there
+    /// Take this host out of a network that `put` or --attach has attached it to. All hosts remove its entries there
     Detach(DetachArgs),
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct LsArgs {
     /// Print only the names or keys
     #[arg(short, long, alias = "keys-only", conflicts_with = "output")]
     pub(crate) quiet: bool,
-    /// Attach this node to the network if necessary. It stays attached
+    /// Attach this host to the network if necessary. It stays attached
     #[arg(long, requires = "network")]
     pub(crate) attach: bool,
     #[command(flatten)]
@@ -89,7 +89,7 @@ pub(crate) struct KeyArgs {
     /// Select all keys that begin with KEY
     #[arg(long, requires = "entry")]
     pub(crate) prefix: bool,
-    /// Attach this node to the network if necessary. It stays attached
+    /// Attach this host to the network if necessary. It stays attached
     #[arg(long)]
     pub(crate) attach: bool,
 }
