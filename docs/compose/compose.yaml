@@ -6,7 +6,7 @@
 #   $ curl http://ANY-HOST:8080
 #   web api db
 #
-# Each host needs `networkdb up`, and this file in a directory of the same name.
+# Each host must be in the cluster, and have this file in a directory of the same name.
 
 x-service: &service
   image: ${IMAGE:-busybox}

@@ -89,7 +89,7 @@ image() {
     if [ ! -e "$dir" ]; then
         mkdir -p "$dir/bin"
         cp "$(command -v busybox)" "$dir/bin/"
-        for applet in sh sleep ping nc httpd wget cat hostname arp mkdir chmod; do
+        for applet in sh sleep ping nc httpd wget cat hostname arp mkdir chmod nslookup; do
             ln -s busybox "$dir/bin/$applet"
         done
     fi

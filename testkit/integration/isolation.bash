@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The cluster for the table "Who reaches what" of docs/security.md: Docker on host 1 and Podman on host 2, both with systemd. Host 3 was
+# The cluster for the table "Who reaches what" of docs/reference/access.md: Docker on host 1 and Podman on host 2, both with systemd. Host 3 was
 # removed from it, and host 4 is a neighbour. With TESTKIT_IPV6, the hosts reach each other by IPv6.
 
 ISOLATION=${BASH_SOURCE[0]%/*}/isolation

@@ -1,4 +1,4 @@
-# The table "Who reaches what" of docs/security.md holds in each state of the hosts.
+# The table "Who reaches what" of docs/reference/access.md holds in each state of the hosts.
 
 load helpers
 load profiles

@@ -29,7 +29,7 @@ compare() {
 }
 
 @test "the manual lists exactly the allowed differences" {
-    python3 -B "$BATS_TEST_DIRNAME/oracle" manual "$BATS_TEST_DIRNAME/../../docs/reference/docker.md"
+    python3 -B "$BATS_TEST_DIRNAME/oracle" manual "$BATS_TEST_DIRNAME/../../docs/reference/engines.md"
 }
 
 @test "the oracle reports a difference that is not allowed" {

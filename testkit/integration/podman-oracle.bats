@@ -31,7 +31,7 @@ compare() {
 }
 
 @test "the manual lists exactly the allowed differences" {
-    python3 -B "$BATS_TEST_DIRNAME/oracle" --engine podman manual "$BATS_TEST_DIRNAME/../../docs/reference/podman.md"
+    python3 -B "$BATS_TEST_DIRNAME/oracle" --engine podman manual "$BATS_TEST_DIRNAME/../../docs/reference/engines.md"
 }
 
 @test "written sequences have the results of the bridge" {

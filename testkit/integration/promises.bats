@@ -1,4 +1,4 @@
-# Promises of docs/security.md besides its table: no client uses up what all share, no image configures the cluster, and nothing
+# Promises of docs/reference/access.md besides its table: no client uses up what all share, no image configures the cluster, and nothing
 # weakens it silently. Hosts 1 and 2 have Docker.
 
 load helpers

@@ -4,7 +4,8 @@
 //! `networkdb/src/engine` does not name the I/O layer below it, only one folder names `foca`, and only files in
 //! `overlay-sync/src/kernel` and one of the diagnostic server name netlink. The tasks of the agent have an owner. The modules
 //! in some directories import each other without a cycle, see [`cycles`]. CI runs each bats file, see [`bats`]. All tests have
-//! the same features, see [`features`]. Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
+//! the same features, see [`features`]. The pages of the manual keep their budgets, see [`manual`].
+//! Exit codes: 0 clean, 1 findings or an error, 2 wrong usage.
 //!
 //! `cargo xtask api`: see [`api`]. `cargo xtask dist`: see [`dist`]. `cargo xtask released`: see [`released`].
 
@@ -18,6 +19,7 @@ mod bats;
 mod cycles;
 mod dist;
 mod features;
+mod manual;
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the enums of rustdoc have dozens of variants"
@@ -121,6 +123,7 @@ fn print_findings() -> ExitCode {
     let findings = tidy(&root, &ACYCLIC).and_then(|mut findings| {
         findings.extend(bats::check(&root)?);
         findings.extend(features::check(&root)?);
+        findings.extend(manual::check(&root)?);
         Ok(findings)
     });
     match findings {

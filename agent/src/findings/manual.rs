@@ -45,23 +45,23 @@ fn codes_are_unique_and_use_exactly_their_parameters() {
 
 #[test]
 fn manual_lists_all_codes() {
-    let cell = |sentence: &str| {
+    let plain = |sentence: &str| {
         let written = placeholders(sentence).fold(sentence.to_owned(), |text, name| {
             text.replace(&format!("{{{name}}}"), &name.to_uppercase())
         });
-        format!("`{}`", written.replace('`', "").replace('|', "\\|"))
+        written.replace('`', "")
     };
     let stored = fs::read_to_string(PAGE).unwrap();
     let mut page = stored.split_once(MARK).unwrap().0.to_owned() + MARK;
     let kinds = Kind::value_variants().iter().map(ToString::to_string);
     for kind in kinds.chain(["note".to_owned()]) {
-        page += &format!("\n## {kind}\n| code | text | remedy |\n|---|---|---|\n");
+        page += &format!("\n## {kind}\n");
         for code in all().filter(|it| it.kind == kind) {
             page += &format!(
-                "| `{}` | {} | {} |\n",
+                "\n**{}**: `{}; {}`\n",
                 code.name(),
-                cell(code.text),
-                cell(code.remedy)
+                plain(code.text),
+                plain(code.remedy)
             );
         }
     }

@@ -92,7 +92,7 @@ impl Targets {
     pub(crate) fn legend(&self) -> String {
         let mut lines = vec![
             "same run: measured now, on this machine".to_owned(),
-            "recorded: measured earlier with other programs, on 2 cores; see docs/performance.md"
+            "recorded: measured earlier with other programs, on 2 cores; see testkit/bench/README.md"
                 .to_owned(),
         ];
         let sources = self.sources.iter();

@@ -138,7 +138,7 @@ pid_of() {
     for host in 2 3 4; do eventually gives "web $FAR" far ask tcp "$FAR" 10.77.0.$host 8080; done
     # shellcheck disable=SC2046 # They are several arguments.
     ip netns exec "$HOSTS-far" python3 -B "$BATS_TEST_DIRNAME/../port_oracle.py" "${TESTKIT_SEED:-1}" "${TESTKIT_STEPS:-100}" \
-        "$BATS_TEST_DIRNAME/../../../docs/services.md" $(cat "$BATS_FILE_TMPDIR"/engine[123]/pid) >"$BATS_TEST_TMPDIR/steps" 3>&- ||
+        "$BATS_TEST_DIRNAME/../../../docs/reference/load-balancing.md" $(cat "$BATS_FILE_TMPDIR"/engine[123]/pid) >"$BATS_TEST_TMPDIR/steps" 3>&- ||
         { grep . "$BATS_TEST_TMPDIR/steps" | tail -n 20; false; }
     echo "# $(tail -n 1 "$BATS_TEST_TMPDIR/steps")" >&3
 }

@@ -64,7 +64,7 @@ paste_remedy() {
     on 2 networkdb run --network app --name web1 --service web -- sh -c "echo \$\$ >$BATS_TEST_TMPDIR/server; exec networkdb hello" >/dev/null 2>&1 3>&- &
     paste_remedy 'closes 4789/udp'
     eventually on 3 curl -sSf -m 2 10.77.0.2:8080
-    typed "$(grep '^sudo nft ' "$BATS_TEST_DIRNAME/../../../docs/firewall.md" | sed s,192.0.2.0/24,10.77.0.3,)"
+    typed "$(sed -n 's/^host2[$] \(sudo nft \)/\1/p' "$BATS_TEST_DIRNAME/../../../docs/firewall.md" | sed s,192.0.2.0/24,10.77.0.3,)"
     is_closed 10.77.0.2/8080 on 3
     on 2 curl -sSf -m 5 10.77.0.2:8080
 }

@@ -1,4 +1,4 @@
-"""Tries every target of the cluster of isolation.bash from every source, and compares that with the table of docs/security.md.
+"""Tries every target of the cluster of isolation.bash from every source, and compares that with the table of docs/reference/access.md.
 
 Usage: table.py guarded|unguarded HOSTS DIRECTORY. A cluster is unguarded while its rules are missing and its agents are stopped.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 
 STATE, HOSTS, DIRECTORY = sys.argv[1:]
 PROGRAM = [sys.executable, "-c", Path(__file__).with_name("attempts.py").read_text()]
-MANUAL = Path(__file__).parents[3] / "docs/security.md"
+MANUAL = Path(__file__).parents[3] / "docs/reference/access.md"
 ENGINES = {1: "docker", 2: "podman"}
 VNIS = {"plain": 5050, "secret": 5051, "inner": 5052, "shown": 5053}
 DOCKER_DEFAULTS = "chown dac_override fowner fsetid kill setgid setuid setpcap net_bind_service net_raw sys_chroot mknod"

@@ -24,7 +24,8 @@ def main() -> int:
     arguments = parse_arguments()
     world, differences = ENGINES[arguments.engine]
     if arguments.mode == "manual":
-        listed, allowed = documented(arguments.file.read_text()), [difference.id for difference in differences]
+        listed = documented(arguments.file.read_text(), arguments.engine)
+        allowed = [difference.id for difference in differences]
         print(f"in the manual: {listed}\nin the oracle: {allowed}")
         return int(listed != allowed)
     bridge = world([arguments.bridge])

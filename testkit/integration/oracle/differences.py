@@ -1,4 +1,4 @@
-"""The allowed differences from Docker's bridge. docs/reference/docker.md has a row for each one."""
+"""The allowed differences from Docker's bridge. docs/reference/engines.md has a row for each one."""
 
 import ipaddress
 import re
@@ -160,7 +160,7 @@ DIFFERENCES = [
 ]
 
 
-def documented(manual: str) -> list[str]:
-    """Returns the ids in the manual's table of differences."""
-    section = manual.partition("\n## Differences from ")[2].partition("\n## ")[0]
+def documented(manual: str, engine: str) -> list[str]:
+    """Returns the ids in the manual's table of differences from the bridge of an engine."""
+    section = manual.partition(f"\n### Differences from {engine.title()}")[2].partition("\n#")[0]
     return re.findall(r"^\| `([a-z0-9-]+)` \|", section, re.MULTILINE)

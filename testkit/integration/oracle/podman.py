@@ -1,4 +1,4 @@
-"""Podman as the engine of a world, and the allowed differences from its bridge. docs/reference/podman.md has
+"""Podman as the engine of a world, and the allowed differences from its bridge. docs/reference/engines.md has
 a row for each one."""
 
 import re

@@ -1,5 +1,6 @@
 //! Checks that the documentation names exactly the metrics, paths, problems and flags of the program.
 
+mod commands;
 mod generated;
 mod links;
 
@@ -18,6 +19,12 @@ const SAMPLE_ENDS: [&str; 3] = ["_bucket", "_sum", "_count"];
 
 /// Reference of the metrics.
 const METRICS: &str = "docs/reference/metrics.md";
+
+/// Reference of the findings.
+const FINDINGS: &str = "docs/reference/findings.md";
+
+/// Reference of access control.
+const ACCESS: &str = "docs/reference/access.md";
 
 /// Reference of `/v1`.
 const API: &str = "docs/reference/api.md";
@@ -64,11 +71,13 @@ fn every_finding_and_drop_reason_is_documented() -> Result<()> {
     ensure!(!reasons.is_empty() && !findings.is_empty(), "{text}");
 
     let alerts = read("docs/alerts.yml")?;
-    for (page, section, matcher, labels) in [
-        (METRICS, "Dropped messages", "reason=~\"", &reasons),
-        ("docs/troubleshooting.md", "Findings", "kind=~\"", &findings),
-    ] {
-        same(page, &rows(&read(page)?, section)?, "/metrics", labels);
+    let (metrics, codes) = (read(METRICS)?, read(FINDINGS)?);
+    let dropped = rows(&metrics, "Dropped messages")?;
+    same(METRICS, &dropped, "/metrics", &reasons);
+    let kinds = codes.lines().filter_map(|line| line.strip_prefix("## "));
+    let kinds = kinds.filter(|kind| *kind != "note").collect();
+    same(FINDINGS, &kinds, "/metrics", &findings);
+    for (matcher, labels) in [("reason=~\"", &reasons), ("kind=~\"", &findings)] {
         let patterns = alerts.split(matcher).skip(1);
         let patterns = patterns.filter_map(|it| it.split('"').next());
         for label in patterns.flat_map(|it| it.split('|')) {
@@ -151,14 +160,14 @@ fn every_problem_type_is_documented() -> Result<()> {
 fn every_diagnostic_flag_is_documented() -> Result<()> {
     let help = Command::new(binary()?).args(["agent", "--help"]).output()?;
     let help = String::from_utf8(help.stdout)?;
-    let guide = read("docs/security.md")?;
+    let guide = read(ACCESS)?;
     let wanted: BTreeSet<&str> = words(&help, "--")
         .filter(|flag| flag.starts_with("--diagnostic") || flag.starts_with("--network-diagnostic"))
         .collect();
     ensure!(wanted.len() > 5, "{help}");
     let named: BTreeSet<&str> = words(&guide, "--").collect();
     let missing: Vec<_> = wanted.difference(&named).collect();
-    assert!(missing.is_empty(), "docs/security.md: no {missing:?}");
+    assert!(missing.is_empty(), "{ACCESS}: no {missing:?}");
     Ok(())
 }
 

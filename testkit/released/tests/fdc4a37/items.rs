@@ -1,4 +1,4 @@
-// Without the lines that 86a5d80 had already broken for good; see docs/upgrading.md.
+// Without the lines that 86a5d80 had already broken for good; see networkdb/UPGRADING.md.
 use diagnostic::Access as _;
 const _: () = { fn f() -> diagnostic::Access { <diagnostic::Access>::local() } };
 const _: () = { fn f() -> diagnostic::Access { <diagnostic::Access>::open() } };

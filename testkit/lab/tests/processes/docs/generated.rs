@@ -1,18 +1,16 @@
-//! Generates the references of commands and metrics from the programs, and compares them with the committed pages.
+//! Generates the reference of the metrics from the program, and compares it with the committed page.
 //!
 //! A page has its generated parts between the comments `<!-- generated: NAME -->` and `<!-- end -->`. With `UPDATE_DOCS=1` the
 //! tests rewrite these parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::path::Path;
-use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use lab::e2e::agent::Agent;
-use lab::e2e::process::{SOON, binary, client_binary, ssd_binary, until};
+use lab::e2e::process::{SOON, until};
 use lab::hosts;
 use lab::overlay::Overlay;
 
@@ -27,16 +25,6 @@ const LATE_METRICS: [&str; 3] = [
     "networkdb_datapath_full_sync_age_seconds{",
     "networkdb_services_full_sync_age_seconds{",
 ];
-
-#[test]
-fn command_reference_is_current() -> Result<()> {
-    let mut text = String::new();
-    describe(&binary()?, &["networkdb"], &mut text)?;
-    ensure!(text.contains("## networkdb network create\n"), "{text}");
-    describe(&ssd_binary()?, &["ssd"], &mut text)?;
-    describe(&client_binary()?, &["diagnosticClient"], &mut text)?;
-    check("docs/reference/cli.md", "commands", &text)
-}
 
 #[test]
 fn metric_reference_is_current() -> Result<()> {
@@ -61,28 +49,6 @@ fn metric_reference_of_the_data_path_is_current() -> Result<()> {
     let (mut added, common) = (families(&text)?, common_families()?);
     added.retain(|name, _| !common.contains_key(name));
     check(METRICS, "data path", &table(&added)?)
-}
-
-/// Appends a section with the help of a command, and those of its subcommands. `command` begins with the program's name.
-fn describe(program: &Path, command: &[&str], text: &mut String) -> Result<()> {
-    let mut run = Command::new(program);
-    let output = run.args(&command[1..]).arg("--help").output()?;
-    ensure!(output.status.success(), "{command:?}: {output:?}");
-    let help = String::from_utf8([output.stdout, output.stderr].concat())?;
-    writeln!(text, "## {}\n```text", command.join(" "))?;
-    for line in help.trim_end().lines() {
-        writeln!(text, "{}", line.trim_end())?;
-    }
-    text.push_str("```\n\n");
-    let sections = help.split("\n\n").filter_map(|it| it.split_once(":\n"));
-    let lists = sections.filter(|(title, _)| title.to_lowercase().ends_with("commands"));
-    let names = lists
-        .flat_map(|it| it.1.lines())
-        .filter_map(|line| line.split_whitespace().next());
-    for name in names.filter(|name| *name != "help") {
-        describe(program, &[command, &[name]].concat(), text)?;
-    }
-    Ok(())
 }
 
 /// A metric with all its samples.
@@ -147,7 +113,7 @@ fn table(families: &BTreeMap<String, Family>) -> Result<String> {
 }
 
 /// Fails if a generated part of a page differs from `wanted`. With `UPDATE_DOCS=1` replaces it instead.
-fn check(page: &str, part: &str, wanted: &str) -> Result<()> {
+pub(super) fn check(page: &str, part: &str, wanted: &str) -> Result<()> {
     // Two tests write parts of one page.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);

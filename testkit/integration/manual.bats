@@ -1,0 +1,248 @@
+# The commands of the README and the task pages, typed by an ordinary user on hosts with systemd, in a cluster of `init`.
+#
+# Each page gets new hosts. The functions `in_PAGE` bring about the situations that a page describes in words.
+# shellcheck disable=SC2034 # pages.bash reads COMMAND, NAME_SERVER and ROOT.
+
+load helpers
+load engine
+load system
+load remedies
+load profiles
+load homes
+load pages
+
+# The image nginx of the pages.
+NGINX='CMD ["/bin/sh", "-c", "mkdir -p /www; echo Welcome >/www/index.html; exec httpd -f -p 0.0.0.0:80 -h /www"]'
+
+setup() {
+    export HOSTS
+    BOOTED=()
+}
+
+teardown() {
+    remove_systems "${BOOTED[@]}"
+    testkit hosts down "$HOSTS"
+    rm -f "$BATS_FILE_TMPDIR"/system?.{pid,system}
+    for home in 2 3; do ip netns delete "$HOSTS-router$home" 2>/dev/null || true; done
+}
+
+# Boots hosts with Docker and the images of the pages: bare_hosts COUNT
+bare_hosts() {
+    local host
+    testkit hosts up "$HOSTS" --hosts "$1" >/dev/null
+    for host in $(seq "$1"); do
+        use_page_address "$host"
+        start_host "$host"
+        image | in_system "$host" docker import --change "$NGINX" - nginx >/dev/null
+    done
+}
+
+# Gives the hosts the files of a Debian with Compose 2, Podman and systemd-resolved.
+use_debian() {
+    ROOT=$("$DOCS/../.ci/guides")
+}
+
+# Boots hosts that also have our program: hosts COUNT
+hosts() {
+    local host
+    bare_hosts "$1"
+    for host in "${BOOTED[@]}"; do install_program "$host"; done
+}
+
+form_as_reader() {
+    local host
+    as_reader 1 'networkdb init'
+    for host in "${BOOTED[@]:1}"; do as_reader "$host" "$(as_reader 1 'sudo networkdb invite')"; done
+}
+
+# Boots hosts, and gives their cluster the network app: cluster_with_app COUNT
+cluster_with_app() {
+    local host
+    hosts "$1"
+    form_as_reader
+    as_reader 1 'sudo networkdb network create app'
+    for host in "${BOOTED[@]}"; do eventually as_reader "$host" 'docker network inspect app'; done
+}
+
+# Puts the folder dist into the reader's directory: copy_packages HOST
+copy_packages() {
+    local programs=$BATS_FILE_TMPDIR/programs program
+    if [ ! -e "$programs" ]; then
+        mkdir "$programs"
+        for program in networkdb ssd diagnosticClient; do strip -o "$programs/$program" "$(command -v $program)"; done
+        package_of "$programs" "0.$$" >"$programs.deb"
+    fi
+    tar -C "$(dirname "$(<"$programs.deb")")" -c install.sh SHA256SUMS "$(basename "$(<"$programs.deb")")" |
+        in_system "$1" sh -ec 'mkdir /home/reader/dist; tar -xC /home/reader/dist'
+}
+
+# Waits for what a reader's typing leaves time for: a new network reaches the engines.
+in_any_page() {
+    [[ $1 =~ ^(docker|sudo\ podman)\ run.*--network\ ([a-z]+) ]] || return 0
+    local host engine=${BASH_REMATCH[1]} network=${BASH_REMATCH[2]}
+    for host in "${BOOTED[@]}"; do eventually as_reader "$host" "$engine network inspect $network"; done
+}
+
+@test "each task page has a test" {
+    for page in "$DOCS"/*.md; do
+        ! grep -q '^```console' "$page" || grep -F "follow \"\$DOCS/${page##*/}\"" "$BATS_TEST_DIRNAME"/{manual,tutorial}.bats
+    done
+}
+
+in_readme() {
+    in_any_page "$1"
+    # The README leaves out all output but the last.
+    [[ $1 == *wget* || $1 == 'networkdb join'* ]] || COMMAND="{ $1
+        } >printed"
+    [[ $1 != 'networkdb join'* ]] || COMMAND="{ $(as_reader 1 'tail -n 1 printed'); } >printed"
+}
+
+@test "README" {
+    hosts 2
+    follow "$DOCS/../README.md" in_readme
+}
+
+in_install() {
+    [[ $1 != *purge* ]] || as_reader 1 'networkdb init && sudo networkdb network create app'
+}
+
+@test "install" {
+    bare_hosts 1
+    copy_packages 1
+    follow "$DOCS/install.md" in_install
+    prints_no networkdb in_system 1 sh -c 'nft list ruleset; docker network ls; ls /var/lib /usr/bin'
+}
+
+@test "upgrading" {
+    hosts 3
+    form_as_reader
+    copy_packages 1
+    follow "$DOCS/upgrading.md"
+}
+
+in_hosts() {
+    [[ $1 == *'node rm'* ]] || return 0
+    ip -n "tk-$HOSTS-sw" link set p3 down
+    patiently as_reader 1 'sudo networkdb status | grep "its host does not answer"'
+}
+
+@test "hosts" {
+    hosts 3
+    follow "$DOCS/hosts.md" in_hosts
+}
+
+in_firewall() {
+    [[ $1 == *status ]] || return 0
+    in_system 1 sh -ec 'echo "table inet filter { chain input { type filter hook input priority 0; policy drop;
+        iif lo accept; ct state established,related accept; th dport 7947 accept; }; }" >/etc/nftables.conf
+        systemctl enable --quiet --now nftables'
+}
+
+@test "firewall" {
+    cluster_with_app 2
+    follow "$DOCS/firewall.md" in_firewall
+}
+
+in_nat() {
+    [[ $1 != *'node ls' ]] || as_reader 3 "$(as_reader 1 'sudo networkdb invite')"
+}
+
+@test "nat" {
+    NAME_SERVER=10.77.0.1
+    routed_hosts 3
+    names=('' server home1 office)
+    for host in 1 2 3; do
+        ((host == 1)) || profile_random-ports $host
+        start_host $host
+        install_program $host
+        in_system $host sh -ec "hostname ${names[host]}; echo 10.77.0.2 server.example.com >>/etc/hosts; echo 127.0.1.1 ${names[host]} >>/etc/hosts"
+    done
+    follow "$DOCS/nat.md" in_nat
+}
+
+in_networks() {
+    in_any_page "$1"
+    # The page shows the file.
+    [[ $1 != 'cat web.yaml' ]] || sed -n '/^services:/,/ports:/p' "$DOCS/networks.md" | in_system 1 tee /home/reader/web.yaml
+}
+
+@test "networks" {
+    use_debian
+    hosts 3
+    in_system 2 sh -ec 'systemctl enable --quiet --now systemd-resolved; ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf'
+    form_as_reader
+    follow "$DOCS/networks.md" in_networks
+}
+
+@test "services" {
+    cluster_with_app 3
+    follow "$DOCS/services.md"
+}
+
+@test "docker" {
+    use_debian
+    hosts 2
+    form_as_reader
+    for host in 1 2; do in_system $host tee /home/reader/compose.yaml <"$DOCS/compose/compose.yaml" >/dev/null; done
+    follow "$DOCS/docker.md" in_any_page
+}
+
+@test "podman" {
+    use_debian
+    hosts 2
+    for host in 1 2; do
+        # The control groups of this machine may lack the controller for processes, and root may not raise its limits.
+        printf '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]\ndefault_capabilities = ["NET_RAW", "NET_BIND_SERVICE"]\n' |
+            in_system $host tee /etc/containers/containers.conf
+        image | in_system $host podman import --change 'ENV PATH=/bin' - docker.io/library/busybox
+        image | in_system $host podman import --change 'ENV PATH=/bin' --change "$NGINX" - docker.io/library/nginx
+    done
+    in_system 1 sh -ec 'systemctl start containerd; podman save docker.io/library/nginx | ctr image import -'
+    form_as_reader
+    follow "$DOCS/podman.md" in_any_page
+}
+
+in_security() {
+    [[ $1 == *'config set'* ]] || return 0
+    # The last section is about a cluster of `up`.
+    local host
+    for host in 1 2 3; do as_reader $host 'sudo networkdb leave --force --disconnect'; done
+    as_reader 1 'networkdb up && sudo networkdb network create app'
+    eventually as_reader 1 'docker network inspect app'
+    as_reader 1 'docker run -d --network app nginx'
+}
+
+@test "security" {
+    cluster_with_app 3
+    follow "$DOCS/security.md" in_security
+}
+
+in_troubleshooting() {
+    case $1 in
+    *status*) if [ -n "${has_seen_good:-}" ]; then as_reader 3 'sudo networkdb down'; else has_seen_good=yes; fi ;;
+    *' ps') as_reader 3 'sudo networkdb up' ;;
+    *:8080) as_reader 1 'sudo networkdb service create --network app --publish 8080:81 shop &&
+        docker run -d --name shop1 --network app --label networkdb.service=shop nginx' ;;
+    esac
+}
+
+@test "troubleshooting" {
+    cluster_with_app 3
+    as_reader 1 'docker run -d --name web --network app nginx'
+    as_reader 2 'docker run -d --name client --network app busybox sleep 1000'
+    follow "$DOCS/troubleshooting.md" in_troubleshooting
+}
+
+in_tables() {
+    # The reader presses Ctrl-C.
+    [[ $1 != *' watch '* ]] || COMMAND="timeout 10 $1 || [ \$? = 124 ]"
+}
+
+@test "the guides for tables and the fast path" {
+    hosts 2
+    form_as_reader
+    as_reader 1 'head -c 1000 /dev/urandom >logo.png'
+    follow "$DOCS/guides/tables.md" in_tables
+    [ "$(as_reader 1 'cksum <logo.png')" = "$(as_reader 2 'cksum <copy.png')" ]
+    follow "$DOCS/guides/fast-path.md"
+}
