@@ -1,10 +1,10 @@
-//! Simulates hosts with containers, for one or more seeds. The same arguments give the same standard output.
+//! Simulates hosts with containers, for one or more seeds. The same seeds and arguments give the same standard output.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
-use simulate::seeds::{Seeds, run_and_print};
+use simulate::seeds::{self, Seeds, Simulator};
 use simulate_containers::{Failure, Fault, run, run_engines, run_programs, run_years};
 
 /// Simulates hosts with networks, services and containers, and checks that no definition is lost, no address is given out
@@ -40,6 +40,29 @@ enum Part {
     Years,
 }
 
+impl Simulator for Args {
+    const NAME: &str = "simulate-containers";
+    const PINNED_PATH: &str = "testkit/containers/pinned.txt";
+    const PINNED: &str = include_str!("../pinned.txt");
+
+    fn seeds(&self) -> Seeds {
+        self.seeds
+    }
+
+    fn arguments(&self) -> Vec<String> {
+        let only = self.only.and_then(|it| it.to_possible_value());
+        let mut arguments = vec![format!("--steps {}", self.steps)];
+        arguments.extend(only.map(|it| format!("--only {}", it.get_name())));
+        arguments.extend(self.without.iter().map(|it| format!("--without {it}")));
+        arguments.extend(self.twins.then(|| "--twins".to_owned()));
+        arguments
+    }
+
+    fn run(&self, seed: u64) -> Result<String, String> {
+        report(self, seed)
+    }
+}
+
 /// Runs one seed and describes the result.
 fn report(args: &Args, seed: u64) -> Result<String, String> {
     let all = Fault::value_variants().iter().copied();
@@ -68,22 +91,10 @@ fn report(args: &Args, seed: u64) -> Result<String, String> {
             history: Vec::new(),
         },
     };
-    let history: String = history.iter().map(|line| format!("  {line}\n")).collect();
-    let without: Vec<String> = args.without.iter().map(ToString::to_string).collect();
-    let without = match without.is_empty() {
-        true => String::new(),
-        false => format!(" --without {}", without.join(",")),
-    };
-    let only = args.only.and_then(|it| it.to_possible_value());
-    let only = only.map(|it| format!(" --only {}", it.get_name()));
-    let with = if args.twins { " --twins" } else { "" };
-    let (steps, only) = (args.steps, only.unwrap_or_default());
-    Err(format!(
-        "seed {seed}: FAILED, {why}\noperations:\n{history}reproduce: simulate-containers --seed {seed} --steps {steps}{without}{only}{with}"
-    ))
+    let history: String = history.iter().map(|line| format!("\n  {line}")).collect();
+    Err(format!("seed {seed}: FAILED, {why}\noperations:{history}"))
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    run_and_print(&args.seeds, |seed| report(&args, seed))
+    seeds::main::<Args>()
 }

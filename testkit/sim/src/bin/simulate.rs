@@ -1,6 +1,6 @@
 //! Runs simulated clusters with the random faults of one or more seeds.
 //!
-//! The same arguments give the same standard output, byte for byte. Measured times go to standard error.
+//! The same seeds and arguments give the same standard output, byte for byte. Measured times go to standard error.
 #![expect(clippy::print_stdout, reason = "a command-line program")]
 
 use std::ops::RangeInclusive;
@@ -11,8 +11,11 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum as _};
 use simulate::check::World;
 use simulate::churn::{Churn, Outcome};
-use simulate::seeds::{Seeds, run_and_print};
+use simulate::seeds::{self, Seeds, Simulator};
 use simulate::sim::swarm::{Fault, Size, Swarm};
+
+/// Virtual time of `--churn` without `--minutes`.
+const CHURN_TIME: Duration = Duration::from_secs(600);
 
 /// Simulates clusters with random faults and checks the invariants of the database.
 #[derive(Debug, Parser)]
@@ -38,14 +41,56 @@ struct Args {
     #[arg(long, value_delimiter = ',')]
     without: Vec<Fault>,
     /// Runs no faults, but creates this many entries per second on one of three nodes and deletes them again.
+    ///
+    /// It runs one seed, and `--minutes` is its virtual time, by default 10.
     #[arg(long, value_name = "RATE")]
     churn: Option<usize>,
-    /// Virtual minutes of `--churn`.
-    #[arg(long, default_value_t = 10, requires = "churn")]
-    minutes: u64,
     /// Memory limit of `--churn` in MiB.
     #[arg(long, default_value_t = 1_024, requires = "churn")]
     memory_max: usize,
+}
+
+impl Simulator for Args {
+    const NAME: &str = "simulate";
+    const PINNED_PATH: &str = "testkit/sim/pinned.txt";
+    const PINNED: &str = include_str!("../../pinned.txt");
+
+    fn seeds(&self) -> Seeds {
+        match self.churn {
+            Some(_) => Seeds {
+                seeds: 1,
+                minutes: None,
+                ..self.seeds
+            },
+            None => self.seeds,
+        }
+    }
+
+    fn arguments(&self) -> Vec<String> {
+        if let Some(rate) = self.churn {
+            let minutes = self.seeds.minutes.unwrap_or(CHURN_TIME).as_secs_f64() / 60.0;
+            let memory = self.memory_max;
+            return vec![format!(
+                "--churn {rate} --minutes {minutes} --memory-max {memory}"
+            )];
+        }
+        let mut arguments = vec![
+            format!("--nodes {}-{}", self.nodes.start(), self.nodes.end()),
+            format!("--networks {}", self.networks),
+            format!("--keys {}", self.keys),
+            format!("--steps {}", self.steps),
+        ];
+        arguments.extend(self.hours.map(|hours| format!("--hours {hours}")));
+        arguments.extend(self.without.iter().map(|it| format!("--without {it}")));
+        arguments
+    }
+
+    fn run(&self, seed: u64) -> Result<String, String> {
+        match self.churn {
+            Some(per_second) => run_churn(self, seed, per_second),
+            None => run(self, seed),
+        }
+    }
 }
 
 fn parse_range(text: &str) -> Result<RangeInclusive<u64>, String> {
@@ -83,7 +128,7 @@ fn run(args: &Args, seed: u64) -> Result<String, String> {
     let faults: Vec<String> = swarm.faults.iter().map(ToString::to_string).collect();
     let faults = format!("{kind}, faults {}", faults.join(","));
     let mut world = World::new(setup, size.nodes, size.networks)
-        .map_err(|failure| describe_failure(seed, size, &failure.to_string(), &[]))?;
+        .map_err(|failure| describe_failure(seed, &failure.to_string(), &[]))?;
     let why = match catch_unwind(AssertUnwindSafe(|| swarm.run(&mut world))) {
         Ok(Ok(())) => {
             let summary = summary(size, &world);
@@ -93,7 +138,7 @@ fn run(args: &Args, seed: u64) -> Result<String, String> {
         Err(_) => "invariant 8: a node panicked, see standard error".to_owned(),
     };
     let why = format!("{why}; {faults}");
-    Err(describe_failure(seed, size, &why, &world.history))
+    Err(describe_failure(seed, &why, &world.history))
 }
 
 fn summary(size: Size, world: &World) -> String {
@@ -114,18 +159,9 @@ fn summary(size: Size, world: &World) -> String {
     )
 }
 
-fn describe_failure(seed: u64, size: Size, why: &str, history: &[String]) -> String {
-    let Size {
-        nodes,
-        networks,
-        keys,
-        steps,
-    } = size;
-    let history: String = history.iter().map(|line| format!("  {line}\n")).collect();
-    format!(
-        "seed {seed}: FAILED, {why}\noperations:\n{history}reproduce: simulate --seed {seed} --nodes {nodes} \
-         --networks {networks} --keys {keys} --steps {steps}"
-    )
+fn describe_failure(seed: u64, why: &str, history: &[String]) -> String {
+    let history: String = history.iter().map(|line| format!("\n  {line}")).collect();
+    format!("seed {seed}: FAILED, {why}\noperations:{history}")
 }
 
 /// Runs a steady load and prints the outcome of every minute. Fails if a write was refused.
@@ -133,7 +169,7 @@ fn run_churn(args: &Args, seed: u64, per_second: usize) -> Result<String, String
     let churn = Churn {
         nodes: 3,
         per_second,
-        time: Duration::from_secs(60 * args.minutes),
+        time: args.seeds.minutes.unwrap_or(CHURN_TIME),
         memory_max: args.memory_max << 20,
     };
     let outcome = churn.run(seed, |at, outcome| {
@@ -156,13 +192,5 @@ fn run_churn(args: &Args, seed: u64, per_second: usize) -> Result<String, String
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
-    if let Some(per_second) = args.churn {
-        let first = Seeds {
-            seeds: 1,
-            ..args.seeds
-        };
-        return run_and_print(&first, |seed| run_churn(&args, seed, per_second));
-    }
-    run_and_print(&args.seeds, |seed| run(&args, seed))
+    seeds::main::<Args>()
 }

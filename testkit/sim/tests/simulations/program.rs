@@ -24,6 +24,29 @@ fn last_line_counts_the_seeds() {
 }
 
 #[test]
+fn time_that_is_over_runs_one_seed_and_names_it() {
+    let args = "--seed 5 --minutes 0 --nodes 4 --steps 1".split(' ');
+    let output = Command::new(env!("CARGO_BIN_EXE_simulate"))
+        .args(args)
+        .output()
+        .unwrap();
+    let summary = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success());
+    assert!(summary.starts_with("1 seeds in "), "{summary}");
+    assert!(summary.ends_with(", from 5 to 5\n"), "{summary}");
+}
+
+#[test]
+fn arguments_that_would_be_ignored_are_refused() {
+    for args in ["--pinned --steps 1", "--minutes 1 --seeds 2"] {
+        let output = Command::new(env!("CARGO_BIN_EXE_simulate"))
+            .args(args.split(' '))
+            .output();
+        assert_eq!(output.unwrap().status.code(), Some(2), "{args}");
+    }
+}
+
+#[test]
 fn last_line_counts_a_seed_that_panics() {
     // No node starts with this limit.
     let failed = last_line("--churn 100 --memory-max 0");
