@@ -12,6 +12,7 @@ use networkdb::internal::Config;
 use networkdb::internal::input::SmallFile;
 use networkdb::internal::node::NodeConfig;
 use networkdb::{Keyring, NetworkId};
+use overlay_sync::kernel::firewall::can_rewrite_headers;
 use serde_json::Value;
 
 use crate::datapath::DataPathSettings;
@@ -82,10 +83,12 @@ impl Settings {
                 .is_none()
                 .then_some(protocol.node_reap_interval),
         };
+        let data_path = DataPathSettings::read(&args)?;
+        let can_relay = data_path.is_none() || can_rewrite_headers();
         Ok(Self {
             expiry,
             shown: PublicSettings::of(&args),
-            data_path: DataPathSettings::read(&args)?,
+            data_path,
             diagnostic: ServerSettings::read(&args)?,
             socket: SocketSettings::read(&args),
             node: NodeConfig {
@@ -106,7 +109,7 @@ impl Settings {
             networks: args.network,
             key_file: args.key_file,
             encrypted: args.encrypted,
-            relay: args.relay,
+            relay: if can_relay { args.relay } else { Some(false) },
             log_level: args.log_level.unwrap_or_default(),
             log_format: args.log_format.unwrap_or_default(),
         })

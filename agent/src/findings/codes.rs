@@ -260,6 +260,9 @@ libnetwork::codes! {
     host_hidden() in "note":
         "a member cannot connect to this host at its address, or this host to a member, so its gossip takes WireGuard. Plain networks may not work here",
         "nothing is needed for encrypted networks; this ends when the firewall or the VPN between them does";
+    headers_not_rewritten() in "note":
+        "this host runs in a user namespace, where the kernel refuses rules that rewrite headers. So it neither is a relay nor uses one, drops all that containers and ordinary users send to the port of VXLAN, and programs that set their own TTL do not reach exposed networks",
+        "if you need one of these, use a privileged container or a virtual machine";
     docker_rules_missing() in "note":
         "no rule of this host translates the addresses of Docker's containers, so they may not reach the outside",
         "if the firewall was reloaded, run: systemctl restart docker";

@@ -363,7 +363,7 @@ fn write_notes(
 ) -> Vec<Note> {
     let of_faults = faults.into_iter().map(|it| (it.code(), it.text, it.remedy));
     let of_facts = datapath::notes(facts)
-        .chain(firewall::note(facts))
+        .chain(firewall::notes(facts))
         .chain(address::note(facts))
         .chain(causes)
         .chain(facts.address.is_hidden.then(codes::host_hidden))

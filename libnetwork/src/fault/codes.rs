@@ -80,8 +80,8 @@ crate::codes! {
         "a member answers this host at {answered}, but not at {advertised}, the address that it advertises",
         "if all hosts reach it at {answered}, on that member run: networkdb up --advertise-addr {answered}";
     path_needs_relay(address: Ip) in "tunnel" after 10:
-        "this host has no direct path to the one at {address}, and one of the two has --relay=false",
-        "on that one of them run: networkdb up --relay";
+        "this host has no direct path to the one at {address}, and one of the two has --relay=false, or runs in a user namespace in which the kernel refuses the rules for relays",
+        "on that one of them run: networkdb up --relay; a host with the note about its user namespace needs a direct path, or a privileged container";
     path_missing(address: Ip, port: Number) in "tunnel" after 10:
         "this host has no path to the one at {address}, neither direct nor through a relay",
         "both must reach UDP port {port} of one member that does not have --relay=false; to see the paths, run: networkdb node ls";

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use networkdb::internal::NetworkDb;
 use networkdb::internal::tasks;
 use overlay_sync::kernel::KernelError;
-use overlay_sync::kernel::firewall::{Obstacle, OtherRules, Refused, generation};
+use overlay_sync::kernel::firewall::{
+    Obstacle, OtherRules, Refused, can_rewrite_headers, generation,
+};
 use overlay_sync::probe::report::TunnelState;
 use overlay_sync::program;
 use overlay_sync::reconcile::report::State;
@@ -43,6 +45,7 @@ pub(in crate::findings) struct FirewallFacts {
     pub(super) errors: Vec<String>,
     pub(super) lacks_nft: bool,
     pub(super) lacks_docker_nat: bool,
+    pub(super) cannot_rewrite_headers: bool,
     /// A live host whose tunnel is broken, and what the filter has dropped.
     pub(super) refused: Option<(IpAddr, Refused)>,
 }
@@ -89,6 +92,7 @@ impl Inspector {
             let errors = source.firewall.errors();
             self.facts.errors = errors.iter().map(ToString::to_string).collect();
             self.facts.lacks_nft = !errors.is_empty() && program::find("nft").is_none();
+            self.facts.cannot_rewrite_headers = !can_rewrite_headers();
             self.read_refused(source, facts, is_full).await;
         }
         self.facts.clone()

@@ -82,12 +82,14 @@ pub(super) fn causes(facts: &Facts, causes: &mut Vec<Cause>) {
     refused(facts, causes);
 }
 
-/// Returns the note about Docker's missing rules. The operator may route its containers instead.
-pub(super) fn note(facts: &Facts) -> Option<Coded> {
-    facts
-        .firewall
-        .lacks_docker_nat
-        .then(codes::docker_rules_missing)
+/// Returns the notes about rules that the kernel refuses, and about Docker's missing ones. The operator may route its containers instead.
+pub(super) fn notes(facts: &Facts) -> impl Iterator<Item = Coded> {
+    let firewall = &facts.firewall;
+    let docker = firewall.lacks_docker_nat.then(codes::docker_rules_missing);
+    let headers = firewall
+        .cannot_rewrite_headers
+        .then(codes::headers_not_rewritten);
+    docker.into_iter().chain(headers)
 }
 
 /// Returns the cause for a rule that drops the packets of services because of their translated addresses.

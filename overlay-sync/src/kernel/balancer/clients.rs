@@ -13,6 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{InfoKind, LinkFlags, LinkMessage};
+
+use crate::kernel::firewall::can_rewrite_headers;
 use crate::kernel::host::uplink::{NAMESPACE_END, UPLINK_RANGES};
 use crate::kernel::nft::netlink::{self, BRIDGE, INET};
 use crate::kernel::nft::table::{self, Table, header, set_of};
@@ -20,7 +24,7 @@ use crate::kernel::overlay::devices::OpenNamespace;
 use crate::kernel::sys::links::{self, bridge_name, vxlan_name};
 use crate::kernel::sys::netns;
 use crate::kernel::sys::policy::{self, Rule, Selector};
-use crate::kernel::sys::socket::RequestError;
+use crate::kernel::sys::socket::{Request, RequestError};
 use crate::kernel::{conntrack, nft};
 use crate::mac::Mac;
 use crate::service::ReturnPaths;
@@ -73,6 +77,14 @@ pub(super) fn set(
     }
     requests.extend(wanted.difference(&held).map(|rule| rule.add()));
     requests.extend(held.difference(&wanted).map(|rule| rule.remove()));
+    if !can_rewrite_headers() {
+        let bridges = links::list(&mut namespace.socket, InfoKind::Bridge)?;
+        requests.extend(
+            bridges
+                .iter()
+                .map(|it| set_promiscuous(it.index, paths.is_some())),
+        );
+    }
     policy::send(&mut namespace.socket, requests)?;
     let set_tables = || match paths {
         Some(paths) => {
@@ -105,6 +117,18 @@ fn marks(paths: &ReturnPaths) -> BTreeMap<Mac, u32> {
     marks.collect()
 }
 
+/// Same as `ip link set DEV promisc on`, or `off`.
+fn set_promiscuous(index: u32, is_on: bool) -> Request {
+    let mut message = LinkMessage::default();
+    (message.header.index, message.header.change_mask) = (index, LinkFlags::Promisc);
+    message.header.flags.set(LinkFlags::Promisc, is_on);
+    Request {
+        message: RouteNetlinkMessage::SetLink(message),
+        flags: 0,
+        ignored_errors: &[],
+    }
+}
+
 /// Turns the reverse path filter off. The route to a client leads through the uplink, not through the bridge.
 fn accept_any_source(bridge: &str) -> Result<(), RequestError> {
     for link in ["all", bridge] {
@@ -135,17 +159,28 @@ fn from_outside(paths: &ReturnPaths) -> impl Iterator<Item = (&'static str, Stri
 }
 
 /// Returns the table that passes frames of clients to the IP layer.
+///
+/// If it cannot rewrite their destination, the bridge is promiscuous. That gives the IP layer a copy, and the original is dropped.
 fn bridge_table(paths: &ReturnPaths) -> Table {
     let (vxlan, own) = (vxlan_name(paths.vni), paths.local);
     let balancers = set_of(paths.balancers.keys());
     let outside = from_outside(paths).filter(|_| !paths.balancers.is_empty());
-    let rules = outside.map(|(ip, outside)| {
-        format!(
-            "iifname \"{vxlan}\" ether type {ip} {outside} ether saddr {balancers} meta pkttype set host ether daddr set {own}"
-        )
-    });
-    let hook = "filter hook prerouting priority -300";
-    Table::new(BRIDGE, TABLE, "").chain("prerouting", hook, rules)
+    let frames = Vec::from_iter(outside.map(|(ip, outside)| {
+        format!("iifname \"{vxlan}\" ether type {ip} {outside} ether saddr {balancers}")
+    }));
+    let chain = |table: Table, hook: &str, action: &str| {
+        let rules = frames.iter().map(|it| format!("{it} {action}"));
+        table.chain(hook, &format!("filter hook {hook} priority -300"), rules)
+    };
+    let (table, accept) = (Table::new(BRIDGE, TABLE, ""), "meta pkttype set host");
+    match can_rewrite_headers() {
+        true => chain(
+            table,
+            "prerouting",
+            &format!("{accept} ether daddr set {own}"),
+        ),
+        false => chain(chain(table, "prerouting", accept), "forward", "drop"),
+    }
 }
 
 /// Returns the table that marks connections, and keeps the addresses of clients.

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::Value;
 
+use crate::kernel::firewall::can_rewrite_headers;
 use crate::kernel::host::uplink::{NAMESPACE_END, UplinkNumber};
 use crate::kernel::nft;
 use crate::kernel::nft::generation::ReadAt;
@@ -181,6 +182,7 @@ fn source_changes(held: &BTreeMap<IpNet, IpAddr>, wanted: &BTreeMap<IpNet, IpAdd
 /// reduced, because packets from outside may be larger than the tunnels carry. Packets that leave through the uplink
 /// get its address, because the host has no route to containers. A connection from the uplink needs the
 /// [largest hop limit](crate::kernel::firewall), so a neighbour cannot reach a port while the rules of the host are missing.
+/// A host that cannot set it has a filter at its end of the uplink instead.
 fn table() -> Table {
     let sources = [
         "ct original ip daddr @frontends4 ip daddr != @frontends4 snat ip to ip daddr map @sources4",
@@ -194,6 +196,7 @@ fn table() -> Table {
         "ip daddr @guarded4 ct state new ip ttl != 255 drop",
         "ip6 daddr @guarded6 ct state new ip6 hoplimit != 255 drop",
     ];
+    let untrusted = untrusted.into_iter().filter(|_| can_rewrite_headers());
     Table::new(INET, TABLE, SETS)
         .chain("uplink", "", untrusted)
         .chain(

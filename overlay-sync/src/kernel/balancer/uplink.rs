@@ -13,6 +13,7 @@ use rustix::io::Errno;
 
 use crate::kernel::firewall::host::OUTSIDE;
 use crate::kernel::firewall::ingress::{Forward, Ingress, are_host_settings_right, localnet};
+use crate::kernel::firewall::{can_rewrite_headers, ports};
 use crate::kernel::host::reserved::{self, ReservedPort};
 use crate::kernel::host::uplink::{NAMESPACE_END, UplinkNumber, list_uplinks};
 use crate::kernel::overlay::devices::OpenNamespace;
@@ -385,6 +386,10 @@ fn create_link(
     }
     let [outer_ips, inner_ips] = ends(number, has_v6);
     let outer = configure_end(host, &name, &outer_ips)?;
+    // The other end of a new link is still down.
+    if !can_rewrite_headers() {
+        ports::guard_uplink(host, outer.index)?;
+    }
     if !has_v6 {
         // Release 86a5d80 has given one to each uplink.
         let net = with_prefix(number.ends(true)[0]);

@@ -16,6 +16,7 @@ use socket2::{Domain, Type};
 use super::namespace::Namespace;
 use crate::kernel::KernelError;
 use crate::kernel::host::reserved::SERVICE_MARK;
+use crate::kernel::nft::headers::{ZONE, is_refusal};
 use crate::kernel::nft::netlink::{INET, elements};
 use crate::kernel::nft::table::{Table, header};
 use crate::kernel::sys::links::{self, parse_ip};
@@ -252,8 +253,12 @@ fn past_other_networks(
 }
 
 /// Sets the table that gives UDP replies the address at which their clients have asked. Fails if it has had no room for one.
+///
+/// The kernel may refuse to rewrite it, because a container can have a user namespace on any host. Then a mark selects the route, and NAT
+/// sets the address. The replies have a zone, so that they never collide with the flow of the requests.
 fn set_udp_table(link: u32, addresses: &[(IpNet, IpAddr)]) -> Result<(), RequestError> {
-    let (mut asking, mut replying) = (Vec::new(), Vec::new());
+    let [mut asking, mut replying, mut marking, mut translating] = [const { Vec::new() }; 4];
+    let mark = TABLE_BASE + link;
     for (net, _) in addresses {
         let (ip, own, subnet) = (header(net.addr()), net.addr(), net.trunc());
         let [client, server] = [
@@ -270,13 +275,45 @@ fn set_udp_table(link: u32, addresses: &[(IpNet, IpAddr)]) -> Result<(), Request
                 "{ip} daddr != {own} {client} @clients-{ip} delete @clients-{ip} {{ {client} }}"
             ),
         ]);
-        replying.push(format!("{ip} saddr != {own} {server} @clients-{ip} update @clients-{ip} {{ {server} }} {ip} saddr set {own}"));
+        let reply = format!(
+            "{ip} saddr != {own} {server} @clients-{ip} update @clients-{ip} {{ {server} }}"
+        );
+        replying.push(format!("{reply} {ip} saddr set {own}"));
+        marking.push(format!("{reply} ct zone set {ZONE} meta mark set {mark}"));
+        translating.push(format!("meta mark {mark} snat {ip} to {own}"));
     }
     let name = format!("networkdb-replies-{link}");
-    Table::new(INET, &name, ASKED)
-        .chain("prerouting", "filter hook prerouting priority raw", asking)
-        .chain("output", "route hook output priority raw", replying)
-        .set()?;
+    let table = |output: &[String]| {
+        Table::new(INET, &name, ASKED)
+            .chain("prerouting", "filter hook prerouting priority raw", &asking)
+            .chain("output", "route hook output priority raw", output)
+    };
+    let rewriting = table(&replying);
+    let with_nat = table(&marking).chain(
+        "postrouting",
+        "nat hook postrouting priority 99",
+        translating,
+    );
+    let needs_nat = match rewriting.is_intact()? {
+        true => false,
+        false if with_nat.is_intact()? => true,
+        false => match rewriting.set() {
+            Err(error) if is_refusal(&error) => true,
+            outcome => outcome.map(|()| false)?,
+        },
+    };
+    if needs_nat {
+        let rules = addresses.iter().map(|(net, _)| Rule {
+            priority: PRIORITY - 2,
+            selector: Selector::Mark {
+                mark,
+                is_v6: net.addr().is_ipv6(),
+            },
+            table: mark,
+        });
+        policy::send(&mut Socket::open()?, rules.map(|it| it.add()).collect())?;
+        with_nat.set()?;
+    }
     match elements((&name, "full"), |key, _| {
         key.first_chunk().copied().map(u16::from_be_bytes)
     })?

@@ -176,7 +176,7 @@ pub(super) fn refusal(error: &(dyn Error + 'static)) -> String {
     let text = describe(error);
     let hint = match text.contains("(os error 1)") {
         true => {
-            "; the agent needs CAP_SYS_ADMIN, and before Linux 5.11 a limit of 64 MiB on locked memory"
+            "; the agent needs CAP_SYS_ADMIN outside of a user namespace, and before Linux 5.11 a limit of 64 MiB on locked memory"
         }
         false => "",
     };

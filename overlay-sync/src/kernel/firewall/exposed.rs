@@ -6,7 +6,7 @@
 use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
 
-use super::LARGEST_HOP_LIMIT;
+use super::{LARGEST_HOP_LIMIT, can_rewrite_headers};
 use crate::kernel::nft::netlink::{BRIDGE, INET};
 use crate::kernel::nft::table::{self, Table, header};
 use crate::kernel::sys::links;
@@ -37,6 +37,10 @@ pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
     // The answer to a search comes from another address than the group, so connection tracking does not match it.
     let searching = "set searching { type iface_index . inet_service; flags dynamic, timeout; timeout 1m; size 65536; }";
     let search = "meta l4proto udp fib daddr type { multicast, broadcast } update @searching { meta oif . udp sport }";
+    // A program can choose another hop limit than that of the route.
+    let trusted = LARGEST_HOP_LIMIT
+        .into_iter()
+        .filter(|_| can_rewrite_headers());
     Table::new(INET, TABLE, searching)
         .chain("begin", "", begin)
         .chain(
@@ -45,8 +49,7 @@ pub(super) fn reconcile(socket: &mut Socket) -> Result<(), RequestError> {
             [format!("iifname {link} jump begin")],
         )
         .chain("forward", "filter hook forward priority filter", forward)
-        // A program can choose another hop limit than that of the route.
-        .chain("own", "", [search].into_iter().chain(LARGEST_HOP_LIMIT))
+        .chain("own", "", [search].into_iter().chain(trusted))
         .chain(
             "output",
             "filter hook output priority filter",

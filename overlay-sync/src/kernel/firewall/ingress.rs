@@ -10,7 +10,8 @@ use netlink_packet_route::link::InfoKind;
 
 pub(in crate::kernel) use self::elements::{Forward, Ports};
 use super::paths::HostPaths;
-use super::{LARGEST_HOP_LIMIT, flows, forwarding, host};
+use super::ports::TRANSLATED;
+use super::{LARGEST_HOP_LIMIT, can_rewrite_headers, flows, forwarding, host};
 use crate::kernel::KernelError;
 use crate::kernel::host::ports::ForwardedPort;
 use crate::kernel::host::uplink::{UPLINK_PREFIX, UPLINK_RANGES, UplinkNumber};
@@ -180,8 +181,11 @@ impl Ingress {
         // A neighbour could otherwise send to the link directly, past the addresses of a port.
         let forward = [&inner, &format!("oifname {link} jump begin")];
         let translated = format!("oifname {link} ct status dnat jump trusted");
+        let table = match can_rewrite_headers() {
+            true => table.chain("trusted", "", LARGEST_HOP_LIMIT),
+            false => table.chain("trusted", "", [format!("meta mark set {TRANSLATED}")]),
+        };
         Ok(table
-            .chain("trusted", "", LARGEST_HOP_LIMIT)
             .chain(
                 "translated",
                 "filter hook postrouting priority filter",

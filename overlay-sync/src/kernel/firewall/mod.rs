@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `bridge` | the table `networkdb-BRIDGE` of each bridge: isolation, outbound traffic, published ports |
 //! | `docker` | the table `networkdb-docker`: the same isolation for `docker_gwbridge` |
-//! | `ports` | filters at the ports of gateway bridges: a container has only its own addresses, and reaches only the host |
+//! | `ports` | filters at the ports of gateway bridges: a container has only its own addresses, and reaches only the host; the filter of uplinks |
 //! | `ingress` | the table `networkdb-ingress`: published ports of services |
 //! | `exposed` | the table `networkdb-exposed`: nothing is forwarded through the interfaces that the host has in networks |
 //! | `flows` | tracked flows, which follow the published ports of both |
@@ -46,6 +46,8 @@ pub use self::others::{Hook, Obstacle, OtherRules, Owner, Traffic, generation};
 pub use self::reconciler::{Firewall, Members, clear};
 pub use self::tunnels::Refused;
 pub(super) use self::tunnels::Tunnels;
+#[doc(hidden)]
+pub use super::nft::headers::can_rewrite_headers;
 
 /// Start of the names of our tables.
 const TABLE_PREFIX: &str = "networkdb-";

@@ -22,6 +22,10 @@ pub const DOCKER_GATEWAY: &str = "docker_gwbridge";
 const SOURCES: u16 = 28_260;
 const DESTINATIONS: u16 = 28_261;
 
+/// Mark of the packets that the host has translated for an uplink, and the priority of the filter that requires it.
+pub(super) const TRANSLATED: u32 = 0x6e64_0000;
+const MARKED: u16 = 28_262;
+
 // Types of frames, and offsets in them.
 const TYPE: u32 = 12;
 const ARP: [u8; 2] = [8, 6];
@@ -60,7 +64,7 @@ pub(in crate::kernel) fn confine(
     }
     let host = host.ok_or_else(|| RequestError::custom("it has left its bridge"))?;
     only_to_host(host, &gateways)
-        .set(socket, port.index, DESTINATIONS)
+        .set(socket, port.index, tc::INGRESS, DESTINATIONS)
         .map_err(explained)?;
     pin_sources(socket, &port).map(drop)
 }
@@ -77,7 +81,7 @@ pub(super) fn pin_sources(socket: &mut Socket, port: &Link) -> Result<bool, Requ
     }
     let subnets = global_addresses(socket, port.master, None)?;
     only_from(mac, &own, &subnets)
-        .set(socket, port.index, SOURCES)
+        .set(socket, port.index, tc::INGRESS, SOURCES)
         .map_err(explained)?;
     // It may have announced any address until now. The host resolves these again.
     let mut learned = rows::neighbours(socket, port.master)?;
@@ -86,6 +90,16 @@ pub(super) fn pin_sources(socket: &mut Socket, port: &Link) -> Result<bool, Requ
         .into_keys()
         .map(|ip| rows::remove_neighbour(port.master, ip));
     send(socket, removals.collect()).map(|()| true)
+}
+
+/// Lets only translated packets enter an uplink. That replaces the guard of its namespace on a host that cannot rewrite the hop limit.
+pub(in crate::kernel) fn guard_uplink(socket: &mut Socket, link: u32) -> Result<(), RequestError> {
+    let mut program = only_discovery();
+    let mark = Match::at(tc::MARK, &TRANSLATED.to_be_bytes());
+    program.rule(&[&mark], Verdict::Pass);
+    program
+        .set(socket, link, tc::EGRESS, MARKED)
+        .map_err(explained)
 }
 
 /// Removes the filters of a port.
@@ -154,12 +168,10 @@ fn only_from(mac: Mac, own: &[IpNet], subnets: &[IpNet]) -> Program {
     program
 }
 
-/// Returns the filter that passes frames to the MAC address of the host, unless it would route them to the subnets of its `gateways`.
-///
-/// The container still answers the other ports that resolve its address. Swarm's published ports send their replies directly.
-fn only_to_host(host: Mac, gateways: &[IpNet]) -> Program {
-    let (mut program, receiver) = (Program::default(), Match::at(0, &host.bytes()));
-    let [arp, v4, v6] = [ARP, IPV4, IPV6].map(|it| Match::at(TYPE, &it));
+/// Returns the filter that passes ARP and neighbour discovery.
+fn only_discovery() -> Program {
+    let mut program = Program::default();
+    let [arp, v6] = [ARP, IPV6].map(|it| Match::at(TYPE, &it));
     program.rule(&[&arp], Verdict::Pass);
     let icmp = Match::at(NEXT_HEADER, &[ICMPV6]);
     for kind in [SOLICITATION, ADVERTISEMENT] {
@@ -168,6 +180,15 @@ fn only_to_host(host: Mac, gateways: &[IpNet]) -> Program {
             Verdict::Pass,
         );
     }
+    program
+}
+
+/// Returns the filter that passes frames to the MAC address of the host, unless it would route them to the subnets of its `gateways`.
+///
+/// The container still answers the other ports that resolve its address. Swarm's published ports send their replies directly.
+fn only_to_host(host: Mac, gateways: &[IpNet]) -> Program {
+    let (mut program, receiver) = (only_discovery(), Match::at(0, &host.bytes()));
+    let [v4, v6] = [IPV4, IPV6].map(|it| Match::at(TYPE, &it));
     let place = |net: &IpNet| {
         if net.addr().is_ipv4() {
             (&v4, 30)

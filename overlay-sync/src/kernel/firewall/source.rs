@@ -2,10 +2,13 @@
 //!
 //! WireGuard cannot be bound to an address, so the route selects its source. The table exists only while that is another one. It
 //! rewrites packets before they are tracked, so that both directions are one flow for the rules of the operator.
+//! If the kernel refuses that, NAT does it. The packets then have a zone, so that they never collide with the flow of those that arrive.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use super::can_rewrite_headers;
+use crate::kernel::nft::headers::ZONE;
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table::{self, Table, header, set_of};
 use crate::kernel::sys::socket::RequestError;
@@ -22,9 +25,27 @@ pub(super) fn write(
     };
     let (ip, port, members) = (local.ip(), local.port(), set_of(misrouted.iter()));
     let header = header(ip);
-    let rule = format!("udp sport {port} {header} daddr {members} {header} saddr set {ip}");
-    let hook = "route hook output priority raw";
-    Table::new(INET, TABLE, "")
-        .chain("output", hook, [rule])
+    let packets = format!("udp sport {port} {header} daddr {members} {header} saddr");
+    let (table, hook) = (
+        Table::new(INET, TABLE, ""),
+        "route hook output priority raw",
+    );
+    if can_rewrite_headers() {
+        return table
+            .chain("output", hook, [format!("{packets} set {ip}")])
+            .set();
+    }
+    let translate = format!("{packets} != {ip} snat {header} to {local}");
+    table
+        .chain(
+            "output",
+            hook,
+            [format!("{packets} != {ip} ct zone set {ZONE}")],
+        )
+        .chain(
+            "postrouting",
+            "nat hook postrouting priority 99",
+            [translate],
+        )
         .set()
 }

@@ -5,6 +5,7 @@
 //!
 //! A rule sees only the first VNI of a datagram that the kernel splits later (`UDP_SEGMENT`). So the other datagrams of containers and
 //! accounts leave with a low hop limit, which the receiver refuses for our VNIs. Those for this host are never split in time, and are dropped.
+//! A host that cannot rewrite the hop limit drops them all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,6 +17,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 
+use super::can_rewrite_headers;
 use super::exposed::FROM_HOST;
 use super::paths::{HostPaths, Paths};
 use crate::kernel::host::uplink::UPLINK_PREFIX;
@@ -343,8 +345,10 @@ impl Filter {
             .known
             .iter()
             .map(|(port, vnis)| format!("{} {DROP}", ours(*port, vnis)));
-        let marked = VERSIONS
-            .map(|(ip, _, hops)| format!("{ip} {hops} > {UNTRUSTED} {ip} {hops} set {UNTRUSTED}"));
+        let marked = VERSIONS.map(|(ip, _, hops)| match can_rewrite_headers() {
+            true => format!("{ip} {hops} > {UNTRUSTED} {ip} {hops} set {UNTRUSTED}"),
+            false => format!("{ip} {hops} > {UNTRUSTED} {DROP}"),
+        });
         [format!("oif \"lo\" {DROP}")]
             .into_iter()
             .chain(dropped)

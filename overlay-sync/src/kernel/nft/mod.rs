@@ -6,6 +6,7 @@
 //! available libraries are copyleft or run the same program.
 
 pub(super) mod generation;
+pub(super) mod headers;
 pub(super) mod netlink;
 pub(super) mod sets;
 pub(super) mod table;
@@ -23,6 +24,9 @@ use crate::program;
 const MISSING: &str =
     "the program nft is not installed in /usr/sbin or another system directory (Debian: nftables)";
 
+/// Error text if the program cannot enlarge the buffer of its socket.
+const TOO_LONG: &str = "the rules exceed the send buffer that nft has in a user namespace; outside of the container, raise net.core.wmem_default and net.core.wmem_max";
+
 /// Oldest version of the program that accepts all our rules.
 const VERSION_MIN: [u32; 3] = [0, 9, 8];
 
@@ -36,6 +40,9 @@ pub(super) fn apply(namespace: Option<&File>, script: &str) -> Result<(), Reques
     }
     let applied = run(namespace, &["-f", "-"], script).map(drop);
     applied.map_err(|error| {
+        if error.to_string().contains("Message too long") {
+            return RequestError::custom(TOO_LONG);
+        }
         let is_refused = error.to_string().starts_with("nft: ");
         let reason = is_refused.then(too_old).flatten();
         reason.map_or(error, |reason| RequestError::custom(&reason))

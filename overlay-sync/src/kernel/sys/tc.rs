@@ -22,10 +22,14 @@ pub(crate) const BPF_FLAGS: u16 = 8;
 /// The result of the program is the action.
 pub(crate) const DIRECT_ACTION: u32 = 1;
 
-/// Parent and handle of the queueing discipline `clsact`, and the parent of its filters for arriving frames.
+/// Parent and handle of the queueing discipline `clsact`, and the parents of its filters for arriving and leaving frames.
 pub(crate) const CLSACT: u32 = 0xffff_fff1;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 pub(crate) const INGRESS: u32 = 0xffff_fff2;
+pub(crate) const EGRESS: u32 = 0xffff_fff3;
+
+/// The offset at which a program reads the mark of a frame (`SKF_AD_OFF + SKF_AD_MARK`).
+pub(crate) const MARK: u32 = 0xffff_f014;
 
 // Instructions.
 const LOAD_WORD: u16 = 0x20;
@@ -102,11 +106,12 @@ impl Program {
         self.0.push((RETURN, 0, (verdict as i32).cast_unsigned()));
     }
 
-    /// Adds it as a filter of an interface, or replaces that. Same as `tc filter replace dev DEV ingress pref PRIORITY bpf da bytecode`.
+    /// Adds it as a filter of an interface, or replaces that. Same as `tc filter replace dev DEV SIDE pref PRIORITY bpf da bytecode`.
     pub(crate) fn set(
         mut self,
         socket: &mut Socket,
         link: u32,
+        side: u32,
         priority: u16,
     ) -> Result<(), RequestError> {
         self.rule(&[], Verdict::Drop);
@@ -131,7 +136,7 @@ impl Program {
             Ok(()) | Err(_) => {}
         }
         let attributes = [(KIND, &b"bpf\0"[..]), (OPTIONS | NESTED, &options)];
-        let filter = message(NEW_FILTER, [link, 1, INGRESS, place(priority)], &attributes);
+        let filter = message(NEW_FILTER, [link, 1, side, place(priority)], &attributes);
         send(socket, filter, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }

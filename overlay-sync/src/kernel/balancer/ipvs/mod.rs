@@ -75,6 +75,11 @@ pub(super) fn check_support(namespace: Option<&File>) -> Result<(), RequestError
             "the kernel's IPVS does not support connection tracking (CONFIG_IP_VS_NFCT)",
         ));
     }
+    if !nft::headers::can_rewrite_headers() {
+        return Err(RequestError::custom(
+            "IPVS needs rules that rewrite headers, which the kernel refuses in a user namespace",
+        ));
+    }
     // nftables sets the firewall marks.
     nft::unavailable_reason(namespace).map_or(Ok(()), |reason| Err(RequestError::custom(&reason)))
 }

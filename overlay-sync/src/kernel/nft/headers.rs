@@ -1,0 +1,41 @@
+//! Finds out whether rules may rewrite headers, as `ip ttl set 1` does. Newer kernels refuse that in a network namespace that belongs
+//! to a user namespace. They still accept NAT, marks and the options of TCP.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::OnceLock;
+
+use crate::kernel::sys::socket::RequestError;
+
+/// Zone of connection tracking for the packets whose source NAT translates in place of such a rule.
+pub(in crate::kernel) const ZONE: u16 = 28_260;
+
+/// Inode of the first user namespace (`USER_NS_INIT_INO` in linux/nsfs.h).
+const FIRST_USER_NAMESPACE: u64 = 0xefff_fffd;
+
+const PROBE: &str = "table inet networkdb-probe {\nchain probe {\nip ttl set 1\n}\n}\n";
+
+/// Returns false if the kernel refuses such rules on this host. In a user namespace, the first call runs a program.
+#[doc(hidden)]
+#[must_use]
+pub fn can_rewrite_headers() -> bool {
+    static KNOWN: OnceLock<bool> = OnceLock::new();
+    if let Some(known) = KNOWN.get() {
+        return *known;
+    }
+    if fs::metadata("/proc/self/ns/user").is_ok_and(|it| it.ino() == FIRST_USER_NAMESPACE) {
+        return *KNOWN.get_or_init(|| true);
+    }
+    match super::execute(None, &["--check", "-f", "-"], PROBE, false) {
+        Ok(_) => *KNOWN.get_or_init(|| true),
+        Err(error) if is_refusal(&error) => *KNOWN.get_or_init(|| false),
+        // The caller's own rules fail for the same reason, and the next call tries again.
+        Err(_) => true,
+    }
+}
+
+/// Returns true for the error by which the kernel refuses such a rule.
+pub(in crate::kernel) fn is_refusal(error: &RequestError) -> bool {
+    let text = error.to_string();
+    text.contains("Could not process rule: Operation not permitted")
+}
