@@ -17,6 +17,7 @@ use libnetwork::sandbox::SandboxOptions;
 use overlay_sync::kernel::balancer::BalancerKind;
 use overlay_sync::kernel::container::{Interface, Namespace};
 use overlay_sync::kernel::host_bridge::HostBridge;
+use overlay_sync::kernel::wireguard::{self, Implementation};
 use overlay_sync::mac::Mac;
 use overlay_sync::program;
 use rustix::mount::{MountFlags, mount};
@@ -43,7 +44,10 @@ const SUBNET: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 0);
 /// Name server of the hosts, in place of those of this machine. No route leads to it, so a query for another name fails at once.
 const NAME_SERVER: Option<Ipv4Addr> = Some(Ipv4Addr::new(198, 51, 100, 53));
 
-/// Characters of a token that are shown.
+/// Device that `wireguard-go` needs.
+const TUN: &str = "/dev/net/tun";
+
+/// Characters of a token or an invitation that are shown.
 const TOKEN_SHOWN: usize = 8;
 
 /// Port of the diagnostic server of each host.
@@ -162,16 +166,7 @@ async fn show(hosts: &[Host]) -> Result<()> {
             "The demo runs without virtual IPs and firewall rules, and `status` reports that: {reason}.\n"
         ));
     }
-    print_line("Some hosts, simulated on this machine, and the commands that run on them:\n");
-    first.show("networkdb up");
-    first.run(&["up"]).await?;
-    let token = first.run(&["token"]).await?;
-    let token = token.split_whitespace().last().unwrap_or_default();
-    for host in others {
-        let shown: String = token.chars().take(TOKEN_SHOWN).collect();
-        host.show(&format!("networkdb up --join {shown}..."));
-        host.run(&["up", "--join", token]).await?;
-    }
+    show_cluster(first, others).await?;
     let mut create = vec!["network", "create", "app"];
     // The way out of a network needs nft.
     create.extend(no_nft.is_some().then_some("--internal"));
@@ -179,6 +174,46 @@ async fn show(hosts: &[Host]) -> Result<()> {
     first.run(&create).await?;
 
     show_service(first, others, no_nft.is_none()).await
+}
+
+/// Forms the cluster, with `init` and `join` if this machine can encrypt.
+async fn show_cluster(first: &Host, others: &[Host]) -> Result<()> {
+    let (found, admit, join) = match check_encryption() {
+        Ok(()) => ("init", "invite", &["join"][..]),
+        Err(reason) => {
+            print_line(&format!(
+                "The demo uses `up` in place of `init` and `join`, because this machine cannot encrypt: {reason}.\n"
+            ));
+            ("up", "token", &["up", "--join"][..])
+        }
+    };
+    print_line("Some hosts, simulated on this machine, and the commands that run on them:\n");
+    first.show(&format!("networkdb {found}"));
+    first.run(&[found]).await?;
+    for host in others {
+        let printed = first.run(&[admit]).await?;
+        let secret = printed.split_whitespace().last().unwrap_or_default();
+        host.show(&format!(
+            "networkdb {} {secret:.TOKEN_SHOWN$}...",
+            join.join(" ")
+        ));
+        host.run(&[join, &[secret]].concat()).await?;
+    }
+    Ok(())
+}
+
+/// Returns the reason if the hosts cannot have a WireGuard device.
+fn check_encryption() -> Result<()> {
+    if wireguard::available()? == Implementation::WireguardGo {
+        let opened = fs::File::options().read(true).write(true).open(TUN);
+        opened.map_err(|error| {
+            anyhow!(
+                "its kernel has no WireGuard, and wireguard-go cannot open {TUN}: {}",
+                error.kind()
+            )
+        })?;
+    }
+    Ok(())
 }
 
 /// Starts a service with two replicas, and shows that a client reaches both.

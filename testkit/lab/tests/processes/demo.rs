@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,6 +12,8 @@ use lab::e2e::http;
 use lab::e2e::process::{Process, SOON, Signal, binary, copy_binary, note, until};
 use lab::hosts::check_root;
 use lab::skip;
+use overlay_sync::kernel::wireguard::{self, Implementation};
+use tempfile::TempDir;
 
 /// User and group `nobody`.
 const NOBODY: u32 = 65_534;
@@ -50,6 +52,71 @@ fn missing_namespaces() -> Option<String> {
     Some(format!("ordinary users cannot create namespaces: {error}"))
 }
 
+/// Copies the program into a directory that every user can read.
+fn readable_copy() -> Result<(TempDir, PathBuf)> {
+    let dir = tempfile::tempdir()?;
+    fs::set_permissions(dir.path(), Permissions::from_mode(0o755))?;
+    let program = dir.path().join("networkdb");
+    copy_binary(&program)?;
+    Ok((dir, program))
+}
+
+/// Follows the commands of the demo to its verdict. Each has a deadline of its own.
+fn await_good_verdict(demo: &Process) -> Result<()> {
+    for command in 1..=COMMANDS_BEFORE_ANSWER {
+        demo.line("host", command)?;
+    }
+    demo.line("Hello from web", 1)?;
+    for command in ["node ls", "ps", "check", "status"] {
+        demo.line(&format!("host3$ networkdb {command}"), 1)?;
+    }
+    // Without nft, the demo announces that `status` reports that.
+    if skip::unless_installed(&["nft"])? {
+        return Ok(());
+    }
+    demo.line("good: all 3 hosts are well", 1).map(drop)
+}
+
+#[test]
+fn demo_shows_init_where_it_can_encrypt_and_ends_well() -> Result<()> {
+    let missing = check_root().err().map(|it| it.to_string());
+    let missing = missing.or_else(missing_namespaces);
+    if skip::if_missing(missing.or(wireguard::available().err().map(|it| it.to_string())))? {
+        return Ok(());
+    }
+    let (_dir, program) = readable_copy()?;
+    // The device of TUN has the given mode, in a mount namespace of the test.
+    let script = "mount -t tmpfs tmpfs /dev/net; mknod -m $0 /dev/net/tun c 10 200; exec \"$@\"";
+    for (user, mode) in [(0, "600"), (NOBODY, "666"), (NOBODY, "600")] {
+        let mut command = Command::new("unshare");
+        command.args([
+            "--mount",
+            "sh",
+            "-ec",
+            script,
+            mode,
+            "setpriv",
+            "--clear-groups",
+        ]);
+        command.args(["--reuid", "--regid"].map(|flag| format!("{flag}={user}")));
+        command
+            .arg(&program)
+            .args(["--network-diagnostic-port", "0"]);
+        let demo = Process::start_command(command)?;
+        await_good_verdict(&demo)?;
+        let commands = [demo.line("host1$ ", 1)?, demo.line("host2$ ", 1)?];
+        if (user, mode) == (NOBODY, "600") && wireguard::available()? != Implementation::Kernel {
+            let reason = demo.line("The demo uses `up` in place of `init` and `join`", 1)?;
+            ensure!(reason.contains("cannot open /dev/net/tun"), "{reason}");
+            ensure!(commands[0] == "networkdb up", "{commands:?}");
+        } else {
+            ensure!(commands[0] == "networkdb init", "{commands:?}");
+            ensure!(commands[1].starts_with("networkdb join "), "{commands:?}");
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn demo_without_namespaces_shows_the_database_and_what_to_type() -> Result<()> {
     if skip::if_missing(missing_namespaces())? {
@@ -75,24 +142,14 @@ fn demo_connects_containers_for_an_ordinary_user_and_leaves_nothing() -> Result<
         return Ok(());
     }
     // All processes of the demo run this copy.
-    let dir = tempfile::tempdir()?;
-    fs::set_permissions(dir.path(), Permissions::from_mode(0o755))?;
-    let program = dir.path().join("networkdb");
-    copy_binary(&program)?;
+    let (_dir, program) = readable_copy()?;
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
         let mut command = as_ordinary_user(&program);
         command.args(["--network-diagnostic-port", "0"]);
         // Nothing listens there.
         command.envs(["http_proxy", "ALL_PROXY"].map(|name| (name, "http://127.0.0.1:9")));
         let mut demo = Process::start_command(command)?;
-        // Each command has a deadline of its own.
-        for command in 1..=COMMANDS_BEFORE_ANSWER {
-            demo.line("host", command)?;
-        }
-        demo.line("Hello from web", 1)?;
-        for command in ["node ls", "ps", "check", "status"] {
-            demo.line(&format!("host3$ networkdb {command}"), 1)?;
-        }
+        await_good_verdict(&demo)?;
         let took = demo.line("That took ", 1)?;
         note(&format!("demo: {took}"));
         let (_, port) = took.split_once("http://localhost:").context("a URL")?;
