@@ -20,6 +20,9 @@ setup() {
 }
 
 teardown() {
+    [ -n "${BATS_TEST_COMPLETED:-}" ] || for host in "${BOOTED[@]}"; do
+        in_system "$host" sh -c 'networkdb status; docker ps --all' || true
+    done
     remove_systems "${BOOTED[@]}"
     testkit hosts down "$HOSTS"
     rm -f "$BATS_FILE_TMPDIR"/system?.{pid,system}
@@ -187,19 +190,25 @@ in_networks() {
     follow "$DOCS/docker.md" in_any_page
 }
 
+in_podman() {
+    in_any_page "$1"
+    # The control groups of this machine may lack the controller for the CPU.
+    COMMAND=${COMMAND/ctr run/ctr run --cpu-shares 0}
+}
+
 @test "podman" {
     use_debian
     hosts 2
     for host in 1 2; do
         # The control groups of this machine may lack the controller for processes, and root may not raise its limits.
-        printf '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]\ndefault_capabilities = ["NET_RAW", "NET_BIND_SERVICE"]\n' |
+        printf '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]\ndefault_capabilities = ["NET_RAW", "NET_BIND_SERVICE", "DAC_OVERRIDE"]\n' |
             in_system $host tee /etc/containers/containers.conf
         image | in_system $host podman import --change 'ENV PATH=/bin' - docker.io/library/busybox
         image | in_system $host podman import --change 'ENV PATH=/bin' --change "$NGINX" - docker.io/library/nginx
     done
     in_system 1 sh -ec 'systemctl start containerd; podman save docker.io/library/nginx | ctr image import -'
     form_as_reader
-    follow "$DOCS/podman.md" in_any_page
+    follow "$DOCS/podman.md" in_podman
 }
 
 in_security() {
