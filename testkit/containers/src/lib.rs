@@ -26,6 +26,7 @@ mod agent;
 mod check;
 mod definitions;
 mod engines;
+pub mod fuzz;
 mod swarm;
 #[cfg(test)]
 mod work;

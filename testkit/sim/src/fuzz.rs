@@ -4,7 +4,9 @@
 //! bytes. So the fuzzer can build up state. The targets are deterministic.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -27,8 +29,30 @@ const ENTRIES: usize = 32;
 /// A keyring with one key.
 const KEYS: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
 
+/// Returns the contents of the files in the corpus of a target.
+#[must_use]
+pub fn files(target: &str) -> Vec<Vec<u8>> {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus");
+    let files = fs::read_dir(corpus.join(target)).expect("the target has a corpus");
+    let read = |file: fs::DirEntry| fs::read(file.path()).expect("a readable file");
+    files
+        .map(|file| read(file.expect("a readable directory")))
+        .collect()
+}
+
+/// Runs a target with each file, complete and truncated.
+pub fn replay(target: &str, run: fn(&[u8])) {
+    let files = files(target);
+    for bytes in &files {
+        for end in [bytes.len(), bytes.len() / 2, bytes.len().saturating_sub(1)] {
+            run(&bytes[..end]);
+        }
+    }
+    assert!(files.len() >= 10, "only {} files for {target}", files.len());
+}
+
 /// Splits a script into operations and their arguments.
-fn script(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+pub fn script(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     let next = move || {
         let [operation, high, low, rest @ ..] = bytes else {
             return None;

@@ -1,33 +1,10 @@
 //! Runs the fuzz targets with their corpus, which includes inputs that once caused a failure.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
 
 use networkdb::internal::wire::proto::{GossipMessage, MessageType};
 use prost::Message as _;
-use simulate::fuzz;
-
-/// Returns the contents of the files of a target.
-fn files(target: &str) -> Vec<Vec<u8>> {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus");
-    let files = fs::read_dir(corpus.join(target)).expect("the target has a corpus");
-    let read = |file: fs::DirEntry| fs::read(file.path()).expect("a readable file");
-    files
-        .map(|file| read(file.expect("a readable directory")))
-        .collect()
-}
-
-/// Runs a target with each file, complete and truncated.
-fn replay(target: &str, run: fn(&[u8])) {
-    let files = files(target);
-    for bytes in &files {
-        for end in [bytes.len(), bytes.len() / 2, bytes.len().saturating_sub(1)] {
-            run(&bytes[..end]);
-        }
-    }
-    assert!(files.len() >= 10, "only {} files for {target}", files.len());
-}
+use simulate::fuzz::{self, files, replay};
 
 #[test]
 fn datagrams_of_the_corpus_cause_no_panic() {
