@@ -27,7 +27,7 @@ pub(crate) enum Unit {
 
 impl Unit {
     /// Formats a value with three significant digits.
-    fn show(self, value: f64) -> String {
+    pub(crate) fn show(self, value: f64) -> String {
         let (unit, has_prefix) = match self {
             Self::Seconds => ("s", true),
             Self::Bytes => ("B", true),
@@ -74,11 +74,22 @@ struct Target {
     recorded: BTreeMap<String, Vec<f64>>,
 }
 
+/// The value of a figure that its target limits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Statistic {
+    Median,
+    P99,
+    /// The median, of which more is better.
+    Least,
+}
+
 /// Content of `targets.json`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Targets {
     /// Origin of the recorded figures, by system.
     sources: BTreeMap<String, String>,
+    /// Figures and rows that may be worse than the last release's, or missing, each with the reason.
+    excused: BTreeMap<String, String>,
     figures: BTreeMap<String, Target>,
 }
 
@@ -100,6 +111,20 @@ impl Targets {
         lines.join("\n")
     }
 
+    /// Returns the reason why a figure or a row need not keep up with the last release.
+    pub(crate) fn excuse(&self, name: &str) -> Option<&str> {
+        self.excused.get(name).map(String::as_str)
+    }
+
+    /// Returns `None` for a figure without a target.
+    pub(crate) fn statistic(&self, figure: &Figure) -> Option<Statistic> {
+        let target = self.of(figure)?;
+        let least = target.least.map(|_| Statistic::Least);
+        least
+            .or(target.median.map(|_| Statistic::Median))
+            .or(target.p99.map(|_| Statistic::P99))
+    }
+
     /// Returns the target of a figure. Figures of other systems have none.
     fn of(&self, figure: &Figure) -> Option<&Target> {
         let target = self.figures.get(&figure.what);
@@ -115,7 +140,7 @@ pub(crate) struct Figure {
     pub(crate) what: String,
     /// Measured system; `None` for this one.
     pub(crate) who: Option<String>,
-    unit: Unit,
+    pub(crate) unit: Unit,
     /// Number of samples.
     samples: usize,
     pub(crate) median: f64,
@@ -124,6 +149,12 @@ pub(crate) struct Figure {
 }
 
 impl Figure {
+    /// Returns its name, with that of another system.
+    pub(crate) fn name(&self) -> String {
+        let who = self.who.iter().map(|who| format!(" [{who}]"));
+        format!("{}{}", self.what, who.collect::<String>())
+    }
+
     /// Returns whether the target is met, and its text; `None` if there is no target. One without its floor is missed.
     pub(crate) fn verdict(&self, targets: &Targets, earlier: &[Self]) -> Option<(bool, String)> {
         let target = targets.of(self)?;
@@ -153,8 +184,6 @@ impl Figure {
 
     /// Formats the figure as a line of the table. `earlier` has the figures that this run has measured before.
     pub(crate) fn line(&self, targets: &Targets, earlier: &[Self]) -> String {
-        let who = self.who.iter().map(|who| format!(" [{who}]"));
-        let what = format!("{}{}", self.what, who.collect::<String>());
         let target = targets.of(self).cloned().unwrap_or_default();
         let verdict = match self.verdict(targets, earlier) {
             Some((true, limit)) => format!("ok   {limit}"),
@@ -168,7 +197,7 @@ impl Figure {
         line(
             [
                 &self.row,
-                &what,
+                &self.name(),
                 &self.unit.show(self.median),
                 &self.unit.show(self.p99),
                 &self.samples.to_string(),
@@ -264,7 +293,7 @@ impl Report {
 }
 
 /// Returns a percentile of a sorted list by the nearest-rank method.
-fn percentile(sorted: &[f64], percent: usize) -> f64 {
+pub(crate) fn percentile(sorted: &[f64], percent: usize) -> f64 {
     sorted[(sorted.len() * percent).div_ceil(100) - 1]
 }
 

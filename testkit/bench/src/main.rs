@@ -22,12 +22,12 @@
 //! | `peers` | chitchat in the same rows (feature `peers`) |
 //!
 //! `rows` lists the rows, `figure` prints them, `load` makes keys and values, `cluster` starts nodes on loopback, `host`
-//! makes a network in the kernel.
+//! makes a network in the kernel. `against` and `regression` compare the rows with those of a release.
 //!
-//! Exit codes: 0 all rows ran, even if they missed their targets; 1 a row failed; 2 wrong usage.
+//! Exit codes: 0 all rows ran, even if they missed their targets; 1 a row failed, or is worse than with `--against`; 2 wrong usage.
 #![expect(clippy::print_stdout, reason = "a command-line program")]
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
@@ -45,6 +45,7 @@ use figure::{Figure, Report, Targets};
 use rows::{FLOOR_ROWS, LONG_ROWS, Mode, ROOT_ROWS, ROWS, Row, Size};
 
 mod addresses;
+mod against;
 mod attach;
 mod bulk;
 mod busy;
@@ -79,6 +80,7 @@ mod podman;
 mod propagate;
 mod ps;
 mod rate;
+mod regression;
 mod repair;
 mod rows;
 mod scale;
@@ -111,6 +113,9 @@ struct Args {
     /// Writes all figures to a file.
     #[arg(long)]
     json: Option<PathBuf>,
+    /// Runs each row in turns with a release, and fails if a figure is clearly worse. DIR has its bench, networkdb and testkit.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["smoke", "peers", "json"])]
+    against: Option<PathBuf>,
     /// Lists the rows.
     #[arg(long)]
     list: bool,
@@ -119,7 +124,21 @@ struct Args {
     inside: Option<String>,
 }
 
+/// The program that runs a row.
+#[derive(Clone, Copy, Debug)]
+enum Program<'a> {
+    Ours,
+    /// This one, which measures chitchat.
+    Peer,
+    /// That of the release in a directory.
+    Released(&'a Path),
+}
+
 impl Args {
+    fn is_chosen(&self, row: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|name| name == row)
+    }
+
     fn mode(&self) -> Mode {
         let size = match (self.smoke, self.quick) {
             (true, _) => Size::Smoke,
@@ -134,8 +153,7 @@ impl Args {
 
     /// Returns the selected rows in the order of [`ROWS`], each followed by that of chitchat if `--peers` is set.
     fn rows(&self) -> Vec<(Row, bool)> {
-        let is_chosen =
-            |row: &str| self.only.is_empty() || self.only.iter().any(|name| name == row);
+        let is_chosen = |row: &str| self.is_chosen(row);
         let needs_floor = !self.smoke && FLOOR_ROWS.into_iter().any(is_chosen);
         let ours = ROWS
             .iter()
@@ -165,7 +183,10 @@ fn main() -> ExitCode {
     }
     let result = match &args.inside {
         Some(name) => run_inside(&args, name).map(|()| true),
-        None => cluster::runtime().and_then(|runtime| runtime.block_on(run_all(&args))),
+        None => cluster::runtime().and_then(|runtime| match &args.against {
+            Some(release) => runtime.block_on(against::run_all(&args, release)),
+            None => runtime.block_on(run_all(&args)),
+        }),
     };
     match result {
         Ok(true) => ExitCode::SUCCESS,
@@ -205,7 +226,12 @@ async fn run_all(args: &Args) -> Result<bool> {
                 figures.push(figure);
             }
         };
-        match run_row(args, &row, is_peer, add).await {
+        let program = if is_peer {
+            Program::Peer
+        } else {
+            Program::Ours
+        };
+        match run_row(args, &row, program, add).await {
             Ok(()) if args.smoke => println!("{name:<18}ok, {:.1?}", started.elapsed()),
             Ok(()) => {}
             Err(error) => {
@@ -230,13 +256,27 @@ async fn run_all(args: &Args) -> Result<bool> {
 }
 
 /// Runs one row in a process of its own and passes on its figures as they come.
-async fn run_row(args: &Args, row: &Row, is_peer: bool, mut add: impl FnMut(Figure)) -> Result<()> {
+async fn run_row(
+    args: &Args,
+    row: &Row,
+    program: Program<'_>,
+    mut add: impl FnMut(Figure),
+) -> Result<()> {
     if ROOT_ROWS.contains(&row.name) && check_root().is_ok() {
         // The first build of these programs takes longer than a row may.
         binary()?;
         testkit_binary()?;
     }
-    let mut command = Command::new(std::env::current_exe()?);
+    let is_peer = matches!(program, Program::Peer);
+    let mut command = match program {
+        Program::Ours | Program::Peer => Command::new(std::env::current_exe()?),
+        Program::Released(dir) => {
+            let mut command = Command::new(dir.join("bench"));
+            command.env("NETWORKDB_BIN", dir.join("networkdb"));
+            command.env("TESTKIT_BIN", dir.join("testkit"));
+            command
+        }
+    };
     command.args(["--inside", row.name]);
     for (flag, is_set) in [
         ("--smoke", args.smoke),
