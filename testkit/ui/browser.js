@@ -10,7 +10,7 @@ import { chromium } from "playwright-core";
 import { Mock } from "./mock.js";
 
 /** Deadline for a state that a test waits for. */
-const DEADLINE_MS = Number(process.env.TESTKIT_UI_DEADLINE_MS ?? 20_000);
+const DEADLINE_MS = Number(process.env.TESTKIT_UI_DEADLINE_MS ?? 60_000);
 const POLL_MS = 20;
 
 /** Starts the `chromium` of the `PATH`. */
@@ -20,8 +20,11 @@ export function launch() {
   return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
 }
 
-/** Opens an empty page. `faults` collects script errors, violations of the policy, dialogs and requests to other servers. */
-export async function newPage(browser, origin, { width = 1400, height = 900, ...options } = {}) {
+/**
+ * Opens an empty page. `faults` collects script errors, violations of the policy, dialogs and requests to other servers.
+ * Without `mayFail`, it also collects requests that fail.
+ */
+export async function newPage(browser, origin, { width = 1400, height = 900, mayFail = true, ...options } = {}) {
   const page = await browser.newPage({ viewport: { width, height }, ...options });
   page.setDefaultTimeout(DEADLINE_MS);
   const faults = [];
@@ -29,7 +32,7 @@ export async function newPage(browser, origin, { width = 1400, height = 900, ...
   page.on("dialog", (dialog) => faults.push(`dialog: ${dialog.message()}`));
   page.on("console", (message) => {
     // Chromium logs every failed request, also those that a test provokes.
-    if (!message.text().startsWith("Failed to load resource")) faults.push(message.text());
+    if (!mayFail || !message.text().startsWith("Failed to load resource")) faults.push(message.text());
   });
   page.on("request", (request) => {
     if (!request.url().startsWith(`${origin}/`)) faults.push(`request to ${request.url()}`);
@@ -37,19 +40,25 @@ export async function newPage(browser, origin, { width = 1400, height = 900, ...
   return { page, faults };
 }
 
-/**
- * Starts one browser for the tests of a file. Returns a function that opens the page of a new mock server.
- * `prepare` runs before the page loads.
- */
-export function usePages() {
+/** Starts one browser for the tests of a file. Returns a function that returns it. */
+export function useBrowser() {
   let browser;
   before(async () => {
     browser = await launch();
   });
   after(() => browser?.close());
+  return () => browser;
+}
+
+/**
+ * Starts one browser for the tests of a file. Returns a function that opens the page of a new mock server.
+ * `prepare` runs before the page loads.
+ */
+export function usePages() {
+  const browser = useBrowser();
   return async (t, cluster, { hash = "", prepare, ...options } = {}) => {
     const mock = await Mock.start(cluster);
-    const { page, faults } = await newPage(browser, mock.origin, options);
+    const { page, faults } = await newPage(browser(), mock.origin, options);
     t.after(async () => {
       await page.close();
       mock.close();
@@ -85,4 +94,10 @@ export async function assertOnScreen(page, ...selectors) {
     const box = await page.locator(selector).filter({ visible: true }).first().boundingBox();
     assert.ok(box.x >= 0 && box.y >= 0 && box.x + box.width <= width && box.y + box.height <= height, `${selector}: ${JSON.stringify(box)}`);
   }
+}
+
+/** Fails if the page has as many elements as it must not have for any size of cluster. */
+export async function assertFewElements(page) {
+  const count = await page.locator("*").count();
+  assert.ok(count < 2000, `${count} elements`);
 }

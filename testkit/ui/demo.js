@@ -2,21 +2,16 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { resolve } from "node:path";
 import { createInterface } from "node:readline";
-import { fileURLToPath } from "node:url";
+import { PROGRAM } from "./agents.js";
 import { launch, newPage, untilTexts } from "./browser.js";
-
-/** Root of the repository. */
-export const ROOT = fileURLToPath(new URL("../..", import.meta.url));
 
 /** The demo is ended after this time, even if it has not started. */
 const LIFETIME_MS = 180_000;
 
 /** Calls `use` with the page once it shows the healthy demo, and with the faults of the page. Ends the demo afterwards. */
 export async function withDemo(options, use) {
-  const program = resolve(ROOT, process.env.NETWORKDB_BIN ?? "target/debug/networkdb");
-  const demo = spawn(program, ["demo", "--network-diagnostic-port", "0"], { stdio: ["ignore", "pipe", "inherit"], timeout: LIFETIME_MS });
+  const demo = spawn(PROGRAM, ["demo", "--network-diagnostic-port", "0"], { stdio: ["ignore", "pipe", "inherit"], timeout: LIFETIME_MS });
   await once(demo, "spawn");
   const ended = once(demo, "exit");
   let browser;

@@ -3,7 +3,8 @@
 import assert from "node:assert/strict";
 import { join } from "node:path";
 import { untilShown } from "./browser.js";
-import { ROOT, withDemo } from "./demo.js";
+import { ROOT } from "./agents.js";
+import { withDemo } from "./demo.js";
 
 // The low window makes a picture end where the page ends.
 await withDemo({ width: 1100, height: 300, deviceScaleFactor: 1.5 }, async (page, faults) => {

@@ -122,7 +122,7 @@ test("the tables show networks and members by name, with the id beside it", asyn
   await untilTexts(page, "#members td.id", [label("host3")]);
 });
 
-test("the theme button overrides the theme of the system on both tabs", async (t) => {
+test("the theme button overrides the theme of the system on both tabs, also after a reload", async (t) => {
   const { page } = await open(t, small(), { colorScheme: "dark" });
   const ground = (selector) => page.locator(selector).evaluate((it) => getComputedStyle(it).backgroundColor);
   const dark = await ground("#cluster-hosts");
@@ -131,4 +131,8 @@ test("the theme button overrides the theme of the system on both tabs", async (t
   assert.notEqual(light, dark);
   await page.click("#tables-tab");
   assert.equal(await ground("#members"), light);
+  await page.reload();
+  assert.equal(await ground("#members"), light);
+  await page.click("#theme");
+  assert.equal(await ground("#members"), dark);
 });

@@ -1,6 +1,5 @@
-//! Real processes on loopback, HTTP requests to them, and a browser.
+//! Real processes on loopback, and HTTP requests to them.
 
 pub mod agent;
-pub mod browser;
 pub mod http;
 pub mod process;

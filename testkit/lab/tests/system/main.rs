@@ -1,4 +1,4 @@
-//! Tests that need root, a browser or a virtual machine, in one program.
+//! Tests that need root or a virtual machine, in one program.
 
 mod bridge;
 mod cluster;
@@ -9,5 +9,4 @@ mod kernel;
 mod scenarios;
 mod services;
 mod ssd;
-mod ui;
 mod vm;
