@@ -138,12 +138,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inner_address_of_9dcd6c27_is_read_whole() {
-        let text = include_str!("../../testkit/released/tests/9dcd6c27/inner-address.json");
-        let dir = tempfile::tempdir().unwrap();
-        write_private(&stored_path(dir.path()), text).unwrap();
-        let stored = read_stored(dir.path());
-        assert_eq!(serde_json::to_string_pretty(&stored).unwrap(), text);
-        assert_eq!(stored.inner.unwrap().ip().to_string(), "240.0.47.226");
+    fn inner_addresses_of_releases_are_read_whole() {
+        let texts = [
+            include_str!("../../testkit/released/tests/9dcd6c27/inner-address.json"),
+            include_str!("../../testkit/released/tests/bb8fc22c/inner-address.json"),
+        ];
+        let addresses = texts.map(|text| {
+            let dir = tempfile::tempdir().unwrap();
+            write_private(&stored_path(dir.path()), text).unwrap();
+            let stored = read_stored(dir.path());
+            assert_eq!(serde_json::to_string_pretty(&stored).unwrap(), text);
+            stored.inner.unwrap().ip().to_string()
+        });
+        assert_eq!(addresses, ["240.0.47.226", "240.0.6.120"]);
     }
 }

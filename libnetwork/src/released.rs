@@ -17,10 +17,11 @@ use crate::{NetworkDefinition, ServiceDefinition};
 const CLUSTER: &str = "default";
 
 /// Lines with network, table, key and value, of each release.
-const ENTRIES: [&str; 3] = [
+const ENTRIES: [&str; 4] = [
     include_str!("../../testkit/released/tests/86a5d80/entries.txt"),
     include_str!("../../testkit/released/tests/9e4c7d8/entries.txt"),
     include_str!("../../testkit/released/tests/9dcd6c27/entries.txt"),
+    include_str!("../../testkit/released/tests/bb8fc22c/entries.txt"),
 ];
 
 /// Reads the values below `SCOPE/TABLE` or `SCOPE/TABLE/KEY`, and checks that none has lost a field when it is written again.
@@ -29,7 +30,8 @@ pub(crate) fn assert_kept<T: DeserializeOwned + Serialize>(path: &str) -> Vec<T>
     entries.map(|(_, it)| read_whole(it.as_bytes())).collect()
 }
 
-fn read_whole<T: DeserializeOwned + Serialize>(json: &[u8]) -> T {
+/// Reads a value, and checks that it has lost no field when it is written again.
+pub(crate) fn read_whole<T: DeserializeOwned + Serialize>(json: &[u8]) -> T {
     let stored: Value = serde_json::from_slice(json).unwrap();
     let read: T = serde_json::from_slice(json).unwrap();
     let written = serde_json::to_value(&read).unwrap();
@@ -95,7 +97,9 @@ fn definitions_are_written_again_as_they_were() {
         assert_eq!(String::from_utf8(network.encode()).unwrap(), value);
         encrypted.extend(network.is_encrypted().then(|| network.name.to_string()));
     }
-    assert_eq!(encrypted, ["secret", "converted"].repeat(2));
+    let (of_up, of_init) = encrypted.split_at(4);
+    assert_eq!(of_up, ["secret", "converted"].repeat(2));
+    assert_eq!(of_init, ["closed", "of-peer", "secret", "ranged", "app"]);
     let services = assert_kept::<ServiceDefinition>("_cluster/services");
     let private = services.iter().find(|it| it.name.as_str() == "private");
     let rules = private.unwrap().all_ports().rules;
@@ -118,7 +122,7 @@ fn records_of_hosts_are_read_whole() {
     assert_kept::<HostRecord>("_cluster/hosts");
     assert_kept::<Profile>("_cluster/members");
     let ends = assert_kept::<End>("_cluster/former-members");
-    assert_eq!(ends, [End::Removed]);
+    assert_eq!(ends, [End::Removed, End::Removed, End::Removed]);
 }
 
 #[test]
@@ -131,5 +135,5 @@ fn signed_statements_are_valid_and_name_the_host_behind_a_nat() {
         let site = statement.site.filter(|it| it.is_inner);
         inner.extend(site.map(|it| it.number.inner_address(false).to_string()));
     }
-    assert_eq!(inner, ["240.0.47.226"]);
+    assert_eq!(inner, ["240.0.47.226", "240.0.6.120"]);
 }

@@ -3,8 +3,8 @@
 #
 #   RECORD=COMMIT CHECKOUT=DIR PATH=$PWD/target/debug:$PATH bats testkit/released/record.bats
 #
-# Afterwards, add the release to tests/released/programs.rs, libnetwork/src/released.rs, the tests of the join token and of the stored
-# address, and the step `upgrade` in .ci/steps.
+# Afterwards, add the release to tests/released/programs.rs, libnetwork/src/released.rs, the tests of the join token, of the invitations
+# and of the stored address, and the step `upgrade` in .ci/steps.
 
 load ../integration/helpers
 load ../integration/engine
@@ -15,7 +15,7 @@ load ../integration/life
 setup_file() {
     export HOSTS PROGRAMS=${CHECKOUT:?}/target/debug FOLDER=$BATS_TEST_DIRNAME/tests/${RECORD:?}
     mkdir -p "$FOLDER/examples"
-    routed_hosts 5
+    routed_hosts 6
     profile_home 2
     start_engine 1
 }
@@ -31,9 +31,9 @@ other() {
     on "$1" "$PROGRAMS/networkdb" "${@:2}" 3>&-
 }
 
-# Joins a further host: join_as HOST NAME [FLAG...]
+# Joins a further host with a new invitation: join_as HOST NAME [FLAG...]
 join_as() {
-    on "$1" unshare --uts sh -ec "hostname $2; $PROGRAMS/$(old token) ${*:3}" 3>&-
+    on "$1" unshare --uts sh -ec "hostname $2; $PROGRAMS/$(old invite) ${*:3}" 3>&-
 }
 
 old() {
@@ -51,13 +51,13 @@ attach_new() {
     old attach --name "$1" --netns "/run/netns/$1" "${@:2}"
 }
 
-@test "state directory and token" {
-    old up
+@test "state directory, token and invitation" {
+    old init
     join_as 3 peer
     join_as 4 removed --ephemeral
     join_as 5 revoked
     eventually other 3 network create of-peer
-    old network create app --subnet 10.86.0.0/20 --subnet fd00:86::/64 --mtu 1400 --label team=blue
+    old network create app --subnet 10.86.0.0/20 --subnet fd00:86::/64 --mtu 1300 --label team=blue
     old network create closed --internal --vni 5000
     old network create local --driver bridge --icc false
     at 1 python3 "$BATS_TEST_DIRNAME/../integration/plugin.py" /run/docker/plugins/other.sock >/dev/null 2>&1 3>&- &
@@ -76,9 +76,6 @@ attach_new() {
     at 1 /usr/bin/docker run -d --name six --network app --network-alias sixth --mac-address 02:11:22:33:44:55 box sleep 1000
     eventually at 1 sh -c "curl -s localhost:2000/v1/endpoints | grep '\"six\"'"
     old network create ranged --subnet 10.87.0.0/24 --ip-range 10.87.0.128/25 --gateway 10.87.0.9 --aux-address router=10.87.0.130
-    old network create converted
-    old network update converted --encrypted
-    old up --encrypted
     old network create secret --subnet 10.88.0.0/24
     old service create --network secret --publish 8200:80 --publish 5300:53/udp --alias pay --check tcp:80 shop
     attach_new seven --network secret --service shop
@@ -92,6 +89,7 @@ attach_new() {
     old expose secret
     old service create --network secret --publish 127.0.0.1:5432:5432 --publish 192.168.0.0/16:5433:5432 private
     old service update --alias-add sql private
+    old service create --network secret --scheduler near nearby
     join_as 2 home
     ip netns add "$HOSTS-ten"
     eventually other 2 attach --network secret --name ten --netns "/run/netns/$HOSTS-ten"
@@ -99,10 +97,15 @@ attach_new() {
     die 4
     eventually old node rm removed
     eventually old key rotate --remove revoked
+    # The rotation has ended the invitation of `init`.
+    join_as 6 late
+    old invite revoke "$(old invite --uses 5 | sed 's/.* //')"
+    old invite --expires 90d --uses 2 | sed 's/.* //' >"$FOLDER/invitation.txt"
     on 2 cat /var/lib/networkdb/address.json >"$FOLDER/inner-address.json"
     old token | sed 's/.* //' >"$FOLDER/token.txt"
     old down
-    at 1 tar -C /var/lib/networkdb --owner 0 --group 0 -cz address.json agent.json gossip.key key node.json state.redb >"$FOLDER/state.tar.gz"
+    at 1 cat "$STATE_DIR/invitations.json" >"$FOLDER/invitations.json"
+    at 1 tar -C "$STATE_DIR" --owner 0 --group 0 --exclude 'agent.log*' --exclude lock -cz . >"$FOLDER/state.tar.gz"
 }
 
 @test "public items and examples" {

@@ -189,17 +189,23 @@ mod tests {
     }
 
     #[test]
-    fn records_of_9dcd6c27_are_opened_with_its_key() {
-        let ciphers = Ciphers::new(vec!["gGoEApYgAMwseMCP6kfJvP2iiHzRjzbLOeqWpYxtUfs=".into()]);
+    fn records_of_releases_are_opened_with_their_keys() {
+        let of_releases = [
+            "gGoEApYgAMwseMCP6kfJvP2iiHzRjzbLOeqWpYxtUfs=",
+            "j5BawtDkRqA5tbtCij4LT1N8wud3jZJ9sR97c+Fn+tY=",
+        ]
+        .map(|key| Ciphers::new(vec![key.into()]));
         let mut names = Vec::new();
         for (key, value) in released::entries("network/discovery") {
             let (key, value) = (Key::new(key).unwrap(), released::unescape(value));
+            let mut fitting = of_releases.iter();
+            let ciphers = fitting.find(|it| it.open(&key, &value).is_some()).unwrap();
             let (listing, _) = ciphers.open(&key, &value).unwrap();
             assert_eq!(ciphers.seal(&key, &listing), value);
             names.push(listing.name);
         }
         names.sort();
-        assert_eq!(names, ["eight", "nine"]);
+        assert_eq!(names, ["eight", "eight", "nine", "nine"]);
     }
 
     #[test]

@@ -137,6 +137,27 @@ mod tests {
         }
     }
 
+    #[test]
+    fn invitation_of_bb8fc22c_is_read_with_the_secret_that_its_issuer_derives() {
+        let text = include_str!("../../../../testkit/released/tests/bb8fc22c/invitation.txt");
+        let Ok(Pass::Invitation(read)) = text.parse::<Pass>() else {
+            panic!("no invitation")
+        };
+        let keyring = Keyring::parse("j5BawtDkRqA5tbtCij4LT1N8wud3jZJ9sR97c+Fn+tY=").unwrap();
+        let issuer = networkdb::internal::NodeTag(0x1b9c_a445_b8cc_1248);
+        assert_eq!(
+            read.guest,
+            Guest::of(0xe6ac_85ad_6dad_7f15, issuer, &keyring)
+        );
+        assert_eq!(read.addresses, ["10.77.0.2:7947", "[fd77::2]:7947"]);
+        assert_eq!(read.expires, 1_806_706_006);
+        assert_eq!(read.keys, [0x658d_d660]);
+        assert_eq!(read.former, [0x78f7_3fdc]);
+        assert_eq!(read.settings["image-labels"], false);
+        // Hosts that still run that release must read ours.
+        assert_eq!(read.to_string(), text.trim());
+    }
+
     proptest! {
         /// The checksum keeps random texts from the decoder, so this changes the bytes behind it.
         #[test]

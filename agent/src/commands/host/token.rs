@@ -269,6 +269,15 @@ mod tests {
     }
 
     #[test]
+    fn token_of_bb8fc22c_is_read_with_the_settings_of_init() {
+        let text = include_str!("../../../../testkit/released/tests/bb8fc22c/token.txt");
+        let token: JoinToken = text.parse().unwrap();
+        assert_eq!(token.keys, ["j5BawtDkRqA5tbtCij4LT1N8wud3jZJ9sR97c+Fn+tY="]);
+        assert_eq!(token.settings["diagnostic-changes"], "socket");
+        assert_eq!(token.to_string(), text.trim());
+    }
+
+    #[test]
     fn each_damage_is_found() {
         let text = token().to_string();
         for length in 0..text.len() {

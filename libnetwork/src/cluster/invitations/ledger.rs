@@ -198,6 +198,19 @@ mod tests {
     }
 
     #[test]
+    fn file_of_bb8fc22c_is_read_whole() {
+        let text = include_bytes!("../../../../testkit/released/tests/bb8fc22c/invitations.json");
+        let mut ledger: Ledger = crate::released::read_whole(text);
+        // The host that has used it asks again, and then another one.
+        let mut ask = |claim| {
+            let host = ([192, 0, 2, 1].into(), "late");
+            ledger.admit(0x462d_92f7_7b90_2a36, 1_798_930_006, claim, host)
+        };
+        assert_eq!(ask(3_725_011_522_477_671_411), Ok(()));
+        assert_eq!(ask(1), Err(Refusal::Ended(End::Used)));
+    }
+
+    #[test]
     fn clock_that_steps_back_revives_nothing() {
         let mut ledger = Ledger::default();
         ledger.add(record(1)).unwrap();

@@ -5,5 +5,6 @@
 mod commands;
 mod facts;
 mod http;
+mod invitations;
 mod programs;
 mod state;

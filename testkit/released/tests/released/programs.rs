@@ -30,6 +30,7 @@ items!(items_fdc4a37, "../fdc4a37/items.rs");
 items!(items_86a5d80, "../86a5d80/items.rs");
 items!(items_9e4c7d8, "../9e4c7d8/items.rs");
 items!(items_9dcd6c27, "../9dcd6c27/items.rs");
+items!(items_bb8fc22c, "../bb8fc22c/items.rs");
 
 #[path = "../86a5d80/examples"]
 mod examples_86a5d80 {

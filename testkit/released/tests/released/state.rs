@@ -1,7 +1,7 @@
-//! The state directory that `networkdb up` of a release has left.
+//! The state directory that `networkdb up` or `networkdb init` of a release has left.
 //!
 //! The nodes are bound to loopback, so their calls to the stored members do not leave this machine. Unit tests of `libnetwork` decode
-//! the values in `entries.txt` with its private types, and those of `agent` read the join token and the address of a host behind a NAT.
+//! the values in `entries.txt` with its private types, and those of `agent` read the join token, the invitation and the address of a host behind a NAT.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -109,7 +109,7 @@ fn clocks_attachments_and_members_are_read() -> Result<()> {
     Ok(())
 }
 
-fn unpack(release: &Path) -> Result<TempDir> {
+pub(crate) fn unpack(release: &Path) -> Result<TempDir> {
     let dir = tempfile::tempdir()?;
     let archive = GzDecoder::new(File::open(release.join(ARCHIVE))?);
     tar::Archive::new(archive).unpack(&dir)?;
@@ -117,7 +117,7 @@ fn unpack(release: &Path) -> Result<TempDir> {
 }
 
 /// Starts an agent with the config file of the release, but on loopback and without a data path.
-fn start_agent(dir: &Path) -> Result<Agent> {
+pub(crate) fn start_agent(dir: &Path) -> Result<Agent> {
     let path = |name: &str| dir.join(name).display().to_string();
     let args = [
         ["--config", &path("agent.json")],
@@ -128,7 +128,7 @@ fn start_agent(dir: &Path) -> Result<Agent> {
     Agent::start_unnamed("", args.as_flattened())
 }
 
-async fn start_node(dir: &Path) -> Result<NetworkDb> {
+pub(crate) async fn start_node(dir: &Path) -> Result<NetworkDb> {
     let keys = fs::read_to_string(dir.join("gossip.key"))?;
     let config = NodeConfig {
         bind: (Ipv4Addr::LOCALHOST, 0).into(),
@@ -139,7 +139,7 @@ async fn start_node(dir: &Path) -> Result<NetworkDb> {
     Ok(NetworkDb::start(config).await?)
 }
 
-fn add_values(path: &str, value: &impl Serialize, facts: &mut Facts) -> Result<()> {
+pub(crate) fn add_values(path: &str, value: &impl Serialize, facts: &mut Facts) -> Result<()> {
     let leaves = facts::leaves(path, &serde_json::to_value(value)?).into_iter();
     facts.extend(leaves.map(|(path, value)| format!("{path} = {value}")));
     Ok(())
