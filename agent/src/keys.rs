@@ -1,5 +1,6 @@
 //! The files with the gossip keys and with the invitations. [`libnetwork::cluster`] has the rules for them.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
@@ -47,6 +48,18 @@ impl LedgerFile for File {
         let written = spawn_blocking(move || write_private(&path, &text)).await;
         let written = written.map_err(|error| error.to_string())?;
         written.map_err(|error| format!("{error:#}"))
+    }
+
+    /// No copy of a file keeps its time of change, and the node's key is written once. A copy of the disk runs on another machine.
+    fn origin(&self) -> String {
+        let key = fs::metadata(self.0.with_file_name("key"));
+        let changed = key.map(|it| format!("{}.{}", it.ctime(), it.ctime_nsec()));
+        let machine = fs::read_to_string("/sys/class/dmi/id/product_uuid").unwrap_or_default();
+        format!(
+            "{} {}",
+            changed.unwrap_or_default(),
+            machine.trim().to_lowercase()
+        )
     }
 }
 

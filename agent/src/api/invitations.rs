@@ -55,6 +55,9 @@ pub struct IssuedInvitation {
     pub invitation: Invitation,
     /// Tag of the issuer's node, in hexadecimal.
     pub issuer_tag: String,
+    /// The first 16 bytes of the SHA-256 hash of the issuer's public key, in hexadecimal. An issuer of release 0.1.4 gives none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer_fingerprint: Option<String>,
     /// Id of the secret, in hexadecimal.
     pub key_id: String,
     /// The addresses and names of the issuer, with ports.

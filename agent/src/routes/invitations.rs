@@ -43,15 +43,24 @@ pub(super) fn endpoints(rpc: &Rpc) -> OpenApiRouter {
 ))]
 async fn list(State(rpc): State<Rpc>) -> Result<Json<Invitations>, Problem> {
     let (mut list, hosts) = (Invitations::default(), issuers(&rpc).await?);
-    let requests = hosts.iter().map(|it| (it, Request::Invitations));
-    for (node, answer) in rpc.ask_each::<Vec<Record>>(requests.collect()).await {
+    let own = rpc.parts.db.id();
+    let others = hosts.iter().filter(|it| *it != own);
+    let requests = others.map(|it| (it, Request::Invitations));
+    let mut answers = rpc.ask_each::<Vec<Record>>(requests.collect()).await;
+    answers.push((own, change(&rpc, own, Request::Invitations).await?));
+    let mut held = Vec::new();
+    for (node, answer) in answers {
         match answer {
-            Ok(records) => list
-                .invitations
-                .extend(records.iter().map(|it| describe(node, it))),
+            Ok(records) => held.extend(records.into_iter().map(|it| (node, it))),
             Err(reason) => list.missing.extend(list_hosts(&[(node, reason)])),
         }
     }
+    // The record of the issuer replaces those of its copies.
+    held.sort_by_cached_key(|(node, it)| {
+        (it.number, !rpc.parts.invitations.is_issuer(node.tag(), it))
+    });
+    held.dedup_by_key(|(_, it)| it.number);
+    list.invitations = held.iter().map(|(node, it)| describe(node, it)).collect();
     list.invitations.sort_by_key(|it| it.expires);
     Ok(Json(list))
 }
@@ -82,11 +91,17 @@ async fn create(
             uses: asked.uses,
         };
         match change::<Issued>(&rpc, node, request).await? {
-            Ok(Issued { record, addresses }) => {
+            Ok(Issued {
+                record,
+                addresses,
+                fingerprint,
+            }) => {
                 let mut issued = IssuedInvitation::default();
                 (issued.invitation, issued.addresses) = (describe(node, &record), addresses);
                 (issued.issuer_tag, issued.key_id) =
                     (node.tag().to_string(), format!("{:08x}", record.key));
+                issued.issuer_fingerprint =
+                    fingerprint.map(|it| format!("{:032x}", u128::from_be_bytes(it.0)));
                 issued.behind_nat = behind_nat && node == own;
                 return Ok(Json(issued));
             }
@@ -111,27 +126,33 @@ async fn revoke(
 ) -> Result<Json<Invitation>, Problem> {
     let unknown = || {
         Problem::undefined(format!(
-            "no member has the invitation {}; `networkdb invite ls` lists them. To end those of a removed host, run: networkdb key rotate",
+            "no member has the invitation {}; `networkdb invite ls` lists them. To end those of a host that was removed or replaced by a copy, run: networkdb key rotate",
             shown(&path.invitation)
         ))
     };
     let number = u64::from_str_radix(&path.invitation, 16).map_err(|_| unknown())?;
     let (hosts, own) = (issuers(&rpc).await?, rpc.parts.db.id());
     let mut answers = vec![(own, change(&rpc, own, Request::Revoke(number)).await?)];
-    if !matches!(answers[0].1, Ok(Some(_))) {
+    let is_issuer = |node: &NodeId, it: &Record| rpc.parts.invitations.is_issuer(node.tag(), it);
+    if !matches!(&answers[0].1, Ok(Some(it)) if is_issuer(own, it)) {
         let requests = hosts
             .iter()
             .filter(|it| *it != own)
             .map(|it| (it, Request::Revoke(number)));
         answers.extend(rpc.ask_each::<Option<Record>>(requests.collect()).await);
     }
-    let mut failures = Vec::new();
+    let (mut failures, mut other) = (Vec::new(), None);
     for (node, answer) in answers {
         match answer {
-            Ok(Some(record)) => return Ok(Json(describe(node, &record))),
+            Ok(Some(it)) if is_issuer(node, &it) => return Ok(Json(describe(node, &it))),
+            Ok(Some(it)) => other = Some(describe(node, &it)),
             Ok(None) => {}
             Err(reason) => failures.push((node, reason)),
         }
+    }
+    // A record that does not show its issuer counts only if every host has ended the invitation.
+    if let Some(ended) = other.filter(|_| failures.is_empty()) {
+        return Ok(Json(ended));
     }
     Err(list_hosts(&failures).map_or_else(unknown, |hosts| {
         Problem::invitation(format!("the invitation is not revoked, because one of these hosts may be its issuer: {hosts}. Start them, and run the command again. To end all invitations and cut these hosts off, run: networkdb key rotate --force"))
@@ -150,14 +171,17 @@ async fn change<T: DeserializeOwned + Send + 'static>(
         .map_err(Problem::closed)
 }
 
-/// Returns the hosts whose version has invitations, or is not known. Updates the names of the hosts.
+/// Returns the hosts whose version has invitations, or is not known; those with the version of this one first. Updates the names of the hosts.
 async fn issuers(rpc: &Rpc) -> Result<Vec<NodeId>, Problem> {
     let definitions = &rpc.parts.definitions;
     let hosts = definitions.hosts().await?;
     let able = hosts.iter().filter(|it| {
         it.capabilities.is_empty() || it.capabilities.contains(Capability::Invitations.name())
     });
-    let able = able.map(|it| it.id.clone()).collect();
+    let own = hosts.iter().find(|it| it.id == *rpc.parts.db.id());
+    let mut able = Vec::from_iter(able);
+    able.sort_by_key(|it| own.is_some_and(|own| own.version != it.version));
+    let able = able.into_iter().map(|it| it.id.clone()).collect();
     directory::update(&hosts, &definitions.known_networks());
     Ok(able)
 }

@@ -229,7 +229,7 @@ impl Revocations {
         self.has_tag(node.tag())
     }
 
-    pub(super) fn has_tag(&self, tag: NodeTag) -> bool {
+    pub(crate) fn has_tag(&self, tag: NodeTag) -> bool {
         !self.0.is_empty() && self.0.contains_key(&tag.to_string())
     }
 

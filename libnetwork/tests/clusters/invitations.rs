@@ -1,4 +1,5 @@
-//! Hosts race for invitations while their issuer crashes, loses links, fills its disk and changes its keys.
+//! Hosts race for invitations while their issuer crashes, loses links, fills its disk and changes its keys. In a second
+//! simulation its clock jumps both ways, and it is copied and restored.
 //!
 //! The oracle counts the claims that have received the keys. It does not read the issuer's file.
 
@@ -14,7 +15,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::invitations::{
-    End, Invitations, LedgerFile, RedeemError, Refusal, redeem,
+    Claim, End, Fingerprint, Invitations, LedgerFile, RedeemError, Refusal, redeem_claim,
 };
 use libnetwork::cluster::rotation::{KeyFile, Keys, Ring};
 use networkdb::Keyring;
@@ -28,12 +29,13 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 const KEYS: [&str; 2] = ["AAAAAAAAAAAAAAAAAAAAAA==", "/////////////////////w=="];
-const LIFE: u64 = 3_600;
+const LIFE: u64 = 300;
 
 #[derive(Debug, Default)]
 struct Disk {
     ledger: Mutex<Option<String>>,
     is_full: AtomicBool,
+    origin: Mutex<String>,
 }
 
 #[async_trait]
@@ -51,6 +53,10 @@ impl LedgerFile for Disk {
         *self.ledger.lock() = Some(text);
         sleep(Duration::from_millis(3)).await;
         Ok(())
+    }
+
+    fn origin(&self) -> String {
+        self.origin.lock().clone()
     }
 }
 
@@ -81,6 +87,7 @@ struct World {
     /// The new hosts call from its machine. It has the secret as its gossip key.
     stranger: NetworkDb,
     guest: Guest,
+    fingerprint: Option<Fingerprint>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -116,7 +123,7 @@ impl World {
             .await
             .unwrap();
         let issuer = serve(&node, &disk).await;
-        issuer.0.issue(seed, LIFE, uses).await.unwrap();
+        let issued = issuer.0.issue(seed, LIFE, uses).await.unwrap();
         let guest = Guest::of(seed, node.id().tag(), &keyring);
         let alone = NodeConfig {
             join: vec![cluster.addr("stranger").to_string()],
@@ -129,6 +136,18 @@ impl World {
             issuer: issuer.into(),
             stranger,
             guest,
+            fingerprint: issued.fingerprint,
+        }
+    }
+
+    /// Every second host uses the exchange of release 0.1.4.
+    fn claim(&self, host: u8) -> Claim {
+        Claim {
+            key: NodeKey::from_secret([host + 1; 32]),
+            number: self.guest.number,
+            issuer: self.fingerprint.filter(|_| host.is_multiple_of(2)),
+            name: "new".to_owned(),
+            node: None,
         }
     }
 
@@ -140,12 +159,7 @@ impl World {
         };
         // An issuer with two addresses gets each request twice.
         let addresses = vec![self.cluster.addr("issuer").to_string(); 2];
-        let grant = redeem(
-            &addresses,
-            (&NodeKey::from_secret([host + 1; 32]), "new"),
-            request,
-        )
-        .await?;
+        let grant = redeem_claim(&addresses, &self.claim(host), request).await?;
         assert_eq!(grant.keys, [KEYS[0]]);
         Ok(())
     }
@@ -232,6 +246,311 @@ proptest! {
         faults in vec((0..12_u64, prop::sample::select(&[Fault::Crash, Fault::Crash, Fault::Reset, Fault::Cut, Fault::FullDisk, Fault::Revoke])), 0..4),
     ) {
         race(seed, uses, starts, faults);
+    }
+}
+
+/// A step of the second simulation.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Join(u8),
+    List,
+    Revoke,
+    Wait(u64),
+    /// Sets the number of seconds by which the issuer's clock is fast.
+    SetClock(i64),
+    Crash,
+    SetFull(bool),
+    /// A rotation begins, and is undone at once.
+    Withdraw,
+    Backup,
+    Restore,
+    /// A user revokes the invitation on a host that has started from the backup.
+    RevokeOn(Replica),
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Replica {
+    /// A clone of the disk that has met its original, and so has a key of its own.
+    Renewed,
+    /// The same, with the file as release 0.1.4 writes it.
+    Released,
+    /// A copy of the files that runs while its original is down, and so has the original's key.
+    Twin,
+}
+
+/// The history of the invitation, as its users know it.
+#[derive(Debug, Default)]
+struct Model {
+    admitted: BTreeSet<u8>,
+    /// No host may ever get the keys again.
+    has_ended: bool,
+    /// The same, until the issuer crashes, because its disk may be too full for the end.
+    is_noted: bool,
+    /// Something has happened that can end the invitation.
+    may_end: bool,
+    clock_error: i64,
+    age: u64,
+    /// The age by the issuer's clock at its last start, plus the time since then.
+    counted: u64,
+    backup: Option<String>,
+}
+
+impl World {
+    async fn step(&self, step: Step, model: &mut Model, uses: u16) {
+        let (issuer, keys) = {
+            let issuer = self.issuer.lock();
+            (issuer.0.clone(), issuer.1.clone())
+        };
+        let is_full = self.disk.is_full.load(Relaxed);
+        match step {
+            Step::Join(host) => {
+                model.judge(host, self.join(host).await, uses, is_full);
+                // The request to the second address belongs to this step.
+                sleep(Duration::from_millis(50)).await;
+            }
+            Step::List => {
+                let ends = issuer.list().await.into_iter().flatten();
+                let end = ends.filter_map(|it| it.end()).next();
+                model.has_ended |= end.is_some_and(|it| it != End::Used);
+            }
+            Step::Revoke => {
+                let revoked = issuer.revoke(self.guest.number).await;
+                model.has_ended |= matches!(revoked, Ok(Some(_)));
+            }
+            Step::Wait(seconds) => {
+                sleep(Duration::from_secs(seconds)).await;
+                (model.age, model.counted) = (model.age + seconds, model.counted + seconds);
+                model.is_noted |= model.time() > LIFE.cast_signed() + 1 || model.counted > LIFE + 2;
+                model.has_ended |= model.is_noted && !is_full;
+            }
+            Step::SetClock(error) => {
+                self.cluster.set_clock_error("issuer", error);
+                model.clock_error = error;
+            }
+            Step::Crash | Step::Restore => {
+                self.issuer.lock().2.abort();
+                if matches!(step, Step::Restore) {
+                    self.disk.ledger.lock().clone_from(&model.backup);
+                    self.disk.origin.lock().push('r');
+                    model.may_end = true;
+                }
+                self.restart(model).await;
+            }
+            Step::SetFull(is_full) => self.disk.is_full.store(is_full, Relaxed),
+            Step::Withdraw => {
+                for text in [KEYS.join("\n"), KEYS[0].to_owned()] {
+                    keys.reload(Some(Arc::new(FixedKeys(text)))).await.unwrap();
+                }
+                sleep(Duration::from_millis(20)).await;
+                (model.is_noted, model.may_end) = (true, true);
+                model.has_ended |= !is_full;
+            }
+            Step::Backup => model.backup.clone_from(&self.disk.ledger.lock()),
+            Step::RevokeOn(copy) => {
+                model.has_ended |= self.revoke_on(copy, model.backup.clone()).await;
+                if copy == Replica::Twin {
+                    self.restart(model).await;
+                }
+            }
+        }
+        // The steps themselves take a few seconds in all.
+        model.may_end |= model.time().max(model.counted.cast_signed()) > LIFE.cast_signed() - 10;
+    }
+
+    async fn restart(&self, model: &mut Model) {
+        self.inject(Fault::Crash).await;
+        sleep(Duration::from_millis(20)).await;
+        (model.is_noted, model.counted) = (false, model.time().max(0).cast_unsigned());
+    }
+
+    /// Returns true if the copy confirms the revocation.
+    async fn revoke_on(&self, copy: Replica, mut ledger: Option<String>) -> bool {
+        let (mut state, disk) = (self.cluster.disk("issuer"), Arc::new(Disk::default()));
+        disk.origin.lock().clone_from(&self.disk.origin.lock());
+        if copy == Replica::Twin {
+            self.issuer.lock().2.abort();
+            self.cluster.crash("issuer").await;
+            disk.origin.lock().push('c');
+        } else {
+            state = state.with_new_key([200; 32], Some("copy".parse().unwrap()));
+        }
+        if copy == Replica::Released {
+            ledger = ledger.as_deref().map(as_released);
+        }
+        *disk.ledger.lock() = ledger;
+        self.cluster.reserve("copy");
+        self.cluster.cut("copy", "issuer");
+        let node = self.cluster.restore("copy", state).await.into_node();
+        let (invitations, _, task) = serve(&node, &disk).await;
+        let revoked = invitations.revoke(self.guest.number).await.unwrap();
+        assert!(revoked.is_none() || copy == Replica::Released);
+        task.abort();
+        self.cluster.crash("copy").await;
+        revoked.is_some_and(|it| invitations.is_issuer(node.id().tag(), &it))
+    }
+}
+
+impl Model {
+    /// Returns the age of the invitation by the issuer's clock.
+    fn time(&self) -> i64 {
+        self.age.cast_signed() + self.clock_error
+    }
+
+    fn judge(&mut self, host: u8, joined: Result<(), RedeemError>, uses: u16, is_full: bool) {
+        match joined {
+            Ok(()) => {
+                assert!(
+                    !self.has_ended && !self.is_noted,
+                    "it has returned: {self:?}"
+                );
+                self.admitted.insert(host);
+                assert!(self.admitted.len() <= uses.into());
+            }
+            Err(RedeemError::Refused(Refusal::Ended(End::Used))) => {
+                assert_eq!(self.admitted.len(), usize::from(uses));
+                self.has_ended |= self.admitted.contains(&host);
+            }
+            Err(RedeemError::Refused(Refusal::Ended(_) | Refusal::Unknown)) => {
+                assert!(
+                    self.may_end || self.has_ended,
+                    "it has no reason to end: {self:?}"
+                );
+                self.has_ended = true;
+            }
+            Err(RedeemError::Refused(Refusal::Failed(_))) => assert!(is_full || self.time() < -50),
+            Err(error) => panic!("{error:?}"),
+        }
+    }
+}
+
+/// Removes the members that release 0.1.4 does not write.
+fn as_released(ledger: &str) -> String {
+    let mut ledger: serde_json::Value = serde_json::from_str(ledger).unwrap();
+    ledger.as_object_mut().unwrap().remove("owner");
+    for entry in ledger["invitations"].as_array_mut().unwrap() {
+        entry["record"].as_object_mut().unwrap().remove("issuer");
+    }
+    ledger.to_string()
+}
+
+/// Makes the steps. Then the clock goes back to the invitation's first minute, and each host tries again.
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn live(seed: u64, uses: u16, steps: &[Step]) {
+    let (world, mut model) = (World::new(seed, uses).await, Model::default());
+    for step in [Step::Backup].iter().chain(steps) {
+        world.step(*step, &mut model, uses).await;
+    }
+    let back = [
+        Step::SetClock(-model.age.cast_signed()),
+        Step::SetFull(false),
+    ];
+    for step in back.into_iter().chain((0..3).map(Step::Join)) {
+        world.step(step, &mut model, uses).await;
+    }
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    use prop::sample::select;
+    prop_oneof![
+        3 => (0..3_u8).prop_map(Step::Join),
+        3 => select(&[2, 100, 160]).prop_map(Step::Wait),
+        4 => select(&[-100_000, -200, -40, 0, 200, 400, 100_000]).prop_map(Step::SetClock),
+        3 => select(&[Step::List, Step::List, Step::Crash]),
+        1 => any::<bool>().prop_map(Step::SetFull),
+        2 => select(&[Step::Revoke, Step::Withdraw, Step::Backup, Step::Restore]),
+        2 => select(&[Replica::Renewed, Replica::Released, Replica::Twin]).prop_map(Step::RevokeOn),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    #[test]
+    fn ended_invitation_stays_ended(seed: u64, uses in 1..4_u16, steps in vec(step(), 1..10)) {
+        live(seed, uses, &steps);
+    }
+}
+
+#[test]
+fn no_clock_copy_or_rotation_revives_an_invitation() {
+    use Step::{Crash, Join, List, Restore, Revoke, RevokeOn, SetClock, SetFull, Wait, Withdraw};
+    for steps in [
+        &[SetClock(400), List, Crash][..],
+        &[SetClock(400), Wait(2), SetClock(0), Crash],
+        &[SetFull(true), SetClock(400), List, Crash],
+        &[SetFull(true), SetClock(400), Wait(2)],
+        &[Wait(160), SetClock(-160), Wait(160)],
+        &[SetClock(200), Crash, SetClock(0), Wait(160)],
+        &[Withdraw, Crash],
+        &[Join(0), Restore],
+        &[Revoke, Restore],
+        &[
+            RevokeOn(Replica::Renewed),
+            RevokeOn(Replica::Released),
+            RevokeOn(Replica::Twin),
+        ],
+    ] {
+        live(1, 1, steps);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn file_of_the_release_keeps_its_invitation_and_gets_an_owner() {
+    let world = World::new(1, 2).await;
+    assert_eq!(world.join(1).await, Ok(()));
+    let written = world.disk.ledger.lock().clone().unwrap();
+    *world.disk.ledger.lock() = Some(as_released(&written));
+    world.inject(Fault::Crash).await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(*world.disk.ledger.lock(), Some(written));
+    for (host, expected) in [(1, Ok(())), (3, Ok(())), (5, ended(End::Used))] {
+        assert_eq!(world.join(host).await, expected);
+    }
+}
+
+/// The program at the first address has read the invitation. It uses that itself, and passes on the answers.
+#[tokio::test(start_paused = true)]
+async fn answer_for_another_claim_is_refused_and_does_not_hide_the_issuer() {
+    let world = World::new(1, 5).await;
+    let send = async |body: &[u8]| {
+        let issuer = world.cluster.addr("issuer");
+        world
+            .guest
+            .request_from(&world.stranger, issuer, body)
+            .await
+    };
+    let seen = Mutex::new(Vec::new());
+    let record =
+        async |_: &str, body: &[u8]| send(body).await.inspect(|it| seen.lock().push(it.clone()));
+    let addresses = ["other", "issuer"].map(str::to_owned);
+    for host in [2, 3] {
+        assert!(
+            redeem_claim(&addresses[1..], &world.claim(host), &record)
+                .await
+                .is_ok()
+        );
+    }
+    // The last one is in the form of release 0.1.4, for the very key of the claim.
+    let plain = Claim {
+        issuer: None,
+        ..world.claim(0)
+    };
+    assert!(redeem_claim(&addresses[1..], &plain, &record).await.is_ok());
+    for answer in seen.into_inner() {
+        let request = async |at: &str, body: &[u8]| match at {
+            "other" => Ok(answer.clone()),
+            _ => send(body).await,
+        };
+        let refused = redeem_claim(&addresses[..1], &world.claim(0), &request).await;
+        assert_eq!(
+            refused.err(),
+            Some(RedeemError::Unsigned("other".to_owned()))
+        );
+        assert!(
+            redeem_claim(&addresses, &world.claim(0), &request)
+                .await
+                .is_ok()
+        );
     }
 }
 

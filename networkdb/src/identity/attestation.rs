@@ -94,6 +94,12 @@ impl Attestation {
         tag_of(&self.public)
     }
 
+    /// Returns the public key of that node.
+    #[must_use]
+    pub fn public(&self) -> [u8; 32] {
+        self.public
+    }
+
     /// Returns the statement.
     #[must_use]
     pub fn statement(&self) -> &[u8] {

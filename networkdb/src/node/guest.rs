@@ -87,8 +87,20 @@ impl Guest {
 
     /// Sends a request to `HOST:PORT`, and returns its response. The caller limits the time.
     pub async fn request(&self, node: &str, body: &[u8]) -> Result<Bytes, GuestError> {
+        self.request_if(node, body, || true).await
+    }
+
+    /// Does the same, and calls `may_send` when the node has proved the key. After false it sends nothing, and reports a refusal.
+    pub async fn request_if(
+        &self,
+        node: &str,
+        body: &[u8],
+        may_send: impl FnOnce() -> bool,
+    ) -> Result<Bytes, GuestError> {
         let (connecting, nonce) = (TcpStream::connect(node), super::random_bytes());
-        self.exchange(connecting, nonce, body).await.map_err(failed)
+        self.exchange(connecting, nonce, body, may_send)
+            .await
+            .map_err(failed)
     }
 
     /// Does the same from the host of a node, which may be one of a test cluster.
@@ -109,7 +121,7 @@ impl Guest {
                 .map_err(io::Error::other)?;
             host.connect(node, false, &context.source).await
         };
-        self.exchange(connecting, host.random_bytes(), body)
+        self.exchange(connecting, host.random_bytes(), body, || true)
             .await
             .map_err(failed)
     }
@@ -119,6 +131,7 @@ impl Guest {
         connecting: impl Future<Output = io::Result<impl Stream>>,
         nonce: [u8; 16],
         body: &[u8],
+        may_send: impl FnOnce() -> bool,
     ) -> Result<Bytes, ConnectionError> {
         let (mut socket, keyring) = (connecting.await?, Keyring::new(self.key.clone()));
         let opening = Hello::opening(CLUSTER, Some(&keyring), NodeTag(self.number), nonce);
@@ -127,6 +140,9 @@ impl Guest {
         let (mut outgoing, mut incoming) =
             opening.accept_answer(&answer, CLUSTER, Some(&keyring))?;
         tcp::read_proof(&mut socket, &mut incoming).await?;
+        if !may_send() {
+            return Err(SealError::Key.into());
+        }
         socket.write_all(&outgoing.seal(body)).await?;
         read_frame(&mut socket, &mut incoming, RESPONSE_BYTES_MAX).await
     }

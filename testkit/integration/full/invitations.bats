@@ -12,6 +12,17 @@ named() {
     on "$1" unshare --uts sh -ec "hostname host$1; $2" 3>&-
 }
 
+# Copies the state directory of a host to another one: copy_home FROM TO
+copy_home() {
+    on "$1" tar -C /var/lib --exclude 'agent.log*' -c networkdb | on "$2" tar -C /var/lib -x
+}
+
+# Prints the id of the invitation in a command: id_in COMMAND
+id_in() {
+    python3 -c 'import base64, sys
+print(base64.urlsafe_b64decode(sys.argv[1].split()[-1][1:] + "==")[1:9][::-1].hex())' "$1"
+}
+
 @test "init founds a safe cluster, and only the command token shows its key" {
     mixed_hosts server server server
     named 1 'networkdb init' >"$BATS_TEST_TMPDIR/printed"
@@ -90,8 +101,196 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     eventually on 1 networkdb key rotate --force
     eventually fails_with outdated named_up 2
     fails_with 'missed a rotation' named 3 "$old"
+    # It no longer sees the rotation when the others are silent.
+    on 1 networkdb down
+    on 2 networkdb down
+    named_up 2 || true
+    fails_with 'has ended' named 3 "$old"
+    named_up 1
+    eventually fails_with outdated named_up 2
     named 2 "$(on 1 networkdb invite)"
     containers 1 2
+}
+
+@test "only the issuer confirms a revocation, and neither a copy nor a backup revives an invitation" {
+    mixed_hosts server server server
+    command=$(named 1 'networkdb init' | tail -n 1)
+    id=$(id_in "$command")
+    on 1 networkdb down
+    copy_home 1 2
+    on 1 tar -C /var/lib -c networkdb >"$BATS_TEST_TMPDIR/backup.tar"
+    # The copy has the key of its original until they meet.
+    named_up 2
+    fails_with 'replaced by a copy' on 2 networkdb invite revoke "$id"
+    on 2 networkdb down
+    named_up 1
+    copy_home 1 2
+    named_up 2 --peer 10.77.0.2 || true
+    eventually prints 'host1 .*host2 ' on 2 networkdb node ls
+    eventually on 2 networkdb status
+    [ "$(on 2 networkdb invite ls | grep "$id" | tr -s ' ' | cut -d ' ' -f 2,3)" = 'host1 open' ]
+    on 1 networkdb down
+    fails_with 'may be its issuer: host1' on 2 networkdb invite revoke "$id"
+    named_up 1
+    eventually on 2 networkdb invite revoke "$id"
+    fails_with 'was revoked' named 3 "$command"
+
+    on 1 networkdb down
+    on 1 tar -C /var/lib -x <"$BATS_TEST_TMPDIR/backup.tar"
+    named_up 1
+    fails_with 'restored from a backup' named 3 "$command"
+}
+
+@test "a clock that is set back revives no invitation" {
+    mixed_hosts server server
+    cc -shared -fPIC -o "$BATS_TEST_TMPDIR/clock.so" -x c - <<END
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t id, struct timespec *time) {
+    int (*real)(clockid_t, struct timespec *) = dlsym(RTLD_NEXT, "clock_gettime");
+    int result = real(id, time);
+    if (id == CLOCK_REALTIME && access("$BATS_TEST_TMPDIR/ahead", F_OK) == 0) time->tv_sec += 7200;
+    return result;
+}
+END
+    listed=$(named 1 "LD_PRELOAD=$BATS_TEST_TMPDIR/clock.so networkdb init" | tail -n 1)
+    touch "$BATS_TEST_TMPDIR/ahead"
+    prints ' expired ' on 1 networkdb invite ls
+    rm "$BATS_TEST_TMPDIR/ahead"
+    fails_with 'has expired' named 2 "$listed"
+
+    # No one asks for this one.
+    unseen=$(on 1 networkdb invite) open=$(on 1 networkdb invite --expires 1d)
+    touch "$BATS_TEST_TMPDIR/ahead"
+    eventually on 1 grep -q 'expired.*"expired"' /var/lib/networkdb/invitations.json
+    signal 1 KILL '^networkdb agent'
+    named_up 1
+    fails_with 'has expired' named 2 "$unseen"
+    named 2 "$open"
+}
+
+@test "a new host takes keys only from the issuer that its invitation names" {
+    mixed_hosts server server
+    named 1 'networkdb init'
+    command=$(on 1 networkdb invite --uses 2)
+    # The fingerprint is the last field. With another one, the real issuer is a host that only has the secret.
+    other=$(python3 -c 'import base64, hashlib, sys
+data = base64.urlsafe_b64decode(sys.argv[1].split()[-1][1:] + "==")[:-3]
+data = data.removesuffix(b"\x42\x10" + data[-16:]) + b"\x42\x10" + bytes(16)
+print("2" + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:3]).decode().rstrip("="))' "$command")
+    fails_with 'cannot prove that it is the issuer' named 2 "networkdb join $other"
+    on 2 test ! -e /var/lib/networkdb/gossip.key
+    # A host that knows only the exchange without a signature gets no further.
+    on 1 networkdb down
+    released named_up 1
+    fails_with 'cannot prove that it is the issuer' named 2 "$command"
+    on 1 networkdb down
+    named_up 1
+    named 2 "$command"
+}
+
+@test "copies of a host whose join has failed share no use, and the issuer logs the second one" {
+    mixed_hosts server server server
+    first=$(named 1 'networkdb init' | tail -n 1)
+    on 1 networkdb down
+    run -3 named 2 "$first"
+    on 2 test ! -e /var/lib/networkdb/claim.key
+    named_up 1
+    # This attempt gets the keys, and cannot store them.
+    on 2 mkdir -p /var/lib/networkdb/gossip.new/x
+    fails_with 'cannot write' named 2 "$first"
+    on 2 rm -r /var/lib/networkdb/gossip.new
+    copy_home 2 3
+    second=$(on 1 networkdb invite)
+    named 3 "$second"
+    for _ in 1 2 3 4; do
+        fails_with 'was used' named 2 "$second"
+    done
+    count=$(on 1 grep -c "WARN.*invitation refused.*$(id_in "$second").*10.77.0.3.*host2.*Used" /var/lib/networkdb/agent.log)
+    ((count < 4))
+    # The other invitation has not cost this host its claim.
+    named 2 "$first"
+}
+
+@test "a host checks what it can before it uses an invitation, and a removed one prints none" {
+    mixed_hosts server server server
+    command=$(named 1 'networkdb init' | tail -n 1)
+    fails_with nowhere0 named 2 "$command --advertise-addr nowhere0"
+    fails_with 'gossip has that port' named 2 "$command --wireguard-port 7947"
+    prints ' open .* 0/1' on 1 networkdb invite ls
+    named 2 "$command"
+    named 3 "$(on 1 networkdb invite)"
+    on 3 networkdb down
+    eventually on 1 networkdb key rotate --remove host2 --remove host3
+    eventually fails_with 'removed from the cluster for good' on 2 networkdb status
+    fails_with 'removed from the cluster for good' on 2 networkdb invite
+    fails_with 'removed from the cluster for good' on 2 networkdb token
+    command=$(on 1 networkdb invite)
+    key=$(on 2 cat /var/lib/networkdb/gossip.key)
+    # Host 3 has not heard of its removal.
+    for host in 2 3; do
+        fails_with 'first run: networkdb leave --force' named $host "$command"
+        [ "$(on $host cat /var/lib/networkdb/gossip.key)" = "$key" ]
+    done
+    prints ' open .* 0/1' on 1 networkdb invite ls
+    on 2 networkdb leave --force
+    named 2 "$command"
+}
+
+@test "revoke advises sudo with the id, and warns of an invitation in the log of sudo" {
+    mixed_hosts server
+    command=$(named 1 'networkdb init' | tail -n 1)
+    id=$(id_in "$command") secret=${command##* }
+    on 1 install -D "$(command -v networkdb)" /run/bin/networkdb
+    for words in "$secret" "$command" "$id ${secret::-1}" "$id $(on 1 networkdb token | sed 's/.* //')"; do
+        run -1 on 1 sh -c "setpriv --reuid 65534 --regid 65534 --clear-groups /run/bin/networkdb invite revoke $words"
+        [[ $output == *"sudo /run/bin/networkdb invite revoke $id\`"* && ! $output =~ [[:alnum:]_-]{20} ]]
+    done
+    on 1 networkdb down
+    fails_with 'sudo has written the invitation to its log' \
+        on 1 env SUDO_COMMAND="/run/bin/networkdb invite revoke $secret" networkdb invite revoke "$secret"
+}
+
+@test "hosts of release 0.1.4 and newer ones invite each other" {
+    mixed_hosts server server server server
+    first=$(released named 1 'networkdb init' | tail -n 1)
+    named 2 "$first"
+    released named 3 "$(on 2 networkdb invite)"
+    prints 'does not identify its issuer host1' on 1 networkdb invite
+    old=$(released on 1 networkdb invite) new=$(on 2 networkdb invite)
+    on 2 networkdb invite revoke "$old"
+    released on 3 networkdb invite revoke "$new"
+    fails_with 'was revoked' named 4 "$old"
+    released fails_with 'was revoked' named 4 "$new"
+    released prints 'host2 +revoked' on 1 networkdb invite ls
+    containers 1 2 3
+}
+
+@test "invitations and claims of release 0.1.4 outlive an upgrade, and its copies confirm no revocation" {
+    mixed_hosts server server server server
+    begun=$(released named 1 'networkdb init' | tail -n 1)
+    open=$(released on 1 networkdb invite) revoked=$(released on 1 networkdb invite)
+    released fails_with nowhere0 named 2 "$begun --advertise-addr nowhere0"
+    copy_home 2 3
+    copy_home 1 4
+    on 1 networkdb down
+    named_up 1
+    # The released claim is for the first invitation only.
+    named 3 "$open"
+    fails_with 'was used' named 2 "$open"
+    named 2 "$begun"
+
+    released named_up 4 --peer 10.77.0.2 || true
+    eventually prints 'host4 ' on 2 networkdb node ls
+    eventually prints '"missing": \[\]' on 2 networkdb invite ls -o json
+    [ "$(on 2 networkdb invite ls | grep "$(id_in "$revoked")" | tr -s ' ' | cut -d ' ' -f 2,3)" = 'host1 open' ]
+    on 1 networkdb down
+    fails_with 'may be its issuer: host1' on 2 networkdb invite revoke "$revoked"
+    named_up 1
+    eventually on 2 networkdb invite revoke "$revoked"
+    prints 'host1 +revoked' on 1 networkdb invite ls
 }
 
 @test "a host behind a NAT uses an invitation, and invites a host of another home" {

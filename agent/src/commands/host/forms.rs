@@ -54,7 +54,9 @@ pub(super) fn check_founder(home: &Home) -> Result<()> {
 
 /// Prints how to add another host, unless this one has not joined its cluster.
 pub(super) async fn print_next_step(home: &Home, form: Form) -> Result<()> {
-    if super::contacts(home).await?.never_joined {
+    if super::contacts(home).await?.never_joined
+        || super::has_finding(home, super::Name::host_removed).await?
+    {
         return Ok(());
     }
     match form {

@@ -74,7 +74,7 @@ impl Home {
         self.0.join("agent.log")
     }
 
-    /// Returns the file with the key that this host signs its use of an invitation with.
+    /// Returns the file with the keys that this host signs its uses of invitations with.
     pub(super) fn claim(&self) -> PathBuf {
         self.0.join("claim.key")
     }

@@ -4,6 +4,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use libnetwork::cluster::invitations::Fingerprint;
 use networkdb::Keyring;
 use networkdb::internal::node::Guest;
 use prost::Message as _;
@@ -21,6 +22,8 @@ const ADDRESSES_MAX: usize = 16;
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Invitation {
     pub(super) guest: Guest,
+    /// `None` if release 0.1.4 has issued or printed it.
+    pub(super) issuer: Option<Fingerprint>,
     /// Addresses and names of its issuer, with ports. There is at least one.
     pub(super) addresses: Vec<String>,
     /// Seconds since the Unix epoch. It only explains a failure: the issuer decides.
@@ -50,6 +53,9 @@ struct Data {
     /// A JSON object.
     #[prost(string, tag = "7")]
     settings: String,
+    /// Release 0.1.4 ignores it.
+    #[prost(bytes = "vec", optional, tag = "8")]
+    issuer: Option<Vec<u8>>,
 }
 
 impl Invitation {
@@ -67,6 +73,11 @@ impl Invitation {
             && data.addresses.iter().all(is_plain);
         is_usable.then_some(Self {
             guest: Guest::new(data.number, key),
+            issuer: data
+                .issuer
+                .map(|it| it.try_into().map(Fingerprint))
+                .transpose()
+                .ok()?,
             addresses: data.addresses,
             expires: data.expires,
             keys: data.keys,
@@ -83,6 +94,7 @@ impl fmt::Display for Invitation {
             secret: STANDARD
                 .decode(self.guest.key.to_base64())
                 .map_err(|_| fmt::Error)?,
+            issuer: self.issuer.map(|it| it.0.to_vec()),
             addresses: self.addresses.clone(),
             expires: self.expires,
             keys: self.keys.clone(),
@@ -105,6 +117,7 @@ mod tests {
     fn invitation() -> Invitation {
         Invitation {
             guest: Guest::new(u64::MAX, GossipKey::generate()),
+            issuer: Some(Fingerprint([7; 16])),
             addresses: vec!["[fd00::1]:7947".to_owned(), "a.example:7947".to_owned()],
             expires: 1_800_000_000,
             keys: vec![1],
@@ -156,6 +169,19 @@ mod tests {
         assert_eq!(read.settings["image-labels"], false);
         // Hosts that still run that release must read ours.
         assert_eq!(read.to_string(), text.trim());
+    }
+
+    #[test]
+    fn fingerprint_of_another_length_does_not_count_as_none() {
+        let bytes = spelling::read(&invitation().to_string()).1.unwrap();
+        for length in [0, 15, 17] {
+            let issuer = Some(vec![7; length]);
+            let data = Data {
+                issuer,
+                ..Data::decode(&*bytes).unwrap()
+            };
+            assert_eq!(Invitation::decode(&data.encode_to_vec()), None);
+        }
     }
 
     proptest! {

@@ -1,12 +1,13 @@
 //! `networkdb invite`: prints, lists and revokes invitations.
 
+use std::env;
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use agent::api::invitations::{self as api, IssuedInvitation};
 use anyhow::{Result, ensure};
 use diagnostic::{Call, ClientError};
-use libnetwork::cluster::invitations::show;
+use libnetwork::cluster::invitations::{Fingerprint, show};
 use networkdb::internal::NodeTag;
 use networkdb::internal::node::Guest;
 use serde::de::DeserializeOwned;
@@ -28,24 +29,13 @@ const TIME_MAX: u64 = 253_402_300_799;
 
 /// Runs the command.
 pub(crate) async fn invite(args: &InviteArgs) -> Result<ExitCode> {
+    if let Some(InviteAction::Revoke { invitations }) = &args.action {
+        return revoke_all(invitations).await;
+    }
     let home = super::own_home()?;
     let done = match &args.action {
-        None => print(&home, args).await,
         Some(InviteAction::Ls { output }) => list(&home, *output).await,
-        Some(InviteAction::Revoke { invitations }) => {
-            let mut code = ExitCode::SUCCESS;
-            // A user may paste the whole printed command.
-            for invitation in invitations
-                .strip_prefix(&["networkdb", "join"].map(str::to_owned))
-                .filter(|it| !it.is_empty())
-                .unwrap_or(invitations)
-            {
-                if let Err(error) = revoke(&home, invitation).await {
-                    code = exit_code(&home.client(), Err(error));
-                }
-            }
-            return Ok(code);
-        }
+        Some(InviteAction::Revoke { .. }) | None => print(&home, args).await,
     };
     match done {
         Err(error) if !error.is::<ClientError>() => Err(error),
@@ -72,8 +62,19 @@ pub(super) async fn create(
         "the agent of {} uses other gossip keys than the key file of this host has. Finish the rotation of the key, or reload the agent",
         issued.invitation.issuer
     );
+    let issuer = issued
+        .issuer_fingerprint
+        .as_ref()
+        .map(|it| u128::from_str_radix(it, 16));
+    if issuer.is_none() {
+        print_error(&format!(
+            "this invitation does not identify its issuer {}, because that agent or the one of this host runs release 0.1.4. A reader of the invitation can pose as the issuer",
+            issued.invitation.issuer
+        ));
+    }
     let invitation = Invitation {
         guest,
+        issuer: issuer.transpose()?.map(|it| Fingerprint(it.to_be_bytes())),
         addresses: issued.addresses.clone(),
         expires: issued.invitation.expires,
         keys: ring.ids(),
@@ -133,23 +134,64 @@ async fn list(home: &Home, output: OutputFormat) -> Result<()> {
     Ok(())
 }
 
-/// Revokes an invitation, given by its id or its text.
-async fn revoke(home: &Home, text: &str) -> Result<()> {
-    let refused = |reason: &str| Err(Refused(reason.to_owned()).into());
-    let number = match (text.parse(), u64::from_str_radix(text.trim(), 16)) {
-        (Ok(Pass::Invitation(invitation)), _) => invitation.guest.number,
-        (Ok(Pass::Token(_)), _) => {
-            return refused(
-                "this is a token, which has the gossip key. To end all tokens, run: networkdb key rotate",
-            );
+/// Revokes invitations, each given by its id or its text. No message repeats a text.
+async fn revoke_all(texts: &[String]) -> Result<ExitCode> {
+    // A user may paste the whole printed command.
+    let pasted = texts.strip_prefix(&["networkdb", "join"].map(str::to_owned));
+    let (mut numbers, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    for text in pasted.filter(|it| !it.is_empty()).unwrap_or(texts) {
+        match number(text) {
+            Ok(number) => numbers.push(number),
+            Err(reason) => {
+                code = exit_code(
+                    &Home::default().client(),
+                    Err(Refused(reason.to_owned()).into()),
+                )
+            }
         }
-        (Err(_), Ok(number)) => number,
-        (Err(_), Err(_)) => {
-            return refused(
-                "expected a whole invitation, or an id that `networkdb invite ls` prints",
-            );
+    }
+    if numbers.is_empty() {
+        return Ok(code);
+    }
+    let ids = numbers.iter().map(|it| show(*it));
+    super::check_root_for(
+        ["invite", "revoke"]
+            .map(str::to_owned)
+            .into_iter()
+            .chain(ids),
+    )?;
+    let (home, logged) = (
+        super::own_home()?,
+        env::var("SUDO_COMMAND").unwrap_or_default(),
+    );
+    for id in numbers {
+        if let Err(error) = revoke(&home, id).await {
+            code = exit_code(&home.client(), Err(error));
+            let is_it =
+                |it: &str| matches!(it.parse(), Ok(Pass::Invitation(it)) if it.guest.number == id);
+            if logged.split(' ').any(is_it) {
+                print_error(&format!(
+                    "sudo has written the invitation to its log, and it may still be valid. Its id is {}",
+                    show(id)
+                ));
+            }
         }
-    };
+    }
+    Ok(code)
+}
+
+fn number(text: &str) -> Result<u64, &'static str> {
+    match text.parse() {
+        Ok(Pass::Invitation(invitation)) => Ok(invitation.guest.number),
+        Ok(Pass::Token(_)) => Err(
+            "this is a token, which has the gossip key. To end all tokens, run: networkdb key rotate",
+        ),
+        Err(_) => u64::from_str_radix(text.trim(), 16)
+            .map_err(|_| "expected a whole invitation, or an id that `networkdb invite ls` prints"),
+    }
+}
+
+async fn revoke(home: &Home, number: u64) -> Result<()> {
     let revoked = call(home, &api::Invitation::revoke(&show(number))).await?;
     print_line(&format!(
         "Invitation {} admits no further host.",

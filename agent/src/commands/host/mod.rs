@@ -4,6 +4,7 @@
 
 mod add;
 mod address;
+mod claims;
 mod config;
 mod encryption;
 mod forms;
@@ -45,6 +46,9 @@ use crate::process::print_line;
 
 /// Members in a token. One that is up suffices.
 const MEMBERS_MAX: usize = 4;
+
+const REMOVED: &str = "this host was removed from the cluster for good, so it can neither add a host nor use an invitation. To join as a \
+    new host, first run: networkdb leave --force";
 
 /// Stops the agent. Containers keep their network.
 pub(crate) fn down() -> Result<ExitCode> {
@@ -92,15 +96,24 @@ fn remove() -> Result<()> {
 }
 
 pub(super) fn check_root() -> Result<()> {
+    check_root_for(
+        env::args_os()
+            .skip(1)
+            .map(|it| it.to_string_lossy().into_owned()),
+    )
+}
+
+/// Advises `sudo` with some arguments, which it will log.
+fn check_root_for(args: impl Iterator<Item = String>) -> Result<()> {
     if geteuid().is_root() {
         return Ok(());
     }
     // The path of sudo may lack the directory of this program.
     let program = env::current_exe().unwrap_or_else(|_| "networkdb".into());
-    let words = [program.into_os_string()]
+    let words = [program.to_string_lossy().into_owned()]
         .into_iter()
-        .chain(env::args_os().skip(1));
-    let words: Vec<String> = words.map(|it| shell_word(&it.to_string_lossy())).collect();
+        .chain(args);
+    let words: Vec<String> = words.map(|it| shell_word(&it)).collect();
     anyhow::bail!("this needs root: run `sudo {}`", words.join(" "))
 }
 
@@ -160,6 +173,7 @@ fn shared_settings(home: &Home) -> Result<home::Config> {
 
 /// Refuses to go on unless a token of this host leads into its cluster.
 async fn check_membership(home: &Home) -> Result<()> {
+    ensure!(!has_finding(home, Name::host_removed).await?, REMOVED);
     check_key(home).await?;
     ensure!(
         !contacts(home).await?.never_joined,

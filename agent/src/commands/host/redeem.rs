@@ -1,23 +1,24 @@
 //! The part of `networkdb join` that exchanges an invitation for a token.
 
+use std::cell::OnceCell;
 use std::net::SocketAddr;
 use std::{fmt, fs};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use libnetwork::cluster::invitations::{self, End, RedeemError, Refusal};
-use networkdb::internal::NodeKey;
-use sha2::{Digest as _, Sha256};
+use anyhow::{Result, anyhow, ensure};
+use diagnostic::api::Members;
+use libnetwork::cluster::invitations::{self, Claim, End, Grant, RedeemError, Refusal};
+use networkdb::internal::{NodeKey, NodeTag};
 
-use super::home::{self, Home};
+use super::claims::Claims;
+use super::home::{self, Config, Home};
 use super::invitation::Invitation;
 use super::invite::show_time;
 use super::joining::has_member;
-use super::service::remove_file;
 use super::token::JoinToken;
+use super::{Name, REMOVED, address, has_finding, up};
 use crate::address::read_stored;
-use crate::keys::fresh_key;
+use crate::commands::args::UpArgs;
 use crate::names::line;
-use crate::private_file::{read_secret, write_private};
 use crate::process::{print_error, unix_time};
 use crate::settings::system_hostname;
 
@@ -39,7 +40,14 @@ impl fmt::Display for NoIssuer {
 impl std::error::Error for NoIssuer {}
 
 /// Returns the token with which the command continues; `None` for a member that needs none.
-pub(super) async fn token(home: &Home, invitation: &Invitation) -> Result<Option<JoinToken>> {
+pub(super) async fn token(
+    home: &Home,
+    args: &UpArgs,
+    invitation: &Invitation,
+) -> Result<Option<JoinToken>> {
+    // If no agent answers, the issuer notices a removal.
+    let is_removed = has_finding(home, Name::host_removed).await;
+    ensure!(!is_removed.is_ok_and(|it| it), REMOVED);
     if home.has_keys() {
         let ring = home.read_keys()?;
         let known = [ring.ids(), ring.former].concat();
@@ -51,26 +59,8 @@ pub(super) async fn token(home: &Home, invitation: &Invitation) -> Result<Option
             return Err(home.other_cluster());
         }
     }
-    // The claim of an earlier attempt may have used another invitation.
-    let is_first = !home.claim().exists();
-    let request = async |address: &str, body: &[u8]| invitation.guest.request(address, body).await;
-    let redeemed = invitations::redeem(
-        &invitation.addresses,
-        (&claim(home)?, &system_hostname()),
-        request,
-    )
-    .await;
-    if is_first
-        && matches!(
-            redeemed,
-            Err(RedeemError::Refused(Refusal::Ended(_) | Refusal::Unknown))
-        )
-    {
-        remove_file(&home.claim())?;
-        // It stays if it has other files.
-        drop(fs::remove_dir(home.dir()));
-    }
-    let grant = redeemed.map_err(|it| explain(it, invitation))?;
+    check_host(home, args, invitation).await?;
+    let grant = redeem(home, invitation).await?;
     let texts = |all: &[SocketAddr]| all.iter().map(ToString::to_string).collect();
     Ok(Some(JoinToken {
         keys: grant.keys,
@@ -111,22 +101,73 @@ async fn of_member(home: &Home, invitation: &Invitation) -> Result<Option<JoinTo
         },
         others: Vec::new(),
         further: invitation.addresses.clone(),
-        settings: home::Config::new(),
+        settings: Config::new(),
     }))
 }
 
-/// Returns the key by which the issuer knows a repeated request. It is on the disk until the gossip keys are.
-fn claim(home: &Home) -> Result<NodeKey> {
-    let path = home.claim();
-    if !path.exists() {
-        home.create()?;
-        write_private(&path, &fresh_key()?.to_base64())?;
+/// Refuses what the command would refuse after it has used the invitation, as far as that does not depend on the answer.
+async fn check_host(home: &Home, args: &UpArgs, invitation: &Invitation) -> Result<()> {
+    let config = home.read_config()?;
+    let is_new = config.is_none();
+    if !home::is_observer() && home.client().call(&Members::get()).await.is_ok() {
+        up::check_running(args, !is_new)?;
     }
-    let secret = read_secret(&path.to_string_lossy(), &path)?;
-    let secret = Some(secret)
-        .filter(|it| !it.is_empty())
-        .with_context(|| format!("{} is empty; delete it", path.display()))?;
-    Ok(NodeKey::from_secret(Sha256::digest(secret).into()))
+    let issuer = invitation.addresses.iter().filter_map(|it| it.parse().ok());
+    let issuer: Vec<SocketAddr> = issuer.collect();
+    // A new host takes the gossip port of its cluster.
+    let port = issuer
+        .first()
+        .map(|it| ("bind-port".to_owned(), it.port().into()));
+    up::check_ports(
+        &config.unwrap_or_else(|| Config::from_iter(port)),
+        &args.flags,
+    )?;
+    if args.flags.advertise_addr.is_some() {
+        let ips = Vec::from_iter(issuer.iter().map(SocketAddr::ip));
+        address::select(home, args, None, &ips, is_new).await?;
+    }
+    Ok(())
+}
+
+/// Requests the keys from the issuer. The claim is stored only when it is about to be sent, so an attempt that reaches no one leaves none.
+async fn redeem(home: &Home, invitation: &Invitation) -> Result<Grant> {
+    let (claims, stored) = (
+        Claims::read(home, invitation.guest.number)?,
+        OnceCell::new(),
+    );
+    let request = async |address: &str, body: &[u8]| {
+        let store = || stored.get_or_init(|| claims.store(home)).is_ok();
+        invitation.guest.request_if(address, body, store).await
+    };
+    let claim = |key| Claim {
+        key,
+        number: invitation.guest.number,
+        issuer: invitation.issuer,
+        name: system_hostname(),
+        node: own_node(home),
+    };
+    let mut redeemed =
+        invitations::redeem_claim(&invitation.addresses, &claim(claims.key()), &request).await;
+    // Copies of this machine may have that claim too, so it only finishes a use that the issuer has counted.
+    if let Some(key) = claims.unnamed()
+        && matches!(
+            redeemed,
+            Err(RedeemError::Refused(Refusal::Ended(End::Used)))
+        )
+    {
+        redeemed = invitations::redeem_claim(&invitation.addresses, &claim(key), &request).await;
+    }
+    stored.into_inner().transpose()?;
+    if let Err(RedeemError::Refused(Refusal::Ended(_) | Refusal::Unknown)) = redeemed {
+        claims.discard(home)?;
+    }
+    redeemed.map_err(|it| explain(it, invitation))
+}
+
+/// Returns the node that this host is already. The agent reports a damaged key.
+fn own_node(home: &Home) -> Option<NodeTag> {
+    let secret: [u8; 32] = fs::read(home.dir().join("key")).ok()?.try_into().ok()?;
+    (secret != [0; 32]).then(|| NodeKey::from_secret(secret).tag())
 }
 
 fn explain(error: RedeemError, invitation: &Invitation) -> anyhow::Error {
@@ -144,16 +185,23 @@ fn explain(error: RedeemError, invitation: &Invitation) -> anyhow::Error {
             "this invitation was revoked".to_owned()
         }
         RedeemError::Refused(Refusal::Ended(End::Rotated)) => {
-            "this invitation has ended, because the gossip key was rotated".to_owned()
+            "this invitation has ended, because the gossip key was rotated, or its issuer has missed a rotation".to_owned()
         }
         RedeemError::Refused(Refusal::Unknown) => {
-            "the issuer has no record of this invitation".to_owned()
+            "the issuer has no record of this invitation, for example because it was restored from a backup".to_owned()
         }
         RedeemError::Refused(Refusal::Failed(reason)) => {
             return anyhow!(
                 "the issuer of this invitation cannot admit a host now: {}. Remove the cause there, and run the command again",
                 line(&reason)
             );
+        }
+        RedeemError::Refused(Refusal::Removed) => return anyhow!(REMOVED),
+        RedeemError::Unsigned(address) => {
+            format!(
+                "the host at {address} has the secret of this invitation, but cannot prove that it is the issuer. Unless the issuer was \
+                 downgraded to 0.1.4, the invitation has leaked and that host poses as its issuer. Revoke the invitation"
+            )
         }
         RedeemError::Foreign(address) => {
             format!(

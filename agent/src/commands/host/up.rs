@@ -66,7 +66,7 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
     let (token, form) = match pass {
         None => (None, args.form),
         Some(Pass::Token(token)) => (Some(token), args.form),
-        Some(Pass::Invitation(invitation)) => match redeem::token(&home, &invitation).await {
+        Some(Pass::Invitation(invitation)) => match redeem::token(&home, args, &invitation).await {
             Err(error) if error.is::<NoIssuer>() => {
                 print_error(&error.to_string());
                 return Ok(ExitCode::from(EXIT_NO_ISSUER));
@@ -368,7 +368,7 @@ pub(super) async fn start(
 }
 
 /// Refuses what the command cannot do with an agent that runs.
-fn check_running(args: &UpArgs, has_config: bool) -> Result<()> {
+pub(super) fn check_running(args: &UpArgs, has_config: bool) -> Result<()> {
     ensure!(
         has_config,
         "an agent runs on this host that `networkdb up` has not started: stop it first"
@@ -381,7 +381,7 @@ fn check_running(args: &UpArgs, has_config: bool) -> Result<()> {
 }
 
 /// Refuses a flag that gives the port of gossip to a tunnel.
-fn check_ports(config: &Config, flags: &HostFlags) -> Result<()> {
+pub(super) fn check_ports(config: &Config, flags: &HostFlags) -> Result<()> {
     for (flag, port) in [
         ("--data-path-port", flags.data_path_port),
         ("--wireguard-port", flags.wireguard_port),

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use networkdb::internal::NodeTag;
 use serde::{Deserialize, Serialize};
 
 /// Longest life of an invitation.
@@ -14,9 +15,8 @@ pub const USES_MAX: u16 = 1_000;
 /// Limit on the invitations of a host. A new one replaces the oldest that has ended.
 const RECORDS_MAX: usize = 256;
 
-/// Number of the last hosts that a record names, and the limit on the characters of a name.
+/// Number of the last hosts that a record names.
 const NAMED_MAX: usize = 4;
-pub(super) const NAME_MAX: usize = 64;
 
 /// Seconds by which a clock may step back without effect.
 const CLOCK_STEP_MAX: u64 = 60;
@@ -27,7 +27,7 @@ pub struct Record {
     pub number: u64,
     /// Id of its secret, which changes with the gossip keys.
     pub key: u32,
-    created: u64,
+    pub(super) created: u64,
     pub expires: u64,
     pub uses: u16,
     pub used: u16,
@@ -35,6 +35,9 @@ pub struct Record {
     pub hosts: Vec<(IpAddr, String)>,
     /// Once set, it stays, whatever the clock and the keys do.
     end: Option<End>,
+    /// Tag of its issuer. Release 0.1.4 neither writes nor keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) issuer: Option<u64>,
 }
 
 /// Why an invitation admits no further host.
@@ -57,6 +60,8 @@ pub enum Refusal {
     Unknown,
     /// The issuer cannot decide now. The invitation may still be valid.
     Failed(String),
+    /// The node that asks was removed for good. The invitation stays valid.
+    Removed,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -70,6 +75,9 @@ struct Entry {
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Ledger {
     invitations: Vec<Entry>,
+    /// The node and the state directory for which the file was written. Release 0.1.4 neither writes nor keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    owner: Option<String>,
 }
 
 impl Record {
@@ -94,6 +102,7 @@ impl Record {
             used: 0,
             hosts: Vec::new(),
             end: None,
+            issuer: None,
         })
     }
 
@@ -110,14 +119,33 @@ impl Ledger {
         self.invitations.iter().map(|it| &it.record)
     }
 
-    /// Ends the invitations whose time is over, and those for whose number `key` returns another id.
-    pub(super) fn end_outdated(&mut self, now: u64, key: impl Fn(u64) -> u32) {
+    /// Returns the invitations that can still return the keys, at least to a host that asks again.
+    pub(super) fn unended(&self) -> impl Iterator<Item = &Record> {
+        self.records().filter(|it| it.end.is_none())
+    }
+
+    /// Takes the file over, and returns the number of invitations that it drops.
+    ///
+    /// A copy or a backup drops all of them. It does not know their later uses and ends, and their issuer may still run.
+    pub(super) fn adopt(&mut self, owner: &str) -> usize {
+        match self.owner.replace(owner.to_owned()) {
+            Some(other) if other != owner => self.invitations.drain(..).count(),
+            Some(_) | None => 0,
+        }
+    }
+
+    /// Names the issuer in the records that `is_own` accepts.
+    pub(super) fn mark_own(&mut self, own: NodeTag, is_own: impl Fn(&Record) -> bool) {
+        for Entry { record, .. } in &mut self.invitations {
+            record.issuer = record.issuer.or_else(|| is_own(record).then_some(own.0));
+        }
+    }
+
+    /// Ends the invitations whose time is over, and those for which `other` returns an end.
+    pub(super) fn end_outdated(&mut self, now: u64, other: impl Fn(&Record) -> Option<End>) {
         for Entry { record, claims } in &mut self.invitations {
             let expired = (now >= record.expires).then_some(End::Expired);
-            record.end = record
-                .end
-                .or(expired)
-                .or_else(|| (key(record.number) != record.key).then_some(End::Rotated));
+            record.end = record.end.or(expired).or_else(|| other(record));
             if record.end.is_some() {
                 claims.clear();
             }
@@ -141,10 +169,10 @@ impl Ledger {
         Ok(())
     }
 
-    /// Ends an invitation, and returns it.
-    pub(super) fn revoke(&mut self, number: u64) -> Option<Record> {
+    /// Ends an invitation unless it has ended, and returns it.
+    pub(super) fn end(&mut self, number: u64, end: End) -> Option<Record> {
         let record = &mut self.find(number)?.record;
-        record.end.get_or_insert(End::Revoked);
+        record.end.get_or_insert(end);
         Some(record.clone())
     }
 
@@ -169,9 +197,7 @@ impl Ledger {
         if !is_repeated {
             claims.push(claim);
             record.used += 1;
-            record
-                .hosts
-                .insert(0, (from, name.chars().take(NAME_MAX).collect()));
+            record.hosts.insert(0, (from, name.to_owned()));
             record.hosts.truncate(NAMED_MAX);
         }
         Ok(())
@@ -189,7 +215,7 @@ mod tests {
     use super::*;
 
     fn admit(ledger: &mut Ledger, number: u64, now: u64) -> Result<(), Refusal> {
-        ledger.end_outdated(now, |_| 0);
+        ledger.end_outdated(now, |_| None);
         ledger.admit(number, now, 7, ([192, 0, 2, 1].into(), "host"))
     }
 
@@ -228,7 +254,7 @@ mod tests {
         let mut ledger = Ledger::default();
         (0..256).for_each(|it| ledger.add(record(it)).unwrap());
         assert!(ledger.add(record(256)).is_err());
-        ledger.revoke(9);
+        ledger.end(9, End::Revoked);
         ledger.add(record(256)).unwrap();
         assert_eq!(
             [0, 9].map(|it| admit(&mut ledger, it, 1_000)),

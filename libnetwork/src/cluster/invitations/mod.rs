@@ -5,34 +5,42 @@
 //!
 //! The new host signs its request with a key of its own, the *claim*, and the answer is sealed to that key. So a used invitation does
 //! not decrypt a recorded answer.
+//!
+//! The issuer reports an end only when that is on its disk, so no clock and no key can undo it.
 
+mod attempts;
+mod deadlines;
+mod exchange;
 mod ledger;
 mod redeem;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use networkdb::internal::NetworkDb;
-use networkdb::internal::identity::Attestation;
+use networkdb::Keyring;
 use networkdb::internal::node::{Guest, GuestRequest};
+use networkdb::internal::{NetworkDb, NodeTag};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
-use tracing::{debug, info};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
 
+use self::attempts::Attempts;
+use self::deadlines::{Deadlines, Time};
+pub use self::exchange::{Claim, Fingerprint};
+use self::exchange::{Request, Response, encode_answer};
 use self::ledger::Ledger;
 pub use self::ledger::{End, LIFE_MAX, Record, Refusal, USES_MAX};
-pub use self::redeem::{RedeemError, redeem};
+pub use self::redeem::{RedeemError, redeem, redeem_claim};
 use super::Definitions;
 use super::rotation::{Keys, Mismatch, Ring};
-use crate::membership::Membership;
+use crate::membership::{Membership, Revocations};
 
-/// Takes the place of the cluster's name in the signature of a request.
-const PURPOSE: &str = "invitation";
-
-/// The response of an issuer, in JSON: a sealed [`Grant`].
-type Response = Result<Vec<u8>, Refusal>;
+/// Interval at which an issuer reads the clock, while it has an invitation that has not ended.
+const PERIOD: Duration = Duration::from_secs(1);
 
 /// The place at which a host keeps its invitations.
 #[async_trait]
@@ -42,6 +50,11 @@ pub trait LedgerFile: fmt::Display + fmt::Debug + Send + Sync {
 
     /// Replaces the text. It is on the disk when this returns.
     async fn write(&self, text: String) -> Result<(), String>;
+
+    /// Returns a text that changes when the state directory is copied or restored, if the place can detect that.
+    fn origin(&self) -> String {
+        String::new()
+    }
 }
 
 /// All that a token has, except for the settings.
@@ -62,6 +75,9 @@ pub struct Issued {
     pub record: Record,
     /// The addresses and names of its issuer, with ports.
     pub addresses: Vec<String>,
+    /// `None` from an issuer of release 0.1.4, which does not sign its answers.
+    #[serde(default)]
+    pub fingerprint: Option<Fingerprint>,
 }
 
 /// The invitations of this host. Cheap to clone.
@@ -70,43 +86,76 @@ pub struct Invitations {
     db: NetworkDb,
     membership: Membership,
     keys: Keys,
-    /// `None` without a state directory. Locked during a change.
-    file: Arc<Mutex<Option<Arc<dyn LedgerFile>>>>,
+    /// `None` without a state directory.
+    file: Option<Arc<dyn LedgerFile>>,
+    /// Identifies this node and its state directory in the file.
+    owner: String,
+    /// Locked during a change of the file.
+    state: Arc<Mutex<State>>,
+    issued: Arc<Notify>,
+}
+
+#[derive(Debug)]
+struct State {
+    deadlines: Deadlines,
+    /// Shows each change of the gossip keys, also one that was undone.
+    keyring: watch::Receiver<Option<Keyring>>,
+}
+
+impl State {
+    /// Returns true if the file lacks an end.
+    fn observe(&mut self, now: Time) -> bool {
+        let has_rotated = self.keyring.borrow_and_update().has_changed();
+        self.deadlines.observe(now, has_rotated)
+    }
 }
 
 impl Invitations {
     #[must_use]
     pub fn new(definitions: &Definitions, keys: &Keys, file: Option<Arc<dyn LedgerFile>>) -> Self {
+        let db = definitions.node.clone();
+        let (origin, mut keyring) = (file.as_ref().map(|it| it.origin()), db.keyring());
+        keyring.mark_unchanged();
+        let deadlines = Deadlines::default();
         Self {
-            db: definitions.node.clone(),
+            owner: format!("{} {}", db.id().tag(), origin.unwrap_or_default()),
+            db,
             membership: definitions.membership.clone(),
             keys: keys.clone(),
-            file: Arc::new(Mutex::new(file)),
+            file,
+            state: Arc::new(Mutex::new(State { deadlines, keyring })),
+            issued: Arc::default(),
         }
     }
 
     /// Issues an invitation that lasts `life` seconds. The number must be random.
     pub async fn issue(&self, number: u64, life: u64, uses: u16) -> Result<Issued, String> {
+        let own = self.db.id().tag();
+        if Revocations::read(&self.db).has_tag(own) {
+            return Err("it was removed from the cluster for good".to_owned());
+        }
         let added = self.change(|ledger, ring, now| {
-            let record = Record::new((number, self.key_id(number, ring)), now, life, uses)?;
+            let mut record = Record::new((number, key_id(number, own, ring)), now, life, uses)?;
+            record.issuer = Some(own.0);
             ledger.add(record.clone()).map(|()| record)
         });
         let record = added.await??;
+        self.issued.notify_one();
         info!(invitation = show(number), life, uses, "invitation issued");
         Ok(Issued {
             record,
             addresses: self.membership.own_addresses(),
+            fingerprint: Some(Fingerprint::of(&self.db.key().public())),
         })
     }
 
-    /// Lists the invitations, the oldest first.
+    /// Lists the invitations, the oldest first. It stores their ends, so the caller must not drop it halfway.
     pub async fn list(&self) -> Result<Vec<Record>, String> {
-        let (Some(file), Some(ring)) = (self.file.lock().await.clone(), self.keys.ring()) else {
+        if self.file.is_none() || self.keys.ring().is_none() {
             return Ok(Vec::new());
-        };
-        let mut ledger = read(&*file)?;
-        ledger.end_outdated(self.db.unix_time().as_secs(), |it| self.key_id(it, &ring));
-        Ok(ledger.records().cloned().collect())
+        }
+        self.change(|ledger, _, _| ledger.records().cloned().collect())
+            .await
     }
 
     /// Ends an invitation. Returns `None` if this host has none with the number.
@@ -114,56 +163,103 @@ impl Invitations {
         if self.list().await?.iter().all(|it| it.number != number) {
             return Ok(None);
         }
-        let revoked = self.change(|ledger, _, _| ledger.revoke(number)).await?;
+        let revoked = self
+            .change(|ledger, _, _| ledger.end(number, End::Revoked))
+            .await?;
         info!(invitation = show(number), "invitation revoked");
         Ok(revoked)
     }
 
-    /// Answers new hosts one by one, until the node stops.
+    /// Returns true if a node has issued a record that it holds. A copy of a host of release 0.1.4 holds those of its original.
+    ///
+    /// A record of that release shows its issuer only until the gossip keys change.
+    #[must_use]
+    pub fn is_issuer(&self, node: NodeTag, record: &Record) -> bool {
+        let has_key = |ring: Ring| key_id(record.number, node, &ring) == record.key;
+        record
+            .issuer
+            .map_or_else(|| self.keys.ring().is_some_and(has_key), |it| it == node.0)
+    }
+
+    /// Answers new hosts one by one, and stores the ends of invitations, until the node stops.
     pub async fn serve(self) {
         let Ok(mut requests) = self.db.accept_guests().await else {
             return;
         };
-        while let Some(request) = requests.recv().await {
-            let response = self.answer(&request).await;
-            if let Err(refusal) = &response {
-                debug!(invitation = show(request.guest.number), from = %request.from, ?refusal, "invitation refused");
+        let (mut keyring, mut attempts, mut is_due) =
+            (self.db.keyring(), Attempts::default(), true);
+        loop {
+            if is_due && let Err(error) = self.list().await {
+                debug!(%error, "ends of invitations not stored");
             }
-            request.respond(serde_json::to_vec(&response).expect("plain data").into());
+            let is_idle = self.state.lock().await.deadlines.is_empty();
+            tokio::select! {
+                biased;
+                Ok(()) = keyring.changed() => {}
+                request = requests.recv() => match request {
+                    Some(request) => self.respond(request, &mut attempts).await,
+                    None => return,
+                },
+                () = self.issued.notified() => {}
+                () = sleep(PERIOD), if !is_idle => {}
+            }
+            is_due = self.state.lock().await.observe(self.now());
         }
     }
 
-    async fn answer(&self, request: &GuestRequest) -> Response {
-        let invalid = || Refusal::Failed("it cannot read the request".to_owned());
-        let claim = Attestation::decode(&request.body, PURPOSE).ok_or_else(invalid)?;
-        let (number, from) = (request.guest.number, request.from.ip().to_canonical());
-        let name = String::from_utf8_lossy(claim.statement());
-        self.check_key().await.map_err(Refusal::Failed)?;
+    async fn respond(&self, visit: GuestRequest, attempts: &mut Attempts) {
+        let (number, from) = (visit.guest.number, visit.from.ip().to_canonical());
+        let request = Request::decode(number, &visit.body);
+        let response = match &request {
+            Some(request) => self.answer(&visit, request).await,
+            None => Err(unreadable()),
+        };
+        // The caller has proved the secret, so this is the best sign of a leak.
+        if let Err(refusal) = &response
+            && let Some(omitted) = attempts.count(number, from, monotonic())
+        {
+            let name = request.as_ref().map_or("", |it| &it.caller.name);
+            warn!(invitation = show(number), %from, ?name, ?refusal, omitted, "invitation refused");
+        }
+        visit.respond(encode_answer(request.as_ref(), &response, self.db.key()).into());
+    }
+
+    async fn answer(&self, visit: &GuestRequest, request: &Request) -> Response {
+        let (number, from) = (visit.guest.number, visit.from.ip().to_canonical());
+        let Request { claim, caller, .. } = request;
+        if caller
+            .node
+            .is_some_and(|it| Revocations::read(&self.db).has_tag(NodeTag(it)))
+        {
+            return Err(Refusal::Removed);
+        }
+        let is_outdated = self.has_missed_rotation().await.map_err(Refusal::Failed)?;
         let admitted = self.change(|ledger, ring, now| {
+            // This host forgets a missed rotation when the others fall silent.
+            if is_outdated {
+                ledger.end(number, End::Rotated);
+            }
             // The keys may have changed since the hello.
-            if self.guest(number, ring) != request.guest {
+            if Guest::of(number, self.db.id().tag(), &ring.keyring()) != visit.guest {
                 return Err(Refusal::Ended(End::Rotated));
             }
-            ledger.admit(number, now, claim.tag().0, (from, &name))?;
+            ledger.admit(number, now, claim.tag().0, (from, &caller.name))?;
             Ok(self.grant(ring))
         });
         let grant = admitted.await.map_err(Refusal::Failed)??;
         info!(invitation = show(number), %from, "gossip keys sent to an invited host");
         claim
             .seal(&serde_json::to_vec(&grant).expect("plain data"))
-            .ok_or_else(invalid)
+            .ok_or_else(unreadable)
     }
 
-    /// Returns an error if this host has seen that the others have a later key.
-    async fn check_key(&self) -> Result<(), String> {
+    /// Returns true if this host sees that the others have a later key.
+    async fn has_missed_rotation(&self) -> Result<bool, String> {
         let refused = self.db.status().await.map_err(|it| it.to_string())?.refused;
         let mismatches = self
             .keys
             .mismatches(&refused, self.membership.map().lives());
-        match mismatches.values().any(|it| *it == Mismatch::Ours) {
-            true => Err("it has missed a rotation of the gossip key".to_owned()),
-            false => Ok(()),
-        }
+        Ok(mismatches.values().any(|it| *it == Mismatch::Ours))
     }
 
     fn grant(&self, ring: &Ring) -> Grant {
@@ -182,26 +278,41 @@ impl Invitations {
         &self,
         change: impl FnOnce(&mut Ledger, &Ring, u64) -> T,
     ) -> Result<T, String> {
-        let file = self.file.lock().await;
-        let file = file.as_deref().ok_or("it has no state directory")?;
-        let ring = self.keys.ring().ok_or("it has no key file")?;
-        let (before, now) = (read(file)?, self.db.unix_time().as_secs());
+        let mut state = self.state.lock().await;
+        let file = self.file.as_deref().ok_or("it has no state directory")?;
+        let (before, now, own) = (read(file)?, self.now(), self.db.id().tag());
         let mut ledger = before.clone();
-        ledger.end_outdated(now, |it| self.key_id(it, &ring));
-        let result = change(&mut ledger, &ring, now);
-        if ledger != before {
+        let dropped = ledger.adopt(&self.owner);
+        state.deadlines.track(&ledger, now);
+        state.observe(now);
+        let ring = self.keys.ring().ok_or("it has no key file")?;
+        let has_key = |it: &Record| key_id(it.number, own, &ring) == it.key;
+        ledger.mark_own(own, has_key);
+        ledger.end_outdated(now.unix, |it| {
+            let noted = state.deadlines.end(it.number);
+            noted.or_else(|| (!has_key(it)).then_some(End::Rotated))
+        });
+        let result = change(&mut ledger, &ring, now.unix);
+        // A host that has issued nothing gets no file.
+        if ledger != before && ledger.records().chain(before.records()).next().is_some() {
             file.write(serde_json::to_string(&ledger).expect("plain data"))
                 .await?;
+        }
+        state.deadlines.track(&ledger, now);
+        if dropped > 0 {
+            warn!(
+                dropped,
+                "invitations dropped, because the state directory is a copy or a backup, or has a new key"
+            );
         }
         Ok(result)
     }
 
-    fn guest(&self, number: u64, ring: &Ring) -> Guest {
-        Guest::of(number, self.db.id().tag(), &ring.keyring())
-    }
-
-    fn key_id(&self, number: u64, ring: &Ring) -> u32 {
-        u32::from_be_bytes(self.guest(number, ring).key.id().0)
+    fn now(&self) -> Time {
+        Time {
+            unix: self.db.unix_time().as_secs(),
+            monotonic: monotonic(),
+        }
     }
 }
 
@@ -209,6 +320,19 @@ impl Invitations {
 #[must_use]
 pub fn show(number: u64) -> String {
     format!("{number:016x}")
+}
+
+fn key_id(number: u64, issuer: NodeTag, ring: &Ring) -> u32 {
+    u32::from_be_bytes(Guest::of(number, issuer, &ring.keyring()).key.id().0)
+}
+
+fn unreadable() -> Refusal {
+    Refusal::Failed("it cannot read the request".to_owned())
+}
+
+#[expect(clippy::disallowed_methods, reason = "the wall clock can be set back")]
+fn monotonic() -> Instant {
+    Instant::now()
 }
 
 fn read(file: &dyn LedgerFile) -> Result<Ledger, String> {

@@ -9,8 +9,7 @@ use networkdb::internal::node::GuestError;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::ledger::NAME_MAX;
-use super::{Grant, PURPOSE, Refusal, Response};
+use super::{Claim, Grant, Refusal};
 
 /// Longest wait for the issuer, whose agent may be restarting.
 const WAIT_MAX: Duration = Duration::from_secs(12);
@@ -25,45 +24,59 @@ pub enum RedeemError {
     Refused(Refusal),
     /// The node at this address does not accept the secret, and no other address has answered.
     Foreign(String),
+    /// The program at this address has the secret, but its answer lacks the issuer's signature. No other address has answered.
+    Unsigned(String),
     /// The reason for each address. The issuer may have counted the use, so the next attempt needs the same claim.
     NoAnswer(Vec<String>),
 }
 
 /// Exchanges an invitation for the keys. `request` sends a body to an address, as the guest of the invitation. Panics without an address.
-pub async fn redeem(
+pub async fn redeem_claim(
     addresses: &[String],
-    (claim, name): (&NodeKey, &str),
+    claim: &Claim,
     request: impl AsyncFn(&str, &[u8]) -> Result<Bytes, GuestError>,
 ) -> Result<Grant, RedeemError> {
-    let name: String = name.chars().take(NAME_MAX).collect();
-    let body = claim.attest(PURPOSE, None, name.as_bytes());
-    let (reasons, foreign) = (
-        Mutex::new(vec!["no answer".to_owned(); addresses.len()]),
-        Mutex::new(None),
-    );
+    let body = claim.request();
+    let reasons = Mutex::new(vec!["no answer".to_owned(); addresses.len()]);
+    let (foreign, unsigned) = (Mutex::new(None), Mutex::new(None));
+    // A wrong answer ends only the calls to its address, because the issuer may be at another one.
     let ask = async |at: usize| loop {
-        match request(&addresses[at], &body).await {
-            Ok(response) => return Ok(response),
-            Err(GuestError::Refused) => {
-                *foreign.lock() = Some(addresses[at].clone());
-                return Err(());
+        let wrong = match request(&addresses[at], &body).await {
+            Ok(answer) => match claim.read_answer(&body, &answer) {
+                Some(response) => return Ok(response),
+                None => &unsigned,
+            },
+            Err(GuestError::Refused) => &foreign,
+            Err(error) => {
+                reasons.lock()[at] = error.to_string();
+                sleep(PAUSE).await;
+                continue;
             }
-            Err(error) => reasons.lock()[at] = error.to_string(),
-        }
-        sleep(PAUSE).await;
+        };
+        *wrong.lock() = Some(addresses[at].clone());
+        return Err(());
     };
     let first = select_ok((0..addresses.len()).map(|at| Box::pin(ask(at))));
-    let Ok(Ok((response, _))) = timeout(WAIT_MAX, first).await else {
-        return Err(foreign.lock().take().map_or_else(
-            || RedeemError::NoAnswer(reasons.lock().clone()),
-            RedeemError::Foreign,
-        ));
-    };
-    open(&response, claim).map_err(RedeemError::Refused)
+    if let Ok(Ok((response, _))) = timeout(WAIT_MAX, first).await {
+        return response.map_err(RedeemError::Refused);
+    }
+    let wrong = unsigned.lock().take().map(RedeemError::Unsigned);
+    let wrong = wrong.or_else(|| foreign.lock().take().map(RedeemError::Foreign));
+    Err(wrong.unwrap_or_else(|| RedeemError::NoAnswer(reasons.lock().clone())))
 }
 
-fn open(response: &[u8], claim: &NodeKey) -> Result<Grant, Refusal> {
-    let invalid = || Refusal::Failed("this version cannot read its answer".to_owned());
-    let sealed = serde_json::from_slice::<Response>(response).map_err(|_| invalid())??;
-    serde_json::from_slice(&claim.unseal(&sealed).ok_or_else(invalid)?).map_err(|_| invalid())
+/// Does the same as release 0.1.4, which accepts the answer of anyone who has the secret.
+pub async fn redeem(
+    addresses: &[String],
+    (key, name): (&NodeKey, &str),
+    request: impl AsyncFn(&str, &[u8]) -> Result<Bytes, GuestError>,
+) -> Result<Grant, RedeemError> {
+    let claim = Claim {
+        key: key.clone(),
+        number: 0,
+        issuer: None,
+        name: name.to_owned(),
+        node: None,
+    };
+    redeem_claim(addresses, &claim, request).await
 }

@@ -1,0 +1,74 @@
+//! The keys by which an issuer knows a repeated request. They are on the disk until the gossip keys are.
+//!
+//! Each line of the file has the id of an invitation and a random secret. So copies of a machine share no claim to a later invitation.
+
+use std::fs;
+
+use anyhow::Result;
+use libnetwork::cluster::invitations::show;
+use networkdb::internal::NodeKey;
+use sha2::{Digest as _, Sha256};
+
+use super::home::Home;
+use super::service::remove_file;
+use crate::keys::fresh_key;
+use crate::private_file::{read_secret, write_private};
+
+/// Limit on the claims in the file. A new one replaces the oldest.
+const CLAIMS_MAX: usize = 64;
+
+/// The claim to one invitation, and the other claims of the host.
+pub(super) struct Claims {
+    own: String,
+    others: Vec<String>,
+}
+
+impl Claims {
+    /// Reads the file. A new claim is not stored yet.
+    pub(super) fn read(home: &Home, number: u64) -> Result<Self> {
+        let (path, id) = (home.claim(), show(number) + " ");
+        let text = path
+            .exists()
+            .then(|| read_secret(&path.to_string_lossy(), &path));
+        let text = text.transpose()?.unwrap_or_default();
+        let (mut own, others): (Vec<_>, _) = text
+            .lines()
+            .map(str::to_owned)
+            .partition(|it| it.starts_with(&id));
+        let own = own.pop().unwrap_or(id + &fresh_key()?.to_base64());
+        Ok(Self { own, others })
+    }
+
+    pub(super) fn key(&self) -> NodeKey {
+        key(&self.own)
+    }
+
+    /// Returns the claim of release 0.1.4, which does not name its invitation.
+    pub(super) fn unnamed(&self) -> Option<NodeKey> {
+        self.others
+            .iter()
+            .find(|it| !it.contains(' '))
+            .map(|it| key(it))
+    }
+
+    pub(super) fn store(&self, home: &Home) -> Result<()> {
+        home.create()?;
+        let lines = [&self.own].into_iter().chain(&self.others).take(CLAIMS_MAX);
+        write_private(&home.claim(), &Vec::from_iter(lines.cloned()).join("\n"))
+    }
+
+    /// Removes the claim from the file.
+    pub(super) fn discard(&self, home: &Home) -> Result<()> {
+        if !self.others.is_empty() {
+            return write_private(&home.claim(), &self.others.join("\n"));
+        }
+        remove_file(&home.claim())?;
+        // It stays if it has other files.
+        drop(fs::remove_dir(home.dir()));
+        Ok(())
+    }
+}
+
+fn key(line: &str) -> NodeKey {
+    NodeKey::from_secret(Sha256::digest(line).into())
+}

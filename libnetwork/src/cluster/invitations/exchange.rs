@@ -1,0 +1,195 @@
+//! The request of a new host, and the answer of the issuer. Does no I/O.
+//!
+//! Each reader of an invitation has its secret, so only a signature identifies the issuer. The invitation selects the form of the
+//! exchange, and no message does: with a [`Fingerprint`], the new host accepts only an answer that this key has signed together with
+//! the request. The form of release 0.1.4 has only a name in the request, and no signature in the answer.
+
+use networkdb::internal::identity::Attestation;
+use networkdb::internal::{NodeKey, NodeTag};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use super::{Grant, Refusal};
+
+/// Take the place of the cluster's name in the signatures.
+const PLAIN_REQUEST: &str = "invitation";
+const REQUEST: &str = "\0invitation request";
+const ANSWER: &str = "\0invitation answer";
+
+/// Limit on the characters of a host's name.
+const NAME_MAX: usize = 64;
+
+/// The response of an issuer, in JSON: a sealed [`Grant`].
+pub(super) type Response = Result<Vec<u8>, Refusal>;
+
+/// The first 16 bytes of the SHA-256 hash of an issuer's public key.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Fingerprint(pub [u8; 16]);
+
+/// The attempt of a host to use one invitation.
+#[derive(Debug)]
+pub struct Claim {
+    /// The issuer knows a repeated request by this key, and seals the gossip keys to it.
+    pub key: NodeKey,
+    /// Number of the invitation.
+    pub number: u64,
+    /// `None` in an invitation of release 0.1.4.
+    pub issuer: Option<Fingerprint>,
+    /// Name of the host.
+    pub name: String,
+    /// The node that the host is already.
+    pub node: Option<NodeTag>,
+}
+
+/// The statement of a request. Later versions can add members.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Caller {
+    pub(super) name: String,
+    pub(super) node: Option<u64>,
+}
+
+/// A request with a valid signature.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) claim: Attestation,
+    pub(super) caller: Caller,
+    /// The bytes that the signed answer must begin with; `None` for the form of release 0.1.4.
+    context: Option<Vec<u8>>,
+}
+
+impl Fingerprint {
+    #[must_use]
+    pub fn of(public: &[u8; 32]) -> Self {
+        Self(
+            *Sha256::digest(public)
+                .first_chunk()
+                .expect("16 of 32 bytes"),
+        )
+    }
+}
+
+impl Claim {
+    pub(super) fn request(&self) -> Vec<u8> {
+        let (name, node) = (shorten(&self.name), self.node.map(|it| it.0));
+        if self.issuer.is_none() {
+            return self.key.attest(PLAIN_REQUEST, None, name.as_bytes());
+        }
+        let caller = serde_json::to_vec(&Caller { name, node }).expect("plain data");
+        self.key.attest(REQUEST, None, &caller)
+    }
+
+    /// Reads the answer to a request. Returns `None` if the issuer has not signed it for that request.
+    pub(super) fn read_answer(
+        &self,
+        request: &[u8],
+        answer: &[u8],
+    ) -> Option<Result<Grant, Refusal>> {
+        let Some(issuer) = self.issuer else {
+            return Some(self.open(answer));
+        };
+        let signed = Attestation::decode(answer, ANSWER)?;
+        let response = signed
+            .statement()
+            .strip_prefix(&*context(self.number, request))?;
+        (Fingerprint::of(&signed.public()) == issuer).then(|| self.open(response))
+    }
+
+    fn open(&self, response: &[u8]) -> Result<Grant, Refusal> {
+        let invalid = || Refusal::Failed("this version cannot read its answer".to_owned());
+        let sealed = serde_json::from_slice::<Response>(response).map_err(|_| invalid())??;
+        serde_json::from_slice(&self.key.unseal(&sealed).ok_or_else(invalid)?)
+            .map_err(|_| invalid())
+    }
+}
+
+impl Request {
+    /// Reads a request for the invitation with a number.
+    pub(super) fn decode(number: u64, body: &[u8]) -> Option<Self> {
+        let (claim, mut caller, context) = if let Some(claim) = Attestation::decode(body, REQUEST) {
+            let caller = serde_json::from_slice(claim.statement()).ok()?;
+            (claim, caller, Some(context(number, body)))
+        } else {
+            let claim = Attestation::decode(body, PLAIN_REQUEST)?;
+            let name = String::from_utf8_lossy(claim.statement()).into_owned();
+            (claim, Caller { name, node: None }, None)
+        };
+        caller.name = shorten(&caller.name);
+        Some(Self {
+            claim,
+            caller,
+            context,
+        })
+    }
+}
+
+/// Encodes a response in the form of its request, if that could be read.
+pub(super) fn encode_answer(
+    request: Option<&Request>,
+    response: &Response,
+    issuer: &NodeKey,
+) -> Vec<u8> {
+    let json = serde_json::to_vec(response).expect("plain data");
+    match request.and_then(|it| it.context.as_deref()) {
+        Some(context) => issuer.attest(ANSWER, None, &[context, &json].concat()),
+        None => json,
+    }
+}
+
+fn context(number: u64, request: &[u8]) -> Vec<u8> {
+    [&number.to_be_bytes()[..], &Sha256::digest(request)].concat()
+}
+
+fn shorten(name: &str) -> String {
+    name.chars().take(NAME_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(secret: u8) -> NodeKey {
+        NodeKey::from_secret([secret; 32])
+    }
+
+    fn claim(secret: u8, number: u64) -> Claim {
+        Claim {
+            key: key(secret),
+            number,
+            issuer: Some(Fingerprint::of(&key(1).public())),
+            name: "\u{1}".repeat(500),
+            node: Some(NodeTag(u64::MAX)),
+        }
+    }
+
+    fn answer(to: &Claim, signer: u8) -> Vec<u8> {
+        let request = Request::decode(to.number, &to.request()).unwrap();
+        encode_answer(Some(&request), &Err(Refusal::Unknown), &key(signer))
+    }
+
+    #[test]
+    fn only_the_answer_of_the_issuer_to_this_request_counts() {
+        let own = claim(2, 7);
+        let request = own.request();
+        assert!(request.len() < 1_000, "a guest may send 1 KiB");
+        let read = |answer: &[u8]| own.read_answer(&request, answer).map(Result::err);
+        let valid = answer(&own, 1);
+        assert_eq!(read(&valid), Some(Some(Refusal::Unknown)));
+        let plain = Claim {
+            issuer: None,
+            ..claim(2, 7)
+        };
+        for other in [
+            answer(&own, 9),
+            answer(&claim(3, 7), 1),
+            answer(&claim(2, 8), 1),
+            answer(&plain, 1),
+        ] {
+            assert_eq!(read(&other), None);
+        }
+        for at in 0..valid.len() {
+            let mut changed = valid.clone();
+            changed[at] ^= 1;
+            assert_eq!([read(&changed), read(&valid[..at])], [None, None]);
+        }
+    }
+}
