@@ -16,14 +16,33 @@ as_root() {
     if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi
 }
 
+# Downloads a file. After HTTPS it follows only HTTPS, because nothing else protects the files: download URL FILE
+download() {
+    # The wget of BusyBox follows redirects itself, so its are checked afterwards.
+    option=$(wget --help 2>&1 | grep -q -e --max-redirect && echo --max-redirect=0) || true
+    url=$1
+    for _ in $(seq 20); do
+        if has curl; then curl -fsS -D - -o "$2" "$url"; else wget -qS ${option:+"$option"} -O "$2" "$url" 2>&1; fi >"$work/head" && status=0 || status=$?
+        tr -d '\r' <"$work/head" | sed -n 's/^ *[Ll][Oo][Cc][Aa][Tt][Ii][Oo][Nn]: *//p' >"$work/next"
+        while read -r next; do
+            case $next in
+            //*) next=${url%%:*}:$next ;;
+            /*) next=$(echo "$url" | cut -d / -f 1-3)$next ;;
+            *) echo "$next" | grep -Eq '^[A-Za-z]+:' || next=$(echo "$url" | sed 's/?.*//; s|[^/]*$||')$next ;;
+            esac
+            echo "${url%%:*} ${next%%:*}" | grep -Eiqx 'http http|https? https' || fail "$url redirects to $next, which is not HTTPS; nothing is installed"
+            url=$next
+        done <"$work/next"
+        if [ ! -s "$work/next" ] || { ! has curl && [ -z "$option" ]; }; then return "$status"; fi
+    done
+    return 1
+}
+
 # Copies a file of the source to the working directory: fetch NAME
 fetch() {
     case $source in
-    *://*)
-        # Some servers take a plus sign for a space.
-        url=$source/$(echo "$1" | sed 's/+/%2B/g')
-        if has curl; then curl -fsSL -o "$work/$1" "$url"; else wget -qO "$work/$1" "$url"; fi
-        ;;
+    # Some servers take a plus sign for a space.
+    *://*) download "$source/$(echo "$1" | sed 's/+/%2B/g')" "$work/$1" ;;
     *) cp -- "$source/$1" "$work/$1" ;;
     esac || fail "cannot get $source/$1"
     chmod 644 "$work/$1"
