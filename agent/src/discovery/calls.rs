@@ -11,6 +11,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Method, Response, StatusCode, Uri};
 use futures_util::stream::{iter, unfold};
 use libnetwork::NetworkDefinition;
+use libnetwork::cluster::Definitions;
 use libnetwork::discovery::Listing;
 use networkdb::internal::input::shorten;
 use parking_lot::Mutex;
@@ -33,7 +34,8 @@ const KNOWN_MAX: Duration = Duration::from_secs(10);
 const QUOTED_MAX: usize = 80;
 
 /// Reason for the refusal of sizes.
-const NO_SIZES: &str = "it does not know the files of containers";
+const NO_SIZES: &str =
+    "it does not know the files of containers; give `docker ps` the option --size=false";
 
 /// Limit on an error that quotes the client.
 const ERROR_MAX: usize = 240;
@@ -54,6 +56,8 @@ type Answer = Result<Response<Body>, Refusal>;
 #[derive(Clone, Debug)]
 pub(super) struct Api {
     network: Arc<Network>,
+    /// Has the present labels of the network. `None` in tests.
+    definitions: Option<Definitions>,
     /// `None` while the containers are not known.
     listed: watch::Receiver<Option<Listed>>,
     /// The time of the last list of each process, and the number of the events until then.
@@ -77,10 +81,12 @@ struct Stream {
 impl Api {
     pub(super) fn new(
         network: &NetworkDefinition,
+        definitions: Option<Definitions>,
         listed: watch::Receiver<Option<Listed>>,
     ) -> Self {
         Self {
             network: Arc::new(network.into()),
+            definitions,
             listed,
             readers: Arc::default(),
             process: None,
@@ -133,31 +139,20 @@ impl Api {
             Parameters::parse(uri).map_err(bad)?,
         );
         let value = match path.as_slice() {
-            ["_ping"] => {
-                return parameters
-                    .finish()
-                    .map(|()| Response::new("OK".into()))
-                    .map_err(bad);
-            }
+            ["_ping"] => return Ok(Response::new("OK".into())),
             ["version"] => {
                 json!({"ApiVersion": VERSION, "MinAPIVersion": "1.12", "Version": env!("CARGO_PKG_VERSION"), "Os": "linux", "Platform": {"Name": "NetworkDB"}})
             }
             ["info"] => {
                 json!({"ID": network.id, "Name": network.name, "OSType": "linux", "Swarm": {"LocalNodeState": "inactive"}})
             }
-            ["networks"] => {
-                let filters = Filters::parse(parameters.take("filters"), Filters::OF_NETWORKS)
-                    .map_err(bad)?;
-                filters
-                    .accept_network(&network)
-                    .then(|| network.describe())
-                    .into_iter()
-                    .collect()
-            }
-            ["networks", name] if network.is_called(name) => {
-                parameters
-                    .refuse("verbose", "it has no services of swarm")
-                    .map_err(bad)?;
+            ["networks"] => self.networks(parameters.take("filters")).await?,
+            ["networks", name]
+                if network.is_called(name)
+                    && parameters
+                        .take("scope")
+                        .is_none_or(|it| Network::has_scope(&it)) =>
+            {
                 network.describe()
             }
             ["containers", "json"] => return self.list(parameters).await,
@@ -177,7 +172,6 @@ impl Api {
                 ));
             }
         };
-        parameters.finish().map_err(bad)?;
         Ok(of_json(&value))
     }
 
@@ -193,16 +187,24 @@ impl Api {
         })
     }
 
-    /// Streams the list, so that a client that does not read holds no copy of its text.
+    /// Lists the network, unless a filter excludes it.
+    async fn networks(&mut self, filters: Option<String>) -> Result<Value, Refusal> {
+        let mut filters = Filters::parse(filters, Filters::OF_NETWORKS).map_err(bad)?;
+        let fits = match filters.take("dangling").pop() {
+            Some(it) => ["1", "true"].contains(&&*it) == self.known().await?.containers.is_empty(),
+            None => true,
+        };
+        let all = self.definitions.as_ref().map(Definitions::known_networks);
+        let labels = all.and_then(|all| Some(all.find(&self.network.id)?.labels.clone()));
+        let is_listed = fits && filters.accept_network(&self.network, &labels.unwrap_or_default());
+        Ok(Value::from_iter(is_listed.then(|| self.network.describe())))
+    }
+
+    /// Streams the list, so that a client that does not read holds no copy of its text. A stopped container is in no network, so `all` adds none.
     async fn list(mut self, mut parameters: Parameters) -> Answer {
         let mut filters =
             Filters::parse(parameters.take("filters"), Filters::OF_LIST).map_err(bad)?;
-        // A stopped container is in no network, so `all` adds none.
-        parameters.is_on("all");
         parameters.refuse("size", NO_SIZES).map_err(bad)?;
-        parameters
-            .refuse("trunc_cmd", "it lists no commands")
-            .map_err(bad)?;
         let limit = parameters
             .take("limit")
             .map(|it| it.parse::<i64>())
@@ -211,11 +213,10 @@ impl Api {
         let limit = limit
             .and_then(|it| usize::try_from(it).ok())
             .filter(|it| *it > 0);
-        let [before, since] = ["before", "since"]
-            .map(|it| [filters.take(it), parameters.take(it).into_iter().collect()].concat());
-        parameters.finish().map_err(bad)?;
+        // Docker ignores the parameters with these names.
+        let [before, since] = ["before", "since"].map(|it| filters.take(it));
         let listed = self.known().await?;
-        filters.check_labels(&listed.prefixes).map_err(bad)?;
+        let withheld = filters.take_withheld(&listed.prefixes);
         let created = |it: &Listing| describe::time(&it.created);
         let limits = |names: Vec<String>| {
             names
@@ -231,6 +232,9 @@ impl Api {
             .values()
             .filter(|it| filters.accept(it, &self.network) && is_between(created(it)));
         let mut all: Vec<Arc<Listing>> = all.cloned().collect();
+        if let Some(reason) = withheld.filter(|_| !all.is_empty()) {
+            return Err(bad(reason));
+        }
         all.sort_by_cached_key(|it| Reverse(created(it)));
         all.truncate(limit.unwrap_or(usize::MAX));
         let mut readers = self.readers.lock();
@@ -258,19 +262,31 @@ impl Api {
     ///
     /// A proxy lists the containers before it requests the events. It gets those in between as well, because it would never learn of them.
     async fn events(mut self, mut parameters: Parameters) -> Answer {
-        let filters =
+        let mut filters =
             Filters::parse(parameters.take("filters"), Filters::OF_EVENTS).map_err(bad)?;
         let (since, until) = (
             parameters.time("since").map_err(bad)?,
             parameters.time("until").map_err(bad)?,
         );
-        parameters.finish().map_err(bad)?;
         if since.zip(until).is_some_and(|(since, until)| since > until) {
             return Err(bad("since is later than until".to_owned()));
         }
         let listed = self.known().await?;
-        filters.check_labels(&listed.prefixes).map_err(bad)?;
-        if since.is_some_and(|it| it + ROUNDING < listed.since) {
+        if let Some(reason) = filters.take_withheld(&listed.prefixes) {
+            return Err(bad(reason));
+        }
+        // Like Docker after a restart, it continues a stream with the events that it has, unless it knows of others.
+        let lacks_events = |since: Duration| {
+            let has_started = |it: &Arc<Listing>| {
+                let start = describe::time(&it.started).or(describe::time(&it.created));
+                start.is_some_and(|it| (since..listed.since).contains(&it))
+                    && filters.accept_event("start", it)
+            };
+            until.is_some_and(|it| it <= now())
+                || listed.first() > 0
+                || listed.containers.values().any(has_started)
+        };
+        if since.is_some_and(|it| it + ROUNDING < listed.since && lacks_events(it)) {
             return Err(bad(format!(
                 "this host has the events only since {}: it keeps the last ones, and only while the socket has clients",
                 listed.since.as_secs()
@@ -287,7 +303,8 @@ impl Api {
             filters,
             next,
             breaks: listed.breaks,
-            since: since.unwrap_or_default(),
+            // For Docker, it selects only among past events.
+            since: since.unwrap_or_default().min(now()),
             until,
         };
         Ok(with_json_type(Body::from_stream(unfold(
@@ -310,7 +327,7 @@ impl Stream {
             let events = listed.from(std::mem::replace(&mut self.next, listed.count))?;
             let events = events.filter(|it| {
                 (self.since..=self.until.unwrap_or(Duration::MAX)).contains(&it.time)
-                    && self.filters.accept_event(it)
+                    && self.filters.accept_event(&it.action, &it.container)
             });
             let text: String = events
                 .map(|it| format!("{}\n", describe::event(it)))
@@ -419,7 +436,7 @@ mod tests {
             serde_json::from_value(json!({"name": "app", "vni": 5000, "subnets": ["10.0.0.0/24"]}))
                 .unwrap();
         let (sender, receiver) = watch::channel(None);
-        (sender, Api::new(&network, receiver))
+        (sender, Api::new(&network, None, receiver))
     }
 
     async fn get(api: &Api, path: &str) -> Body {
@@ -473,7 +490,7 @@ mod tests {
                 200,
             ),
             ("GET", "/containers/json?size=1", 400),
-            ("GET", "/containers/json?colour=red", 400),
+            ("GET", "/containers/json?colour=red", 200),
             ("GET", "/containers/db/json?size=true", 400),
             ("GET", "/images/ff/json", 200),
             ("GET", "/images/nginx:latest/json", 200),
@@ -493,6 +510,18 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn requests_of_releases_are_answered() {
+        let (sender, api) = api();
+        set(&sender, &[("a1", "web")]);
+        let all = include_str!("../../../testkit/released/discovery.txt");
+        for line in all.lines().filter(|it| it.starts_with('/')) {
+            let line = line.replace("NOW", &(now().as_secs() - 5).to_string());
+            let path = line.replace('"', "%22").replace('^', "%5E");
+            assert_eq!(status(&api, "GET", &path).await, 200, "{line}");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn unknown_containers_are_no_empty_list() {
         let (_sender, api) = api();
@@ -506,8 +535,9 @@ mod tests {
         for (query, expected) in [
             ("", "a c b"),
             ("limit=2", "a c"),
-            ("before=three", "c b"),
-            ("since=b&limit=1", "a"),
+            ("filters={%22before%22:[%22three%22]}", "c b"),
+            ("filters={%22since%22:[%22b%22]}&limit=1", "a"),
+            ("before=three&since=absent", "a c b"),
         ] {
             let text = get(&api, &format!("/containers/json?{query}"))
                 .await

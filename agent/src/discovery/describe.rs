@@ -30,6 +30,11 @@ impl From<&NetworkDefinition> for Network {
 impl Network {
     pub(super) const DRIVER: &str = "networkdb";
 
+    /// Returns true for the scope that it has in the cluster, and for the one that it has in Docker.
+    pub(super) fn has_scope(scope: &str) -> bool {
+        ["global", "local"].contains(&scope)
+    }
+
     pub(super) fn is_called(&self, text: &str) -> bool {
         text == self.name || self.id.starts_with(text)
     }

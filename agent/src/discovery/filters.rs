@@ -1,4 +1,4 @@
-//! The parameter `filters` of Docker's API. A filter that could give another result than Docker's is refused.
+//! The parameter `filters` of Docker's API. A filter that would give another result than Docker's is refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -8,7 +8,6 @@ use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
 use super::describe::{Network, state};
-use super::events::Event;
 
 /// The actions that events have.
 const ACTIONS: [&str; 6] = [
@@ -20,9 +19,27 @@ const ACTIONS: [&str; 6] = [
     "health_status",
 ];
 
-/// Limits on the regular expressions of a request: their number, and the compiled size of each.
-const PATTERNS_MAX: usize = 32;
-const PATTERN_BYTES_MAX: usize = 32 << 10;
+/// The other actions that Docker has for containers.
+const OTHER_ACTIONS: &str = "archive-path attach checkpoint commit copy create destroy detach exec_create exec_detach exec_die exec_start \
+    export extract-to-dir kill oom prune resize restart stop top update";
+
+/// The types of events that only a manager of swarm has.
+const OF_SWARM: [&str; 4] = ["config", "node", "secret", "service"];
+
+/// The states that a container has in Docker.
+const STATES: [&str; 7] = [
+    "created",
+    "dead",
+    "exited",
+    "paused",
+    "removing",
+    "restarting",
+    "running",
+];
+
+/// Limits on the compiled size of regular expressions: what those of a request share, and what each gets for a character.
+const PATTERNS_BYTES_MAX: usize = 256 << 10;
+const CHARACTER_BYTES_MAX: usize = 128;
 
 /// Values by the name of their filter.
 #[derive(Debug, Default)]
@@ -46,7 +63,8 @@ impl Filters {
     ];
     pub(super) const OF_EVENTS: &[&str] =
         &["container", "event", "image", "label", "scope", "type"];
-    pub(super) const OF_NETWORKS: &[&str] = &["driver", "id", "name"];
+    pub(super) const OF_NETWORKS: &[&str] =
+        &["dangling", "driver", "id", "label", "name", "scope", "type"];
 
     pub(super) fn parse(text: Option<String>, known: &[&str]) -> Result<Self, String> {
         let all = text.map(|it| serde_json::from_str::<Option<BTreeMap<String, Values>>>(&it));
@@ -65,41 +83,90 @@ impl Filters {
                 Values::List(values) => values,
                 Values::Set(values) => values.into_keys().collect(),
             };
-            if let Some(reason) = objection(&name, &values) {
-                return Err(format!("invalid filter {name:?}: {reason}"));
-            }
             filters
                 .values
                 .extend((!values.is_empty()).then_some((name, values)));
         }
-        let compile = |text: &String| {
-            RegexBuilder::new(text)
-                .size_limit(PATTERN_BYTES_MAX)
-                .build()
-        };
-        let patterns = filters
-            .values
-            .get("name")
-            .into_iter()
-            .flatten()
-            .map(compile);
-        filters.patterns = patterns
-            .collect::<Result<_, _>>()
-            .map_err(|it| format!("invalid filter \"name\": {it}"))?;
+        for (name, values) in &filters.values {
+            if let Some(reason) = filters.objection(name, values, known == Self::OF_NETWORKS) {
+                return Err(format!("invalid filter {name:?}: {reason}"));
+            }
+        }
+        let names = filters.values.get("name").map_or(&[][..], Vec::as_slice);
+        for text in names {
+            let limit = PATTERNS_BYTES_MAX / names.len() + CHARACTER_BYTES_MAX * (text.len() + 4);
+            match RegexBuilder::new(text).size_limit(limit).build() {
+                Ok(pattern) => filters.patterns.push(pattern),
+                // Docker would understand it.
+                Err(error)
+                    if error.to_string().contains("size limit")
+                        || [r"\p", r"\P", r"\Q"].iter().any(|it| text.contains(it)) =>
+                {
+                    return Err(format!("invalid filter \"name\": {error}"));
+                }
+                // In Docker, an invalid expression such as `*web*` matches nothing.
+                Err(_) => {}
+            }
+        }
         Ok(filters)
     }
 
-    /// Refuses a filter on a label that does not leave its host.
-    pub(super) fn check_labels(&self, prefixes: &BTreeSet<String>) -> Result<(), String> {
-        let mut labels = self
-            .values
-            .get("label")
-            .into_iter()
-            .flatten()
-            .filter_map(|it| it.split('=').next());
-        labels.find(|it| !is_listed(it, prefixes)).map_or(Ok(()), |label| {
-            Err(format!("the label {label:.64?} is withheld; to list it, add its prefix to --discovery-prefix of the network"))
-        })
+    /// Returns why the values of a filter cannot be obeyed.
+    fn objection(&self, name: &str, values: &[String], is_of_networks: bool) -> Option<String> {
+        let has = |wanted: &str| values.iter().any(|it| it == wanted);
+        let is_only = |name: &str, known: &[&str]| {
+            let values = self.values.get(name);
+            values.is_some_and(|all| all.iter().all(|it| known.contains(&it.as_str())))
+        };
+        let is_served = |it: &String| {
+            let action = it.split(':').next().unwrap_or(it);
+            ACTIONS.contains(&action)
+                || is_only("type", &["container"])
+                    && !OTHER_ACTIONS.split(' ').any(|it| it == action)
+        };
+        let reason = match name {
+            "status" if !is_only(name, &STATES) => "expected a state such as running",
+            "status" if !has("running") && !has("paused") => {
+                "only containers that are running or paused are in a network"
+            }
+            "health" if !is_only(name, &["starting", "healthy", "unhealthy", "none"]) => {
+                "expected starting, healthy, unhealthy or none"
+            }
+            "expose" if values.iter().any(|it| port_range(it).is_none()) => {
+                "expected a port, as in 80, 80/tcp or 8000-8080/udp"
+            }
+            "dangling" if values.len() > 1 || !is_only(name, &["0", "1", "false", "true"]) => {
+                "expected true or false"
+            }
+            "type" if is_of_networks && !is_only(name, &["builtin", "custom"]) => {
+                "expected builtin or custom"
+            }
+            // An engine outside of a swarm has no such events either.
+            _ if is_of_networks || is_only("type", &OF_SWARM) || is_only("scope", &["swarm"]) => {
+                return None;
+            }
+            "type" if !has("container") => "there are only events of the type container",
+            // With these two, a client sees each container come and go.
+            "event" if !(values.iter().all(is_served) || has("start") && has("die")) => {
+                return Some(format!("there are only the events {}", ACTIONS.join(", ")));
+            }
+            _ => return None,
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Removes the filters on labels that do not leave their host. If there is one, returns the refusal for an answer that depends on it.
+    pub(super) fn take_withheld(&mut self, prefixes: &BTreeSet<String>) -> Option<String> {
+        let key = |text: &str| text.split('=').next().unwrap_or(text).to_owned();
+        let labels = self.values.get_mut("label")?;
+        let label = labels
+            .iter()
+            .map(|it| key(it))
+            .find(|it| !is_listed(it, prefixes))?;
+        labels.retain(|it| is_listed(&key(it), prefixes));
+        Some(format!(
+            "the label {label:.64?} is withheld; to list it, add its prefix to --discovery-prefix of the network"
+        ))
     }
 
     /// Removes a filter, and returns its values.
@@ -108,13 +175,13 @@ impl Filters {
     }
 
     /// As in Docker, all labels must match, and one value of each other filter.
-    fn all(&self, container: Option<&Listing>, matches: impl Fn(&str, &str) -> bool) -> bool {
+    fn all(&self, labels: &BTreeMap<String, String>, matches: impl Fn(&str, &str) -> bool) -> bool {
         let has_label = |text: &String| {
             let (label, wanted) = text
                 .split_once('=')
                 .map_or((text.as_str(), None), |(label, it)| (label, Some(it)));
-            container
-                .and_then(|it| it.labels.get(label))
+            labels
+                .get(label)
                 .is_some_and(|it| wanted.is_none_or(|wanted| it == wanted))
         };
         self.values
@@ -132,7 +199,7 @@ impl Filters {
     pub(super) fn accept(&self, container: &Listing, network: &Network) -> bool {
         let has_name =
             self.has_name(&container.name) || self.has_name(&format!("/{}", container.name));
-        self.all(Some(container), |name, value| match name {
+        self.all(&container.labels, |name, value| match name {
             "id" => container.id.starts_with(value),
             "name" => has_name,
             "health" => container.health.as_deref().unwrap_or("none") == value,
@@ -145,13 +212,8 @@ impl Filters {
         })
     }
 
-    pub(super) fn accept_event(
-        &self,
-        Event {
-            action, container, ..
-        }: &Event,
-    ) -> bool {
-        self.all(Some(container), |name, value| match name {
+    pub(super) fn accept_event(&self, action: &str, container: &Listing) -> bool {
+        self.all(&container.labels, |name, value| match name {
             "container" => container.id.starts_with(value) || container.name.starts_with(value),
             "event" => action == value || action.split(':').next() == Some(value),
             "image" => container.image == value || repository(&container.image) == value,
@@ -160,51 +222,19 @@ impl Filters {
         })
     }
 
-    pub(super) fn accept_network(&self, network: &Network) -> bool {
-        self.all(None, |name, value| match name {
+    pub(super) fn accept_network(
+        &self,
+        network: &Network,
+        labels: &BTreeMap<String, String>,
+    ) -> bool {
+        self.all(labels, |name, value| match name {
             "id" => network.id.contains(value),
             "name" => self.has_name(&network.name),
+            "scope" => Network::has_scope(value),
+            "type" => value == "custom",
             _ => value == Network::DRIVER,
         })
     }
-}
-
-/// Returns why the values of a filter cannot be obeyed.
-fn objection(name: &str, values: &[String]) -> Option<String> {
-    let has = |wanted: &str| values.iter().any(|it| it == wanted);
-    let only = |known: &[&str]| {
-        values
-            .iter()
-            .map(|it| {
-                it.split_once(':')
-                    .filter(|_| name == "event")
-                    .map_or(it.as_str(), |it| it.0)
-            })
-            .all(|it| known.contains(&it))
-    };
-    let reason = match name {
-        _ if values.is_empty() => return None,
-        "status" if !only(&["running", "paused"]) => {
-            "only containers that are running or paused are in a network"
-        }
-        "health" if !only(&["starting", "healthy", "unhealthy", "none"]) => {
-            "expected starting, healthy, unhealthy or none"
-        }
-        "expose" if values.iter().any(|it| port_range(it).is_none()) => {
-            "expected a port, as in 80, 80/tcp or 8000-8080/udp"
-        }
-        "name" if values.len() > PATTERNS_MAX => {
-            return Some(format!("it has more than {PATTERNS_MAX} values"));
-        }
-        "type" if !has("container") => "there are only events of the type container",
-        "scope" if !has("local") => "there are only events of the scope local",
-        // With these two, a client sees each container come and go.
-        "event" if !(only(&ACTIONS) || has("start") && has("die")) => {
-            return Some(format!("there are only the events {}", ACTIONS.join(", ")));
-        }
-        _ => return None,
-    };
-    Some(reason.to_owned())
 }
 
 /// Parses `80`, `80/udp` or `80-90/tcp`.
@@ -229,9 +259,10 @@ mod tests {
     use super::*;
 
     fn parse(filters: &Value, known: &[&str]) -> Result<Filters, String> {
-        let parsed = Filters::parse(Some(filters.to_string()), known)?;
-        parsed.check_labels(&["a", "b", "c"].map(String::from).into())?;
-        Ok(parsed)
+        let mut parsed = Filters::parse(Some(filters.to_string()), known)?;
+        parsed
+            .take_withheld(&["a", "b", "c"].map(String::from).into())
+            .map_or(Ok(parsed), Err)
     }
 
     #[test]
@@ -252,7 +283,11 @@ mod tests {
                 json!({"name": ["^shop-(db|web)-[0-9]$"], "expose": ["70-90"]}),
                 true,
             ),
-            (json!({"name": ["^web"]}), false),
+            (json!({"name": ["^web", "*web*"]}), false),
+            (
+                json!({"name": Vec::from_iter((1..1_000).map(|it| format!("^shop.web.{it}$")))}),
+                true,
+            ),
             (json!({"expose": ["80/udp"]}), false),
             (json!({"id": ["ab"], "status": ["paused"]}), false),
         ] {
@@ -276,7 +311,8 @@ mod tests {
                 "running or paused",
             ),
             (json!({"health": ["none:x"]}), Filters::OF_LIST, "expected"),
-            (json!({"name": ["("]}), Filters::OF_LIST, "name"),
+            (json!({"name": [r"\pL"]}), Filters::OF_LIST, "name"),
+            (json!({"name": ["(a{999}){999}"]}), Filters::OF_LIST, "name"),
             (
                 json!({"event": ["start", "stop"]}),
                 Filters::OF_EVENTS,

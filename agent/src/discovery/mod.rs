@@ -175,7 +175,11 @@ impl Discovery {
             }
         };
         let (containers, clients) = (watch::Sender::new(None), watch::Sender::new(false));
-        let api = Api::new(&network, containers.subscribe());
+        let api = Api::new(
+            &network,
+            Some(self.definitions.clone()),
+            containers.subscribe(),
+        );
         tokio::select! {
             never = accept(listener, api, &clients) => never,
             never = self.follow(&network, clients.subscribe(), &containers) => never,

@@ -1,4 +1,4 @@
-//! The parameters of a request. A call takes those that it obeys, and any other one is refused.
+//! The parameters of a request. A call takes those that Docker has for it. As in Docker, the others have no effect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,25 +42,19 @@ impl Parameters {
         }
     }
 
-    /// Takes a Unix time such as `1700000000.5`.
+    /// Takes a Unix time such as `1700000000.5`. For Docker, -1 is none.
     pub(super) fn time(&mut self, name: &str) -> Result<Option<Duration>, String> {
         let read = |text: &str| {
             let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
             Some(Duration::new(
-                seconds.parse::<u32>().ok()?.into(),
+                seconds.parse::<i64>().ok()?.max(0).cast_unsigned(),
                 format!("{fraction:0<9.9}").parse().ok()?,
             ))
         };
         let time = self
             .take(name)
+            .filter(|it| it != "-1")
             .map(|it| read(&it).ok_or_else(|| format!("{name} is no Unix time: {it:?}")));
         time.transpose()
-    }
-
-    /// Refuses the parameters that are left.
-    pub(super) fn finish(self) -> Result<(), String> {
-        self.0.into_keys().next().map_or(Ok(()), |name| {
-            Err(format!("this call of networkdb has no parameter {name:?}"))
-        })
     }
 }
