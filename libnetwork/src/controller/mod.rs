@@ -65,7 +65,7 @@ const RANDOM_BYTES: usize = 12;
 const CHECK_BYTES: usize = 4;
 
 /// Name of the network through which containers of other networks reach the outside.
-const GATEWAY: &str = "networkdb-gateway";
+pub(crate) const GATEWAY: &str = "networkdb-gateway";
 
 /// Parts in the registry of faults. A key of `NAMES` is an action, `/`, and the id of an endpoint or of a network.
 const NAMES: &str = "names";

@@ -50,6 +50,7 @@ impl KnownBridge {
         &mut self,
         mut bridge: HostBridge,
         unreserved: &BTreeSet<ForwardedPort>,
+        is_gateway: bool,
     ) -> Result<RefusedPorts, AttachError> {
         let (mut host, mut refused) = (Namespace::host()?, Vec::new());
         self.reserved.retain(|port, _| bridge.ports.contains(port));
@@ -68,8 +69,12 @@ impl KnownBridge {
         let reserved = &self.reserved;
         bridge.ports.retain(|port| reserved.contains_key(port));
         host.set_bridge(&bridge)?;
-        if self.rules.as_ref() != Some(&bridge) {
+        let is_new = self.rules.as_ref() != Some(&bridge);
+        if is_new {
             host.set_bridge_rules(&bridge)?;
+        }
+        // Another program can end the isolation of a port, or turn off br_netfilter. The ports of the gateway have filters, too.
+        if is_new || bridge.is_isolating && !is_gateway {
             let ports = host.ports(&bridge.name)?;
             host.configure_ports(&ports, bridge.is_isolating)?;
             self.rules = Some(bridge);
@@ -110,10 +115,11 @@ impl Driver for Bridge {
             ports: ports.clone(),
         };
         let (bridges, unreserved) = (Arc::clone(&self.bridges), unreserved.clone());
+        let is_gateway = network.name.as_str() == crate::controller::GATEWAY;
         blocking(move || {
             let mut bridges = bridges.lock();
             let known = bridges.entry(bridge.name.clone()).or_default();
-            known.set(bridge, &unreserved)
+            known.set(bridge, &unreserved, is_gateway)
         })
         .await
     }

@@ -187,8 +187,23 @@ def try_claims(trial: Trial, host: int) -> None:
                 run(*on(host), "ip", "neigh", "flush", "all")
 
 
+def try_default_bridge(trial: Trial) -> None:
+    """Lets a new container of Docker's default bridge try the gateway addresses of ours."""
+    system = Path(DIRECTORY, "system1.system").read_text().strip()
+    docker = ["nsenter", "-t", system, "--all", "docker"]
+    name = run(*docker, "run", "-d", "box", "sleep", 600).strip()
+    try:
+        pid = run(*docker, "inspect", "-f", "{{.State.Pid}}", name).strip()
+        for it in [it for it in CONTAINERS if it.host == 1 and it.gateway]:
+            trial.add_address("default bridge", "gateway", OTHER, addresses(it.gateway)[0])
+        trial.make({"default bridge": ["nsenter", f"--net=/proc/{system}/root/proc/{pid}/ns/net"] + CONFINED})
+    finally:
+        run(*docker, "rm", "-f", name)
+
+
 def try_all() -> Trial:
     trial = Trial()
+    try_default_bridge(trial)
     for host in ENGINES:
         sources = {it.name: it.enter + CONFINED for it in CONTAINERS if it.host == host}
         for it in [it for it in CONTAINERS if it.host == host]:

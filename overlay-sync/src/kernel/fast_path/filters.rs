@@ -11,22 +11,17 @@ use super::objects::{Loaded, PREFIX};
 use crate::kernel::sys::links::parse_u32;
 use crate::kernel::sys::socket::{Attributes, NESTED, RequestError, Socket, push_attribute};
 use crate::kernel::sys::tc::{
-    BPF_FLAGS, CLSACT, DELETE_FILTER, DIRECT_ACTION, INGRESS, KIND, NEW_FILTER, NEW_QDISC, OPTIONS,
-    clsact, message, place, send,
+    BPF_FLAGS, CLSACT, DELETE_FILTER, DIRECT_ACTION, GET_FILTER, INGRESS, KIND, NEW_FILTER,
+    NEW_QDISC, OPTIONS, clsact, message, place, remove_unused_qdisc, send,
 };
 
 // Types of messages.
-const DELETE_QDISC: u16 = 37;
 const GET_QDISC: u16 = 38;
-const GET_FILTER: u16 = 46;
 
 // Attributes within the options.
 const BPF_FD: u16 = 6;
 const BPF_NAME: u16 = 7;
 const BPF_ID: u16 = 11;
-
-/// Parent of the filters for leaving frames.
-const EGRESS: u32 = 0xffff_fff3;
 
 /// Priority 65,000 for all protocols. The filters of other software come first, and see the packets as they arrive.
 const PLACE: u32 = place(65_000);
@@ -116,13 +111,8 @@ pub(super) fn remove(socket: &mut Socket, link: u32) -> Result<(), RequestError>
 
 /// Removes the queueing discipline if we have added it, unless other software uses it by now.
 fn remove_own_qdisc(socket: &mut Socket, link: u32, handle: u32) -> Result<(), RequestError> {
-    let mut is_unused = handle == HANDLES[1];
-    for parent in [INGRESS, EGRESS] {
-        let list = message(GET_FILTER, [link, 0, parent, 0], &[]);
-        is_unused = is_unused && socket.dump(list, |_, _| Some(()))?.is_empty();
-    }
-    match is_unused {
-        true => send(socket, clsact(DELETE_QDISC, link), 0),
+    match handle == HANDLES[1] {
+        true => remove_unused_qdisc(socket, link),
         false => Ok(()),
     }
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
 
-use super::bridge;
 use super::ports::{self, DOCKER_GATEWAY};
+use super::{bridge, engines};
 use crate::kernel::nft::netlink::INET;
 use crate::kernel::nft::table::{self, Table, header};
 use crate::kernel::sys::links;
@@ -17,38 +17,51 @@ use crate::kernel::sys::socket::{RequestError, Socket};
 
 pub(super) const TABLE: &str = "networkdb-docker";
 
-/// The indices of the ports that have their filter. `None` if an earlier run may have left some.
+/// Keeps the guards of the gateway bridges.
 #[derive(Debug, Default)]
-pub(super) struct Guard(Option<BTreeSet<u32>>);
+pub(super) struct Guard {
+    /// The indices of the ports of Docker's gateway that have got their filter. `None` if an earlier run may have left some.
+    pinned: Option<BTreeSet<u32>>,
+    /// Another program may have removed filters.
+    pub(super) is_doubtful: bool,
+}
 
 impl Guard {
-    /// Guards the bridge if it exists and this host has networks, and removes the guards otherwise.
+    /// Guards the bridges if this host has networks, and removes the guards otherwise.
     pub(super) fn reconcile(&mut self, is_needed: bool) -> Result<(), RequestError> {
-        let mut socket = Socket::open()?;
-        let Some(gateway) = links::get_named(&mut socket, DOCKER_GATEWAY)? else {
+        let socket = &mut Socket::open()?;
+        let guarded = self
+            .guard_docker(socket, is_needed)
+            .and(engines::reconcile(socket, is_needed));
+        let restored = ports::restore(socket, self.is_doubtful);
+        self.is_doubtful &= restored.is_err();
+        guarded.and(restored)
+    }
+
+    fn guard_docker(&mut self, socket: &mut Socket, is_needed: bool) -> Result<(), RequestError> {
+        let Some(gateway) = links::get_named(socket, DOCKER_GATEWAY)? else {
             return table::remove(INET, TABLE);
         };
-        if !is_needed && self.0.as_ref().is_some_and(BTreeSet::is_empty) {
+        if !is_needed && self.pinned.as_ref().is_some_and(BTreeSet::is_empty) {
             return table::remove(INET, TABLE);
         }
-        let mut all = links::list(&mut socket, InfoKind::Veth)?;
+        let mut all = links::list(socket, InfoKind::Veth)?;
         all.retain(|link| link.master == gateway.index);
         if !is_needed {
             all.iter()
-                .try_for_each(|port| ports::release(&mut socket, port))?;
-            self.0 = Some(BTreeSet::new());
+                .try_for_each(|port| ports::release(socket, port))?;
+            self.pinned = Some(BTreeSet::new());
             return table::remove(INET, TABLE);
         }
-        let mut outcome =
-            table_of(&ports::global_addresses(&mut socket, gateway.index, None)?).set();
-        let pinned = self.0.get_or_insert_default();
+        let mut outcome = table_of(&ports::global_addresses(socket, gateway.index, None)?).set();
+        let pinned = self.pinned.get_or_insert_default();
         pinned.retain(|index| all.iter().any(|port| port.index == *index));
         all.retain(|port| !pinned.contains(&port.index));
         for port in all {
-            match ports::pin_sources(&mut socket, &port) {
+            match ports::pin_sources(socket, &port) {
                 Ok(is_pinned) => pinned.extend(is_pinned.then_some(port.index)),
                 // Its container has just ended.
-                Err(_) if links::get_index(&mut socket, port.index)?.is_none() => {}
+                Err(_) if links::get_index(socket, port.index)?.is_none() => {}
                 Err(error) => outcome = outcome.and(Err(error)),
             }
         }

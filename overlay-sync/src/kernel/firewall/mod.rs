@@ -5,6 +5,7 @@
 //! | `bridge` | the table `networkdb-BRIDGE` of each bridge: isolation, outbound traffic, published ports |
 //! | `docker` | the table `networkdb-docker`: the same isolation for `docker_gwbridge` |
 //! | `ports` | filters at the ports of gateway bridges: a container has only its own addresses, and reaches only the host; the filter of uplinks |
+//! | `engines` | filters at the bridges of engines, and the table `networkdb-engines`: their containers do not reach ours |
 //! | `ingress` | the table `networkdb-ingress`: published ports of services |
 //! | `exposed` | the table `networkdb-exposed`: nothing is forwarded through the interfaces that the host has in networks |
 //! | `flows` | tracked flows, which follow the published ports of both |
@@ -26,6 +27,7 @@
 
 pub(super) mod bridge;
 mod docker;
+mod engines;
 pub(super) mod exposed;
 pub(super) mod flows;
 pub(super) mod forwarding;

@@ -3,9 +3,12 @@
 //! They see what a container sends, outlast a flush of the host's rules, and end with the port. Permanent neighbour entries would
 //! outlast the container instead, and cut off the next one with its address while no agent runs.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use netlink_packet_route::link::InfoKind;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::kernel::sys::links::{self, Link};
@@ -17,6 +20,9 @@ use crate::mac::Mac;
 
 /// Docker's bridge to the outside.
 pub const DOCKER_GATEWAY: &str = "docker_gwbridge";
+
+/// The filters that this process has set, by link and priority. A lost one returns as it was, whatever its container has changed since.
+static FILTERS: Mutex<BTreeMap<(u32, u16), Program>> = Mutex::new(BTreeMap::new());
 
 /// Priorities of the filter of sources, and of that of destinations.
 const SOURCES: u16 = 28_260;
@@ -63,9 +69,12 @@ pub(in crate::kernel) fn confine(
         }
     }
     let host = host.ok_or_else(|| RequestError::custom("it has left its bridge"))?;
-    only_to_host(host, &gateways)
-        .set(socket, port.index, tc::INGRESS, DESTINATIONS)
-        .map_err(explained)?;
+    set(
+        socket,
+        port.index,
+        DESTINATIONS,
+        only_to_host(host, &gateways),
+    )?;
     pin_sources(socket, &port).map(drop)
 }
 
@@ -80,16 +89,60 @@ pub(super) fn pin_sources(socket: &mut Socket, port: &Link) -> Result<bool, Requ
         return Ok(false);
     }
     let subnets = global_addresses(socket, port.master, None)?;
-    only_from(mac, &own, &subnets)
-        .set(socket, port.index, tc::INGRESS, SOURCES)
-        .map_err(explained)?;
-    // It may have announced any address until now. The host resolves these again.
-    let mut learned = rows::neighbours(socket, port.master)?;
-    learned.retain(|_, row| !row.is_permanent && row.mac.is_some());
-    let removals = learned
-        .into_keys()
-        .map(|ip| rows::remove_neighbour(port.master, ip));
-    send(socket, removals.collect()).map(|()| true)
+    set(socket, port.index, SOURCES, only_from(mac, &own, &subnets))?;
+    forget_neighbours(socket, port.master).map(|()| true)
+}
+
+/// Keeps the packets of a bridge from the subnets of other `gateways`, unless their mark has a bit. Without gateways, it ends that.
+pub(super) fn keep_from(
+    socket: &mut Socket,
+    bridge: u32,
+    gateways: &[IpNet],
+    bit: u32,
+) -> Result<(), RequestError> {
+    if gateways.is_empty() {
+        FILTERS.lock().remove(&(bridge, DESTINATIONS));
+        if tc::has(socket, bridge, tc::INGRESS, DESTINATIONS)? {
+            tc::remove(socket, bridge, DESTINATIONS)?;
+            // It can be another program's `ingress`, which the kernel then keeps.
+            drop(tc::remove_unused_qdisc(socket, bridge));
+        }
+        return Ok(());
+    }
+    let mut program = Program::default();
+    program.pass_marked(bit);
+    drop_subnets(&mut program, gateways, &[]);
+    program.rule(&[], Verdict::Pass);
+    let is_set = FILTERS.lock().get(&(bridge, DESTINATIONS)) == Some(&program);
+    match is_set {
+        true => Ok(()),
+        false => set(socket, bridge, DESTINATIONS, program),
+    }
+}
+
+/// Forgets the filters of removed links. If they are `doubtful`, sets those again that another program has removed.
+pub(super) fn restore(socket: &mut Socket, is_doubtful: bool) -> Result<(), RequestError> {
+    let (mut filters, mut masters) = (FILTERS.lock(), BTreeMap::new());
+    for kind in [InfoKind::Veth, InfoKind::Bridge] {
+        masters.extend(
+            links::list(socket, kind)?
+                .iter()
+                .map(|it| (it.index, it.master)),
+        );
+    }
+    filters.retain(|(link, _), _| masters.contains_key(link));
+    let (mut outcome, mut opened) = (Ok(()), BTreeSet::new());
+    for (&(link, priority), program) in filters.iter().filter(|_| is_doubtful) {
+        if !tc::has(socket, link, side(priority), priority)? {
+            opened.extend((priority == SOURCES).then_some(masters[&link]));
+            let set = program.clone().set(socket, link, side(priority), priority);
+            if set.is_err() && links::get_index(socket, link)?.is_some() {
+                outcome = outcome.and(set.map_err(explained));
+            }
+        }
+    }
+    let mut bridges = opened.into_iter().filter(|it| *it != 0);
+    outcome.and(bridges.try_for_each(|it| forget_neighbours(socket, it)))
 }
 
 /// Lets only translated packets enter an uplink. That replaces the guard of its namespace on a host that cannot rewrite the hop limit.
@@ -97,14 +150,47 @@ pub(in crate::kernel) fn guard_uplink(socket: &mut Socket, link: u32) -> Result<
     let mut program = only_discovery();
     let mark = Match::at(tc::MARK, &TRANSLATED.to_be_bytes());
     program.rule(&[&mark], Verdict::Pass);
-    program
-        .set(socket, link, tc::EGRESS, MARKED)
-        .map_err(explained)
+    set(socket, link, MARKED, program)
 }
 
 /// Removes the filters of a port.
 pub(super) fn release(socket: &mut Socket, port: &Link) -> Result<(), RequestError> {
+    FILTERS.lock().retain(|(link, _), _| *link != port.index);
     tc::remove(socket, port.index, SOURCES).and(tc::remove(socket, port.index, DESTINATIONS))
+}
+
+fn set(
+    socket: &mut Socket,
+    link: u32,
+    priority: u16,
+    program: Program,
+) -> Result<(), RequestError> {
+    // Under the lock, a removal cannot be examined before the filter is known.
+    let mut filters = FILTERS.lock();
+    program
+        .clone()
+        .set(socket, link, side(priority), priority)
+        .map_err(explained)?;
+    filters.insert((link, priority), program);
+    Ok(())
+}
+
+/// Returns the side of a link that has the filter with a priority.
+fn side(priority: u16) -> u32 {
+    match priority {
+        MARKED => tc::EGRESS,
+        _ => tc::INGRESS,
+    }
+}
+
+/// Makes the host resolve the addresses on a bridge again, because a container without its filter may have announced any.
+fn forget_neighbours(socket: &mut Socket, bridge: u32) -> Result<(), RequestError> {
+    let mut learned = rows::neighbours(socket, bridge)?;
+    learned.retain(|_, row| !row.is_permanent && row.mac.is_some());
+    let removals = learned
+        .into_keys()
+        .map(|ip| rows::remove_neighbour(bridge, ip));
+    send(socket, removals.collect())
 }
 
 fn explained(error: RequestError) -> RequestError {
@@ -189,28 +275,26 @@ fn only_discovery() -> Program {
 fn only_to_host(host: Mac, gateways: &[IpNet]) -> Program {
     let (mut program, receiver) = (only_discovery(), Match::at(0, &host.bytes()));
     let [v4, v6] = [IPV4, IPV6].map(|it| Match::at(TYPE, &it));
-    let place = |net: &IpNet| {
-        if net.addr().is_ipv4() {
-            (&v4, 30)
-        } else {
-            (&v6, 38)
-        }
-    };
-    for net in gateways {
-        let (frame, offset) = place(net);
-        program.rule(
-            &[frame, &receiver, &prefix(offset, net.addr().into())],
-            Verdict::Pass,
-        );
-    }
-    for net in gateways {
-        let (frame, offset) = place(net);
-        program.rule(&[frame, &prefix(offset, *net)], Verdict::Drop);
-    }
+    drop_subnets(&mut program, gateways, &[&receiver]);
     for frame in [&v4, &v6] {
         program.rule(&[frame, &receiver], Verdict::Pass);
     }
     program
+}
+
+/// Appends the rules that drop the packets for the subnets of some `gateways`, except those for a gateway itself at the `receiver`.
+fn drop_subnets(program: &mut Program, gateways: &[IpNet], receiver: &[&Match]) {
+    let place = |net: IpNet| match net {
+        IpNet::V4(_) => [Match::at(TYPE, &IPV4), prefix(30, net)],
+        IpNet::V6(_) => [Match::at(TYPE, &IPV6), prefix(38, net)],
+    };
+    for net in gateways {
+        let own = place(net.addr().into());
+        program.rule(&[&own.each_ref(), receiver].concat(), Verdict::Pass);
+    }
+    for net in gateways {
+        program.rule(&place(*net).each_ref(), Verdict::Drop);
+    }
 }
 
 /// Returns the match for an address in a subnet.

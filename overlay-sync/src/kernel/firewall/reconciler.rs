@@ -1,4 +1,4 @@
-//! Keeps the rules that belong to no single link: the filter of the tunnels, the guard of Docker's gateway, forwarding, and our chain in iptables.
+//! Keeps the rules that belong to no single link: the filter of the tunnels, the guards of the gateway bridges, forwarding, and our chain in iptables.
 //!
 //! It acts on notifications, so an idle host runs no program. Only the older interface of iptables reports nothing.
 
@@ -47,11 +47,11 @@ struct State {
     cluster: Mutex<Cluster>,
     /// Held while the kernel is changed. True after [`Firewall::remove`].
     is_removed: Mutex<bool>,
-    /// Last errors of the filter, of the source of WireGuard, of the rest, and of Docker's gateway.
+    /// Last errors of the filter, of the source of WireGuard, of the rest, and of the gateway bridges.
     errors: Mutex<[Option<KernelError>; 4]>,
     docker: Mutex<docker::Guard>,
     paths: Mutex<HostPaths>,
-    /// Another program may have changed the filter.
+    /// Another program may have changed our tables, or removed filters of links.
     is_doubtful: Notify,
     /// Links, routes or rules have changed.
     has_changed: Notify,
@@ -156,10 +156,10 @@ impl Firewall {
     }
 
     async fn reconcile_filter(&self) {
-        // The second is true if Docker's gateway has its guard, and `None` if that is not known.
+        // The second is true if the gateway bridges have their guards, and `None` if that is not known.
         let (mut written, mut is_guarded) = (None, None);
         // A new host is reported by the map and by its rows. The second report changes nothing.
-        let mut done = None;
+        let (mut done, mut is_doubtful) = (None, false);
         loop {
             let mut is_right = true;
             if let Some(filter) = self.filter().filter(|it| done.as_ref() != Some(it)) {
@@ -167,7 +167,7 @@ impl Firewall {
                 written = self.write_filter(filter.clone(), written).await;
                 if is_guarded != Some(has_networks) {
                     is_guarded = self
-                        .guard_docker(has_networks)
+                        .guard_gateways(has_networks, std::mem::take(&mut is_doubtful))
                         .await
                         .then_some(has_networks);
                 }
@@ -177,7 +177,7 @@ impl Firewall {
             tokio::select! {
                 () = self.tunnels.changed.notified() => continue,
                 () = self.state.has_changed.notified() => {}
-                () = self.state.is_doubtful.notified() => written = None,
+                () = self.state.is_doubtful.notified() => (written, is_doubtful) = (None, true),
                 () = sleep(RETRY_PERIOD), if !is_right => {}
             }
             (*self.state.paths.lock(), is_guarded, done) = Default::default();
@@ -220,13 +220,15 @@ impl Firewall {
     }
 
     /// Returns false after an error.
-    async fn guard_docker(&self, is_needed: bool) -> bool {
+    async fn guard_gateways(&self, is_needed: bool, is_doubtful: bool) -> bool {
         let state = Arc::clone(&self.state);
         let guard = move || {
             let is_removed = state.is_removed.lock();
-            state.docker.lock().reconcile(is_needed && !*is_removed)
+            let mut guard = state.docker.lock();
+            guard.is_doubtful |= is_doubtful;
+            guard.reconcile(is_needed && !*is_removed)
         };
-        let operation = "keep the containers on docker_gwbridge apart";
+        let operation = "keep the containers on the gateway bridges apart";
         self.attempt(3, operation, guard).await.is_some()
     }
 

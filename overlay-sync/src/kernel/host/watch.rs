@@ -20,12 +20,16 @@ use crate::kernel::nft::sets;
 use crate::kernel::sys::links::{Link, RTM_DELLINK, RTM_NEWLINK};
 use crate::kernel::sys::netns::{self, NamespaceId};
 use crate::kernel::sys::socket::{Frames, enlarge};
+use crate::kernel::sys::tc;
 
 /// Multicast group for links (`RTNLGRP_LINK` in linux/rtnetlink.h).
 const LINKS: u32 = 1;
 
 /// Multicast groups for the forwarding of IPv4 and IPv6 (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).
 const SETTINGS: [u32; 2] = [24, 25];
+
+/// Multicast group for traffic control (`RTNLGRP_TC`).
+const FILTERS: u32 = 4;
 
 /// Size of the receive buffer.
 const RECEIVE_BYTES: usize = 16 * 1_024;
@@ -63,7 +67,7 @@ pub enum HostChange {
 pub(in crate::kernel) struct AnyChange {
     /// Tables of other programs have changed.
     pub(in crate::kernel) has_rules: bool,
-    /// Another program has changed ours.
+    /// Another program has changed ours, or a link has lost filters.
     pub(in crate::kernel) has_own_rules: bool,
 }
 
@@ -106,9 +110,9 @@ impl HostWatch {
         Self::join(&[LINKS])
     }
 
-    /// Also reports the changes of forwarding, addresses and routes.
+    /// Also reports the changes of forwarding, addresses and routes, and the removal of filters.
     pub(in crate::kernel) fn open_with_settings() -> io::Result<Self> {
-        Self::join(&[&routes::GROUPS[..], &SETTINGS].concat())
+        Self::join(&[&routes::GROUPS[..], &SETTINGS, &[FILTERS]].concat())
     }
 
     fn join(groups: &[u32]) -> io::Result<Self> {
@@ -204,6 +208,7 @@ impl HostWatch {
         uses_route: impl Fn(IpNet) -> bool,
     ) -> io::Result<()> {
         let (has_changed, mut has_links) = (&mut self.has_changed_rules, false);
+        let mut has_lost = false;
         let rule = async {
             let Some(rules) = &self.rules else {
                 return std::future::pending().await;
@@ -223,14 +228,17 @@ impl HostWatch {
             };
             read(rules, each).await
         };
-        let link = |kind, payload: &[u8]| {
-            has_links |= routes::destination(kind, payload).is_none_or(&uses_route);
+        let link = |kind, payload: &[u8]| match kind {
+            tc::DELETE_QDISC | tc::DELETE_FILTER => has_lost = true,
+            tc::NEW_QDISC..=tc::GET_FILTER => {}
+            _ => has_links |= routes::destination(kind, payload).is_none_or(&uses_route),
         };
         let is_complete = tokio::select! {
             is_complete = read(&self.links, link) => is_complete?,
             is_complete = rule => is_complete?,
         };
-        seen.matters |= has_links || !is_complete;
+        seen.matters |= has_links || has_lost || !is_complete;
+        seen.change.has_own_rules |= has_lost;
         if !is_complete {
             seen.change = AnyChange::ALL;
         }

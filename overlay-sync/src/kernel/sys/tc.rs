@@ -5,12 +5,15 @@
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rustix::io::Errno;
 
+use super::links::parse_u32;
 use super::socket::{NESTED, Raw, Request, RequestError, Socket, push_attribute};
 
 // Types of messages.
 pub(crate) const NEW_QDISC: u16 = 36;
+pub(crate) const DELETE_QDISC: u16 = 37;
 pub(crate) const NEW_FILTER: u16 = 44;
 pub(crate) const DELETE_FILTER: u16 = 45;
+pub(crate) const GET_FILTER: u16 = 46;
 
 // Attributes, and those within the options.
 pub(crate) const KIND: u16 = 1;
@@ -36,6 +39,7 @@ const LOAD_WORD: u16 = 0x20;
 const LOAD_BYTE: u16 = 0x30;
 const AND: u16 = 0x54;
 const JUMP_IF_EQUAL: u16 = 0x15;
+const JUMP_IF_SET: u16 = 0x45;
 const RETURN: u16 = 0x06;
 
 /// The action on a frame.
@@ -55,7 +59,7 @@ pub(crate) struct Match {
 }
 
 /// Rules in classic BPF. The first one whose matches all hold decides, and a frame without one is dropped.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Program(Vec<(u16, u8, u32)>);
 
 impl Match {
@@ -106,6 +110,12 @@ impl Program {
         self.0.push((RETURN, 0, (verdict as i32).cast_unsigned()));
     }
 
+    /// Appends a rule that passes the packets whose mark has a bit.
+    pub(crate) fn pass_marked(&mut self, bit: u32) {
+        self.0.extend([(LOAD_WORD, 0, MARK), (JUMP_IF_SET, 1, bit)]);
+        self.rule(&[], Verdict::Pass);
+    }
+
     /// Adds it as a filter of an interface, or replaces that. Same as `tc filter replace dev DEV SIDE pref PRIORITY bpf da bytecode`.
     pub(crate) fn set(
         mut self,
@@ -153,6 +163,31 @@ pub(crate) fn remove(socket: &mut Socket, link: u32, priority: u16) -> Result<()
         errors.any(|it| error.is(it))
     };
     send(socket, filter, 0).or_else(|error| is_absent(&error).then_some(()).ok_or(error))
+}
+
+/// Returns true if the interface has a filter with a priority.
+pub(crate) fn has(
+    socket: &mut Socket,
+    link: u32,
+    side: u32,
+    priority: u16,
+) -> Result<bool, RequestError> {
+    let list = message(GET_FILTER, [link, 0, side, place(priority)], &[]);
+    // The entry without a handle only stands for the priority.
+    let found = socket.dump(list, |_, it| parse_u32(it.get(8..)?).filter(|it| *it != 0));
+    let found = found.or_else(|error| error.is(Errno::OPNOTSUPP).then(Vec::new).ok_or(error));
+    Ok(!found?.is_empty())
+}
+
+/// Removes the queueing discipline `clsact`, unless it has filters.
+pub(crate) fn remove_unused_qdisc(socket: &mut Socket, link: u32) -> Result<(), RequestError> {
+    for parent in [INGRESS, EGRESS] {
+        let list = message(GET_FILTER, [link, 0, parent, 0], &[]);
+        if !socket.dump(list, |_, _| Some(()))?.is_empty() {
+            return Ok(());
+        }
+    }
+    send(socket, clsact(DELETE_QDISC, link), 0)
 }
 
 /// Returns the place of a filter for all protocols.

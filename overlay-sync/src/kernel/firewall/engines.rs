@@ -1,0 +1,72 @@
+//! Filters at the bridges of container engines, and the table `inet networkdb-engines`.
+//!
+//! The filters keep the containers of those bridges from our bridges and from `docker_gwbridge`, also after a flush of the host's
+//! rules. Their own engine translates the packets for published ports, so no packet of theirs needs such a destination. With
+//! `br_netfilter` the kernel translates before the filter runs, and the table marks those packets for it.
+
+use ipnet::IpNet;
+use netlink_packet_route::link::InfoKind;
+
+use super::host::is_own_bridge;
+use super::ports::{self, DOCKER_GATEWAY};
+use crate::kernel::nft::netlink::INET;
+use crate::kernel::nft::table::{self, Table, header};
+use crate::kernel::sys::links;
+use crate::kernel::sys::socket::{RequestError, Socket};
+
+const TABLE: &str = "networkdb-engines";
+
+/// The bit of the mark of a packet that may pass. CNI, Podman and Kubernetes use lower ones.
+const TRACKED: u32 = 1 << 30;
+
+/// Sets the filters and the table while this host has networks, and removes them otherwise.
+pub(super) fn reconcile(socket: &mut Socket, is_needed: bool) -> Result<(), RequestError> {
+    let (mut bridges, mut guarded) = (links::list(socket, InfoKind::Bridge)?, Vec::new());
+    for bridge in &bridges {
+        if is_needed && (is_own_bridge(bridge) || bridge.name == DOCKER_GATEWAY) {
+            let subnets = ports::global_addresses(socket, bridge.index, None)?;
+            guarded.extend(subnets.into_iter().map(|it| (bridge.index, it)));
+        }
+    }
+    bridges.retain(|it| is_of_engine(&it.name));
+    let others = |bridge: u32| {
+        let others = guarded.iter().filter(|(index, _)| *index != bridge);
+        others.map(|(_, net)| *net).collect::<Vec<IpNet>>()
+    };
+    let mut outcome = match bridges.iter().any(|it| !others(it.index).is_empty()) {
+        true => table_of(&others(0)).set(),
+        false => table::remove(INET, TABLE),
+    };
+    for bridge in &bridges {
+        let set = ports::keep_from(socket, bridge.index, &others(bridge.index), TRACKED);
+        if set.is_err() && links::get_index(socket, bridge.index)?.is_some() {
+            outcome = outcome.and(set);
+        }
+    }
+    outcome
+}
+
+/// Returns true for the names that Docker, Podman, nerdctl and the agent give to bridges.
+fn is_of_engine(name: &str) -> bool {
+    let is_id = |it: &str| it.len() == 12 && it.bytes().all(|it| it.is_ascii_hexdigit());
+    let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
+    ["docker", "podman", "cni-podman", "nerdctl", DOCKER_GATEWAY].contains(&stem)
+        || name.strip_prefix("br-").is_some_and(is_id)
+}
+
+/// Returns the table for the subnets that are guarded.
+fn table_of(subnets: &[IpNet]) -> Table {
+    let enters = subnets
+        .iter()
+        .map(|it| format!("{} daddr {} goto tracked", header(it.addr()), it.trunc()));
+    let tracked = ["ct state established,related", "ct status dnat"]
+        .map(|it| format!("{it} meta mark set meta mark | {TRACKED}"));
+    Table::new(INET, TABLE, "")
+        .chain("tracked", "", tracked)
+        .chain("bridged", "", enters)
+        .chain(
+            "prerouting",
+            "filter hook prerouting priority -99",
+            ["meta iifkind \"bridge\" goto bridged"],
+        )
+}
