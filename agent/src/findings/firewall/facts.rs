@@ -121,7 +121,7 @@ impl Inspector {
             {
                 obstacles.extend(rules.obstacles(*local, peers, ports)?);
             }
-            let files = Files::read(&obstacles);
+            let files = Files::read(&obstacles, &rules);
             Ok((rules, obstacles, files))
         });
         self.running = Some((now(), task));

@@ -2,6 +2,7 @@
 
 mod facts;
 mod remedy;
+mod saved;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -2,33 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
 
-use overlay_sync::kernel::firewall::{Hook, Obstacle, Owner, Traffic};
+use overlay_sync::kernel::firewall::{Hook, Obstacle, OtherRules, Owner, Traffic};
 use overlay_sync::program;
 
+use super::saved::Place;
 use crate::names::{argument, line};
 
 /// Files that `nftables.service` loads, on Debian and on Red Hat.
 const NFTABLES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
-
-/// Files from which a host loads the rules of iptables and ip6tables, on Debian, Red Hat and Arch.
-const IPTABLES: [[&str; 2]; 3] = [
-    ["/etc/iptables/rules.v4", "/etc/iptables/rules.v6"],
-    ["/etc/sysconfig/iptables", "/etc/sysconfig/ip6tables"],
-    [
-        "/etc/iptables/iptables.rules",
-        "/etc/iptables/ip6tables.rules",
-    ],
-];
 
 /// The files from which this host loads its rules at boot.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Files {
     /// Path, and the words in it without comments.
     nftables: Option<(&'static str, Vec<String>)>,
-    /// For IPv4 and IPv6.
-    iptables: [Option<&'static str>; 2],
+    iptables: BTreeMap<Obstacle, Place>,
     /// The package manager.
     pub(super) installer: &'static str,
 }
@@ -40,15 +29,15 @@ struct Commands {
     all: Vec<String>,
     /// Options of `firewall-cmd`, by the option that selects their zone.
     zones: BTreeMap<String, BTreeSet<String>>,
-    /// Commands that store the result.
-    last: BTreeSet<String>,
+    /// New lines of the files of iptables.
+    saved: BTreeMap<Place, BTreeSet<String>>,
     /// No file is known that would keep a rule.
     is_transient: bool,
 }
 
 impl Files {
     /// Looks for the files that these obstacles need.
-    pub(super) fn read(obstacles: &BTreeSet<Obstacle>) -> Self {
+    pub(super) fn read(obstacles: &BTreeSet<Obstacle>, rules: &OtherRules) -> Self {
         let mut installers = ["dnf", "zypper"].into_iter();
         let installer = installers.find(|name| program::find(name).is_some());
         let mut paths = NFTABLES.into_iter().filter(|_| !obstacles.is_empty());
@@ -64,13 +53,10 @@ impl Files {
                     .collect(),
             ))
         });
-        let existing = |version: usize| {
-            let mut paths = IPTABLES.iter().map(|paths| paths[version]);
-            paths.find(|path| Path::new(path).exists())
-        };
+        let place = |it: &Obstacle| Some((it.clone(), Place::find(it, rules.iptables_rule(it))?));
         Self {
             nftables,
-            iptables: [existing(0), existing(1)],
+            iptables: obstacles.iter().filter_map(place).collect(),
             installer: installer.unwrap_or("apt-get"),
         }
     }
@@ -110,7 +96,10 @@ pub(super) fn open(obstacles: &[&Obstacle], files: &Files) -> String {
         }
         false => "",
     };
-    commands.all.extend(commands.last);
+    let saved = commands.saved.iter();
+    commands
+        .all
+        .extend(saved.map(|(place, rules)| place.insertion(rules)));
     format!("{note}as root run: {}", line(&commands.all.join(" && ")))
 }
 
@@ -217,10 +206,14 @@ impl Commands {
         };
         for selector in selectors {
             self.add(format!("{program} {place} {selector} -j ACCEPT"));
-        }
-        match files.iptables[usize::from(program.starts_with("ip6"))] {
-            Some(path) => drop(self.last.insert(format!("{program}-save -f {path}"))),
-            None => self.is_transient = true,
+            // `iptables-save` would also store the rules of Docker, with the addresses that its containers have at the moment.
+            match files.iptables.get(obstacle) {
+                Some(place) => {
+                    let rules = self.saved.entry(place.clone()).or_default();
+                    rules.insert(format!("-A {} {selector} -j ACCEPT", obstacle.chain));
+                }
+                None => self.is_transient = true,
+            }
         }
     }
 

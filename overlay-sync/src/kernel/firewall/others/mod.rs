@@ -39,6 +39,8 @@ type Searched<'a> = (&'a Owner, Option<bool>, Cow<'a, Chains>);
 #[derive(Debug, Default)]
 pub struct OtherRules {
     tables: Vec<(Owner, Option<bool>, Chains)>,
+    /// The output of `-S`, by the program.
+    listings: BTreeMap<&'static str, String>,
     /// Our links that forward packets.
     links: Vec<OwnLink>,
     lacks_docker_nat: bool,
@@ -120,7 +122,9 @@ impl OtherRules {
                 && !nftables::translates_sources(&objects)
                 && !Iptables::has_legacy_tables();
             for program in Iptables::in_use()? {
-                let chains = iptables::parse(&program.list()?);
+                let listing = program.list()?;
+                let chains = iptables::parse(&listing);
+                all.listings.insert(program.name, listing);
                 let family = if program.is_v6 { "ip6" } else { "ip" };
                 let same = tables.get_mut(&(family.to_owned(), "filter".to_owned()));
                 if let Some(same) = same.filter(|_| !program.is_legacy) {
@@ -150,6 +154,22 @@ impl OtherRules {
     #[must_use]
     pub fn lacks_docker_nat(&self) -> bool {
         self.lacks_docker_nat
+    }
+
+    /// Returns the rule of an obstacle as iptables prints it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn iptables_rule(&self, obstacle: &Obstacle) -> Option<&str> {
+        let Owner::Iptables(program) = obstacle.owner else {
+            return None;
+        };
+        let (lines, start) = (
+            self.listings.get(program)?.lines(),
+            format!("-A {} ", obstacle.chain),
+        );
+        lines
+            .filter(|it| it.starts_with(&start))
+            .nth(obstacle.rule? - 1)
     }
 
     fn add_tables(&mut self, tables: BTreeMap<nftables::TableId, Chains>) {
