@@ -373,7 +373,7 @@ impl Definitions {
         held: &Ports,
     ) -> Result<(), ServiceConflict> {
         let (ports, held) = (service.all_ports(), BTreeSet::from_iter(held.iter()));
-        Ports::new(ports.iter())?;
+        Ports::of_rules(ports.to_rules())?;
         let added: Vec<_> = ports.published().filter(|it| !held.contains(it)).collect();
         if let Ok((_, network)) = self.network_record(service.network.as_str()) {
             let mut subnets = added.iter().filter_map(|it| it.addresses);

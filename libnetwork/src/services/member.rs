@@ -230,7 +230,10 @@ fn read_label(
         .filter(|(at, it)| is_meant(*at, &it.0))
     {
         let (held, added) = (labels.all_ports(), new.all_ports());
-        labels.set_ports(Ports::new(held.iter().chain(added.iter())).map_err(|it| it.to_string())?);
+        labels.set_ports(
+            Ports::of_rules([held.to_rules(), added.to_rules()].concat())
+                .map_err(|it| it.to_string())?,
+        );
         labels.check = new.check.clone().or(labels.check.take());
         labels.scheduler = new.scheduler.or(labels.scheduler);
     }

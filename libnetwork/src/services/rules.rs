@@ -2,13 +2,14 @@
 //!
 //! A definition has them in a field of their own, so an agent before 0.1.3 keeps them and never opens them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use ipnet::IpNet;
-use overlay_sync::record::PortConfig;
+use overlay_sync::record::{PortConfig, Protocol};
 use serde::{Deserialize, Serialize};
 
 use super::ports::{PORTS_MAX, PortsError, shorten};
@@ -68,7 +69,24 @@ impl Port {
     }
 }
 
+impl From<Port> for PortRule {
+    fn from(first: Port) -> Self {
+        Self { first, count: 1 }
+    }
+}
+
 impl PortRule {
+    /// Returns its last port of the hosts.
+    fn last(&self) -> u16 {
+        self.first.config.published_port + (self.count - 1)
+    }
+
+    /// Returns the distance from each port of the hosts to its target.
+    fn shift(&self) -> u16 {
+        let config = &self.first.config;
+        config.target_port.wrapping_sub(config.published_port)
+    }
+
     fn ports(&self) -> impl Iterator<Item = Port> + use<> {
         let first = self.first.clone();
         (0..self.count).filter_map(move |offset| first.after(offset))
@@ -92,27 +110,58 @@ impl PortRule {
     }
 }
 
-/// Joins consecutive ports without names.
-fn ranges(ports: impl Iterator<Item = Port>) -> Vec<PortRule> {
-    let mut ports = Vec::from_iter(ports);
-    ports.sort_by_key(|it| (it.addresses, host_port(&it.config)));
-    let mut rules: Vec<PortRule> = Vec::new();
-    for port in ports {
+/// Removes repetitions, and joins consecutive ports without names.
+fn ranges(given: impl Iterator<Item = PortRule>) -> Vec<PortRule> {
+    let line = |it: &PortRule| {
+        let Port { addresses, config } = &it.first;
+        (*addresses, config.protocol, is_bare(config), it.shift())
+    };
+    let (mut given, mut rules) = (Vec::from_iter(given), Vec::<PortRule>::new());
+    given.sort_by_cached_key(|it| (line(it), it.first.config.published_port, it.clone()));
+    given.dedup();
+    for rule in given {
+        let config = &rule.first.config;
         match rules.last_mut() {
             Some(last)
-                if is_bare(&port.config)
-                    && last.first.after(last.count).as_ref() == Some(&port)
-                    && is_bare(&last.first.config) =>
+                if is_bare(config)
+                    && line(last) == line(&rule)
+                    && config.published_port - 1 <= last.last()
+                    && config.target_port >= last.first.config.target_port =>
             {
-                last.count += 1
+                last.count += rule.last().saturating_sub(last.last());
             }
-            Some(_) | None => rules.push(PortRule {
-                first: port,
-                count: 1,
-            }),
+            Some(_) | None => rules.push(rule),
         }
     }
+    rules.sort_by_key(|it| (it.first.addresses, host_port(&it.first.config)));
     rules
+}
+
+/// Refuses a port of the hosts with two meanings.
+fn check_meanings(rules: &[PortRule]) -> Result<(), PortsError> {
+    let mut rules = Vec::from_iter(rules.iter().filter(|it| it.last() != 0));
+    rules.sort_by_key(|it| host_port(&it.first.config));
+    // Of the earlier rules, the one that ends last.
+    let mut longest: Option<&PortRule> = None;
+    for rule in rules {
+        let (protocol, port) = host_port(&rule.first.config);
+        longest = longest.filter(|it| it.first.config.protocol == protocol && it.last() >= port);
+        let fault = match longest {
+            Some(it) if it.shift() != rule.shift() => "has two targets",
+            Some(it) if it.first.addresses.is_some() != rule.first.addresses.is_some() => {
+                "is given with an address and without"
+            }
+            Some(_) | None => {
+                longest = longest.filter(|it| it.last() > rule.last()).or(Some(rule));
+                continue;
+            }
+        };
+        return Err(PortsError(format!(
+            "port {} {fault}",
+            host_port_text((protocol, port))
+        )));
+    }
+    Ok(())
 }
 
 /// Returns true if a text can have all of a port.
@@ -123,39 +172,34 @@ fn is_bare(port: &PortConfig) -> bool {
 impl Ports {
     /// Removes repetitions. Refuses too many ports, and a port of the hosts with two meanings.
     pub fn new(ports: impl IntoIterator<Item = Port>) -> Result<Self, PortsError> {
-        let (mut seen, mut meanings, mut all) = (BTreeSet::new(), BTreeMap::new(), Vec::new());
-        for port in ports.into_iter().filter(|it| seen.insert(it.clone())) {
-            let (number, meaning) = (
-                host_port(&port.config),
-                (port.config.target_port, port.addresses.is_some()),
+        Self::of_rules(ports.into_iter().map(PortRule::from).collect())
+    }
+
+    /// Does the same for ranges, in a time that does not depend on their lengths.
+    pub fn of_rules(given: Vec<PortRule>) -> Result<Self, PortsError> {
+        let count =
+            |rules: &[PortRule]| rules.iter().map(|it| usize::from(it.count)).sum::<usize>();
+        let all = ranges(given.iter().cloned());
+        check_meanings(&all)?;
+        if count(&all) > EXPANDED_MAX {
+            return Err(too_many());
+        }
+        let (open, mut rules): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|it| it.first.addresses.is_none());
+        let plain: Vec<Port> = if count(&open) + rules.len() <= PORTS_MAX {
+            let (mut seen, given) = (
+                BTreeSet::new(),
+                given.into_iter().filter(|it| it.first.addresses.is_none()),
             );
-            let (target, is_limited) = *meanings.entry(number).or_insert(meaning);
-            if number.1 != 0 && (target, is_limited) != meaning {
-                let fault = if target == meaning.0 {
-                    "is given with an address and without"
-                } else {
-                    "has two targets"
-                };
-                return Err(PortsError(format!(
-                    "port {} {fault}",
-                    host_port_text(number)
-                )));
-            }
-            all.push(port);
-            if all.len() > EXPANDED_MAX {
-                return Err(too_many());
-            }
-        }
-        let (mut plain, limited): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|it| it.addresses.is_none());
-        let mut rules = ranges(limited.into_iter());
-        if plain.len() + rules.len() > PORTS_MAX {
-            let (single, long): (Vec<_>, Vec<_>) = ranges(plain.into_iter())
-                .into_iter()
-                .partition(|it| it.count == 1);
-            plain = single.into_iter().map(|it| it.first).collect();
+            given
+                .flat_map(|it| it.ports())
+                .filter(|it| seen.insert(it.clone()))
+                .collect()
+        } else {
+            let (single, long): (Vec<_>, Vec<_>) = open.into_iter().partition(|it| it.count == 1);
             rules.extend(long);
-        }
+            single.into_iter().map(|it| it.first).collect()
+        };
         match plain.len() + rules.len() <= PORTS_MAX {
             true => Ok(Self {
                 plain: plain.into_iter().map(|it| it.config).collect(),
@@ -181,6 +225,23 @@ impl Ports {
         )
     }
 
+    /// Returns all ports as rules.
+    pub fn to_rules(&self) -> Vec<PortRule> {
+        let plain = self.iter().take(self.plain.len()).map(PortRule::from);
+        plain.chain(self.rules.iter().cloned()).collect()
+    }
+
+    /// Returns the ranges of ports that hosts open. They can overlap.
+    pub fn host_ranges(&self) -> impl Iterator<Item = (Protocol, RangeInclusive<u16>)> + use<> {
+        let rules = self.to_rules().into_iter().filter(|it| it.last() != 0);
+        rules.map(|it| {
+            (
+                it.first.config.protocol,
+                it.first.config.published_port..=it.last(),
+            )
+        })
+    }
+
     /// Returns the ports that hosts open.
     pub fn published(&self) -> impl Iterator<Item = Port> {
         self.iter().filter(|it| it.config.published_port != 0)
@@ -188,7 +249,7 @@ impl Ports {
 
     /// Returns the ports on which a server is expected to listen at all times.
     pub(crate) fn permanent(&self) -> impl Iterator<Item = Port> + use<> {
-        let short = ranges(self.published())
+        let short = ranges(self.to_rules().into_iter().filter(|it| it.last() != 0))
             .into_iter()
             .filter(|it| it.count < ON_DEMAND);
         short.flat_map(|it| it.ports())
@@ -240,13 +301,12 @@ impl FromStr for Ports {
         for part in parts.filter(|it| seen.insert(*it)).take(EXPANDED_MAX + 1) {
             rules.push(part.parse::<PortRule>()?);
         }
-        // Ranges that overlap would otherwise take long.
-        if rules.iter().map(|it| usize::from(it.count)).sum::<usize>() > 2 * EXPANDED_MAX {
+        if rules.len() > EXPANDED_MAX {
             return Err(too_many());
         }
         match rules.is_empty() {
             true => Err(refusal("has no port; write for example 8080:80")),
-            false => Self::new(rules.iter().flat_map(PortRule::ports)),
+            false => Self::of_rules(rules),
         }
     }
 }
@@ -413,6 +473,25 @@ mod tests {
             let ports: Ports = parts.join(",").parse::<Ports>().unwrap().to_string().parse().unwrap();
             prop_assert_eq!(ports.iter().count(), wanted.len());
             prop_assert_eq!(BTreeSet::from_iter(ports.iter()), wanted);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn ranges_mean_the_same_as_their_ports(given in prop::collection::vec((1_u16..600, 1_u16..200, 0_u16..12, 0_usize..12), 1..6)) {
+            let rules = given.iter().map(|(first, count, shift, kind)| {
+                let (last, shift) = (first + count - 1, shift / 11);
+                let address = ["10.0.0.1:", "10.0.0.2:"].get(*kind).unwrap_or(&"");
+                let protocol = ["tcp", "udp"][kind / 9];
+                format!("{address}{first}-{last}:{}-{}/{protocol}", first + shift, last + shift).parse().unwrap()
+            });
+            let rules: Vec<PortRule> = rules.collect();
+            let each = BTreeSet::from_iter(rules.iter().flat_map(PortRule::ports));
+            let meanings = BTreeSet::from_iter(each.iter().map(|it| (host_port(&it.config), it.target(), it.addresses.is_some())));
+            let is_valid = meanings.len() == BTreeSet::from_iter(meanings.iter().map(|it| it.0)).len();
+            let ports = Ports::of_rules(rules).ok();
+            prop_assert_eq!(ports.as_ref().map(|it| it.iter().count()), is_valid.then_some(each.len()));
+            prop_assert_eq!(ports.map(|it| it.iter().collect()), is_valid.then_some(each));
         }
     }
 }

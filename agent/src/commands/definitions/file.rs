@@ -9,7 +9,7 @@ use agent::api::definitions::{EndpointMode, NewNetwork, overlay};
 use agent::api::networks::{NetworkDetails, NetworkRequest};
 use agent::api::services::ServiceDetails;
 use ipnet::IpNet;
-use libnetwork::services::{self, Check, Port, Selection, parse_ports, ports_text};
+use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
 use libnetwork::{Name, Subnets};
 use networkdb::internal::input::{SmallFile, decode, shorten};
 use overlay_sync::Vni;
@@ -23,7 +23,7 @@ use crate::settings::values::lenient;
 const BYTES_MAX: usize = 8 << 20;
 const NETWORKS_MAX: usize = 4_096;
 
-/// Limit on the ports in the list of a service, with repetitions.
+/// Limit on the ports and ranges in the list of a service, with repetitions.
 const LISTED_MAX: usize = 100_000;
 
 /// Limit on the length of an error that quotes the file.
@@ -292,26 +292,23 @@ impl Service {
     }
 
     pub(super) fn ports(&self) -> Result<services::Ports, String> {
-        let (mut error, mut count) = (None, 0);
-        let each = self.ports.iter().map_while(|ports| {
-            let parsed = match ports {
-                Ports::Text(text) => text
-                    .parse()
-                    .map(|it: services::Ports| Vec::from_iter(it.iter())),
-                Ports::Full(port) => Ok(vec![Port {
+        let mut rules = Vec::new();
+        for ports in &self.ports {
+            match ports {
+                Ports::Text(text) => {
+                    let parsed = text.parse::<services::Ports>();
+                    rules.extend(parsed.map_err(|it| it.to_string())?.to_rules());
+                }
+                Ports::Full(port) => rules.push(PortRule::from(Port {
                     addresses: None,
                     config: port.clone(),
-                }]),
-            };
-            let parsed = parsed.map_err(|it| error = Some(it.to_string())).ok()?;
-            count += parsed.len();
-            if count > LISTED_MAX {
-                error = Some("it lists too many ports".to_owned());
+                })),
             }
-            error.is_none().then_some(parsed)
-        });
-        let ports = services::Ports::new(each.flatten()).map_err(|it| it.to_string());
-        error.map_or(ports, Err)
+            if rules.len() > LISTED_MAX {
+                return Err("it lists too many ports".to_owned());
+            }
+        }
+        services::Ports::of_rules(rules).map_err(|it| it.to_string())
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::rc::Rc;
+use std::slice;
 
 use agent::api::definitions::{EndpointMode, NetworkSettings, overlay};
 use agent::api::hosts::Host;
@@ -254,7 +256,7 @@ struct Services<'a> {
     /// The services with a key. Earlier releases have allowed names that differ only in case.
     held: BTreeMap<Key, Vec<&'a ServiceDetails>>,
     seen: BTreeSet<(&'a Name, String)>,
-    ports: BTreeMap<HostPort, String>,
+    ports: BTreeMap<HostPort, Rc<str>>,
     vips: BTreeMap<(String, IpAddr), String>,
     /// The ports of all services of the file.
     wanted: BTreeSet<HostPort>,
@@ -264,10 +266,17 @@ fn key(network: &str, name: &Name) -> Key {
     (network.to_owned(), name.as_str().to_ascii_lowercase())
 }
 
-fn host_ports(ports: &Ports) -> impl Iterator<Item = HostPort> {
-    ports
-        .published()
-        .map(|it| (it.config.protocol, it.config.published_port))
+/// Returns each port of the hosts that some services open, once.
+fn host_ports(all: &[Ports]) -> impl Iterator<Item = HostPort> + use<> {
+    let mut ranges = Vec::from_iter(all.iter().flat_map(Ports::host_ranges));
+    let mut done: Option<HostPort> = None;
+    ranges.sort_by_key(|(protocol, it)| (*protocol, *it.start()));
+    ranges.into_iter().flat_map(move |(protocol, range)| {
+        let known = done.filter(|it| *it >= (protocol, *range.start()));
+        done = done.max(Some((protocol, *range.end())));
+        let skipped = known.map_or(0, |(_, last)| usize::from(last - range.start()) + 1);
+        range.skip(skipped).map(move |it| (protocol, it))
+    })
 }
 
 impl<'a> Services<'a> {
@@ -283,7 +292,7 @@ impl<'a> Services<'a> {
             seen: BTreeSet::new(),
             ports: BTreeMap::new(),
             vips: BTreeMap::new(),
-            wanted: wanted.iter().flat_map(host_ports).collect(),
+            wanted: host_ports(&wanted).collect(),
             file,
             present,
         };
@@ -303,8 +312,9 @@ impl<'a> Services<'a> {
                 format!("service {} of network {network}", held.name),
             );
             if !listed.contains(&key) {
+                let (ports, owner) = (host_ports(&[details.all_ports()]), Rc::from(&*owner));
                 new.ports
-                    .extend(host_ports(&details.all_ports()).map(|port| (port, owner.clone())));
+                    .extend(ports.map(|port| (port, Rc::clone(&owner))));
             }
             new.vips
                 .extend(held.vip.map(|vip| ((network.to_owned(), vip), owner)));
@@ -328,12 +338,13 @@ impl<'a> Services<'a> {
             return Err("it is in the file twice".to_owned());
         }
         let owner = format!("service {} of network {}", service.name, service.network);
-        for (protocol, port) in host_ports(&ports) {
-            if let Some(other) = self
+        let shared = Rc::<str>::from(&*owner);
+        for (protocol, port) in host_ports(slice::from_ref(&ports)) {
+            let other = self
                 .ports
-                .insert((protocol, port), owner.clone())
-                .filter(|it| *it != owner)
-            {
+                .entry((protocol, port))
+                .or_insert_with(|| Rc::clone(&shared));
+            if *other != shared {
                 return Err(format!(
                     "port {port}/{} belongs to {other}",
                     protocol.name()
@@ -409,7 +420,8 @@ impl<'a> Services<'a> {
             return Err("it exists with another VIP or endpoint mode, which cannot change; correct the file, or remove the service first".to_owned());
         }
         let (held_ports, scheduler) = (details.all_ports(), service.scheduler()?);
-        let is_same = BTreeSet::from_iter(ports.iter()) == BTreeSet::from_iter(held_ports.iter())
+        let is_same = (ports == held_ports
+            || BTreeSet::from_iter(ports.iter()) == BTreeSet::from_iter(held_ports.iter()))
             && scheduler == details.selection().unwrap_or_default()
             && BTreeSet::from_iter(&service.aliases) == BTreeSet::from_iter(&held.aliases)
             && service.check == details.check;
@@ -418,7 +430,7 @@ impl<'a> Services<'a> {
         }
         let (network, name, mut steps) = (&service.network, &held.name, Vec::new());
         let (mut release, mut change) = (ServiceChange::default(), ServiceChange::default());
-        let own: BTreeSet<HostPort> = host_ports(&ports).collect();
+        let own: BTreeSet<HostPort> = host_ports(slice::from_ref(&ports)).collect();
         let is_kept = |it: &Port| {
             let number = (it.config.protocol, it.config.published_port);
             own.contains(&number) || !self.wanted.contains(&number)
