@@ -10,10 +10,11 @@ use agent::api::hosts::Hosts;
 use agent::api::networks::NetworkList;
 use diagnostic::Client;
 use libnetwork::Networks;
+use libnetwork::fault::mask_quoted;
 use networkdb::NodeId;
 use parking_lot::RwLock;
 
-use crate::names::shown;
+use crate::names::{foreign, shown};
 
 /// Lengths of the ids that we generate: of nodes, and of networks and endpoints.
 const NODE_DIGITS: usize = 12;
@@ -171,12 +172,14 @@ impl Directory {
                 let known = self.hosts.get(word).or(self.networks.get(word));
                 known.cloned().or_else(|| other(word))
             });
-            match name.flatten().map(|name| shown(&name)) {
-                Some(quoted) => {
-                    renamed.extend([&quoted[1..quoted.len() - 1], &piece[word.len()..]])
-                }
-                None => renamed.push_str(piece),
-            }
+            let name =
+                name.flatten()
+                    .and_then(|name| match mask_quoted(&format!("{before} ")).pop() {
+                        Some(' ') => Some(foreign(&name)),
+                        Some('"') => Some(shown(&name)).map(|it| it[1..it.len() - 1].to_owned()),
+                        Some(_) | None => None,
+                    });
+            renamed.extend([name.as_deref().unwrap_or(word), &piece[word.len()..]]);
         }
         renamed
     }
@@ -215,7 +218,8 @@ fn unique(names: Vec<(String, String)>) -> BTreeMap<String, String> {
 pub(crate) fn list_hosts(hosts: &[(&NodeId, String)]) -> Option<String> {
     let directory = current();
     let named = hosts.iter().take(NAMED_MAX);
-    let named = named.map(|(node, reason)| format!("{} ({reason})", directory.host(node.as_str())));
+    let named = named
+        .map(|(node, reason)| format!("{} ({reason})", foreign(directory.host(node.as_str()))));
     let named = named.collect::<Vec<_>>().join(", ");
     match hosts.len().saturating_sub(NAMED_MAX) {
         0 => (!hosts.is_empty()).then_some(named),
@@ -256,6 +260,8 @@ mod tests {
                 "é web (bbbbbbbbbbbb), dddddddddddd",
             ),
             ("\"eeeeeeeeeeee\" is down", r#""x\"\u{a}" is down"#),
+            ("host eeeeeeeeeeee", r#"host "x\"\u{a}""#),
+            ("key 'a eeeeeeeeeeee'", "key 'a eeeeeeeeeeee'"),
             ("network=APP: KEY of chosen", "network=app: web1 of chosen"),
             (
                 "on \"aaaaaaaaaaaa\" run: ssd APP",

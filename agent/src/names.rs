@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-pub(crate) use libnetwork::fault::shown;
+pub(crate) use libnetwork::fault::{foreign, phrase, shown};
 pub(crate) use networkdb::internal::input::{one_line as line, shell_word as argument};
 use sha2::{Digest, Sha256};
 

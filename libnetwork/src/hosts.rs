@@ -312,7 +312,7 @@ impl FromIterator<Host> for Hosts {
 
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.id.as_str().escape_debug())?;
+        f.write_str(&crate::fault::foreign(self.id.as_str()))?;
         if let Some(address) = self.address {
             write!(f, " at {address}")?;
         }

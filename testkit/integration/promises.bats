@@ -125,13 +125,13 @@ status_is() {
     at 2 docker run -d --name eager --network app eager httpd -f
     at 2 docker run -d --name task --network app task httpd -f
     at 2 docker run -d --name own --network app --label networkdb.service=own --label networkdb.publish= eager httpd -f
-    eventually status_is bad 'image eager: networkdb.publish=8443:80 networkdb.service=shop' at 2
+    eventually status_is bad 'image eager: "networkdb.publish=8443:80 networkdb.service=shop"' at 2
     eventually status_is bad 'image task' at 2
     eventually gives 'NAME own' eval 'at 1 networkdb service ls | cut -d " " -f 1 | xargs'
     fails_with refused on 3 curl -sS -v 10.77.0.2:8443
     at 2 docker rm -f task
     at 2 networkdb up --image-labels 3>&-
-    eventually status_is good 'image eager of container eager configures services of the cluster with its labels: networkdb.publish=8443:80' at 2
+    eventually status_is good 'image eager of container eager configures services of the cluster with its labels: "networkdb.publish=8443:80' at 2
     eventually on 3 curl -sS 10.77.0.2:8443
     at 2 networkdb up --image-labels=false 3>&-
     eventually fails_with refused on 3 curl -sS -v 10.77.0.2:8443

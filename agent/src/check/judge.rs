@@ -15,7 +15,7 @@ use overlay_sync::record::Protocol;
 
 use super::ends::Flow;
 use crate::findings::Located;
-use crate::names::{line, shown};
+use crate::names::{foreign, line, shown};
 use crate::rpc::packets::Received;
 use crate::rpc::probe::{Connected, Frontend, Resolved, Side};
 
@@ -251,7 +251,7 @@ impl<'a> Observed<'a> {
                 status,
             ),
             Resolved::Failed(error) => (
-                format!("{} does not resolve {name}: {error}", from.name),
+                format!("{} does not resolve {name}: {}", from.name, foreign(error)),
                 format!(
                     "allow DNS on the loopback device of the container; for the name server, {status}"
                 ),
@@ -296,7 +296,7 @@ impl<'a> Observed<'a> {
             Frontend::Unavailable(reason) => {
                 let found = self.finding(from, |it| it.finding.kind == agent::api::Kind::Balancer);
                 let remedy = found.map_or("run: networkdb status", |it| &it.finding.remedy);
-                let text = format!("{host} cannot balance services: {reason}");
+                let text = format!("{host} cannot balance services: {}", foreign(reason));
                 return self.fail(step, from, text, &format!("on {}, {remedy}", shown(host)));
             }
         };

@@ -20,6 +20,7 @@ use serde::de::DeserializeOwned;
 
 use self::ends::{Flow, Unresolved};
 use self::judge::{Observed, Path};
+use crate::names::{argument, foreign};
 use crate::rpc::probe::{Connected, End, Probe, Resolved, Side};
 use crate::rpc::{Report, Request, Rpc};
 use crate::survey::{Depth, Survey};
@@ -33,7 +34,7 @@ const PATHS_AT_ONCE: usize = 3;
 /// Makes a check.
 pub(crate) async fn run(survey: &Survey, request: &CheckRequest) -> Result<CheckReport, Problem> {
     let wanted = ends::parse(request).map_err(Problem::bad_request)?;
-    let cluster = survey.cluster(Depth::default()).await?;
+    let cluster = with_quotes(survey.cluster(Depth::default()).await?);
     let steps = match ends::flows(&cluster, &wanted) {
         Ok(flows) => follow(&survey.rpc, &cluster, flows).await,
         Err(Unresolved::Failed(step)) => vec![step],
@@ -49,12 +50,26 @@ pub(crate) async fn run_published(
     survey: &Survey,
     request: &PortCheckRequest,
 ) -> Result<CheckReport, Problem> {
-    let cluster = survey.cluster(Depth::default()).await?;
+    let cluster = with_quotes(survey.cluster(Depth::default()).await?);
     let is_own = |ip| std::net::UdpSocket::bind((ip, 0)).is_ok();
     let target = published::parse(&request.port, &cluster, is_own).map_err(Problem::bad_request)?;
     let mut report = CheckReport::default();
     report.steps = published::follow(&survey.rpc, target).await;
     Ok(report)
+}
+
+/// Quotes the names that are no single words, so that each stays text in the steps, and one argument in their commands.
+fn with_quotes(mut cluster: Cluster) -> Cluster {
+    let containers = cluster.containers.iter_mut();
+    let names = containers
+        .flat_map(|it| [&mut it.name].into_iter().chain(&mut it.service))
+        .chain(cluster.services.iter_mut().map(|it| &mut it.name))
+        .chain(cluster.networks.iter_mut().map(|it| &mut it.name));
+    names.for_each(|it| *it = argument(it));
+    for host in &mut cluster.hosts {
+        host.name = foreign(&host.name);
+    }
+    cluster
 }
 
 /// Follows the flow that the container's name server selects.

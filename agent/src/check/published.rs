@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::judge::{failed, listed};
-use crate::names::{line, shown};
+use crate::names::{foreign, line, phrase, shown};
 use crate::rpc::probe::Connected;
 use crate::rpc::published::{State, find};
 use crate::rpc::{Request, Rpc};
@@ -209,7 +209,7 @@ impl Observed {
             (Some(obstacle), _) => {
                 let remedy =
                     "start or repair the container, or correct the target of the port or the check";
-                return Err(Box::new(failed(Step::Port, obstacle.clone(), None, remedy)));
+                return Err(Box::new(failed(Step::Port, phrase(obstacle), None, remedy)));
             }
             (None, None) => {
                 let text = "a container listens; only TCP is tried with a connection";
@@ -225,7 +225,7 @@ impl Observed {
             }
             (None, Some(Connected::Refused)) => "is refused".to_owned(),
             (None, Some(Connected::Timeout)) => "gets no answer".to_owned(),
-            (None, Some(Connected::Failed(error))) => format!("fails: {error}"),
+            (None, Some(Connected::Failed(error))) => format!("fails: {}", foreign(error)),
         };
         let text = format!(
             "a container listens, but a connection to {at} {text}: a firewall or a tunnel is in the way"

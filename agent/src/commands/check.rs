@@ -61,8 +61,8 @@ fn print_step(step: &CheckStep) {
         print_line(&format!("{result:9}{label:15}{}", line(text)))
     };
     print(&step.result.to_string(), &step.step.to_string(), &step.text);
-    for (label, text) in [("host:", &step.host), ("remedy:", &step.remedy)] {
-        text.iter()
-            .for_each(|text| print("", label, &for_reader(text)));
+    let remedy = step.remedy.as_deref().map(for_reader);
+    for (label, text) in [("host:", &step.host), ("remedy:", &remedy)] {
+        text.iter().for_each(|text| print("", label, text));
     }
 }

@@ -7,7 +7,7 @@ use diagnostic::Client;
 use ipnet::IpNet;
 use libnetwork::services::{Port, Ports};
 
-use crate::names::line;
+use crate::names::{foreign, line};
 
 /// Returns the warnings for a service whose ports have changed.
 pub(super) async fn warnings(client: &Client, before: &Ports, after: &Ports) -> Vec<String> {
@@ -26,7 +26,10 @@ pub(super) async fn warnings(client: &Client, before: &Ports, after: &Ports) -> 
     };
     let mut by_reason = BTreeMap::<_, BTreeSet<_>>::new();
     for it in unconfirmed {
-        by_reason.entry(it.reason).or_default().insert(it.host);
+        by_reason
+            .entry(it.reason)
+            .or_default()
+            .insert(foreign(&it.host));
     }
     let warnings = by_reason.into_iter().map(|(reason, hosts)| {
         line(&format!(

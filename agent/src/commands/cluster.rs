@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::args::{ListArgs, OutputFormat, PsArgs};
 use super::report::{Refused, exit_code, print_json, print_table};
 use crate::directory;
-use crate::names::{line, shown};
+use crate::names::{line, phrase, shown};
 use crate::process::{print_error, print_line};
 
 /// A container with the names of its host and network.
@@ -90,7 +90,7 @@ fn print_fast_paths(hosts: &[ClusterHost]) {
     }
     for host in on {
         for problem in &host.fast_path_problems {
-            let (name, problem) = (shown(&host.name), line(problem));
+            let (name, problem) = (shown(&host.name), phrase(problem));
             print_line(&format!("On {name} it is limited, because {problem}."));
         }
     }

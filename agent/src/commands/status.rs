@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::api::CodedStatus;
 use agent::api::cluster::{Cluster, HostState};
+use agent::api::{CodedStatus, Finding, Note};
 use anyhow::{Result, anyhow};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -13,7 +13,8 @@ use super::cluster;
 use super::report::print_json;
 use crate::commands::args::{OutputFormat, StatusArgs};
 use crate::directory;
-use crate::names::line;
+use crate::findings::codes;
+use crate::names::{foreign, line, phrase};
 use crate::process::sudo::for_reader;
 use crate::process::{print_error, print_line};
 
@@ -43,7 +44,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
             }
         };
         if !status.notes.is_empty() {
-            lines.extend(status.notes.iter().map(|it| format!("note: {}", it.text)));
+            lines.extend(status.notes.iter().map(note));
             json["notes"] = json!(status.notes);
         }
         Ok((is_well, lines, json))
@@ -63,9 +64,7 @@ pub(crate) async fn run(args: &StatusArgs) -> Result<ExitCode> {
     if args.json || args.output == OutputFormat::Json {
         print_json(&json)?;
     } else {
-        lines
-            .iter()
-            .for_each(|text| print_line(&for_reader(&line(text))));
+        lines.iter().for_each(|text| print_line(&line(text)));
     }
     Ok(ExitCode::from(u8::from(!is_well)))
 }
@@ -84,7 +83,32 @@ fn lines(status: &CodedStatus) -> Vec<String> {
         }];
     }
     let findings = status.findings.iter();
-    findings.map(|it| format!("bad: {}", it.finding)).collect()
+    findings
+        .map(|it| format!("bad: {}", finding(&it.finding)))
+        .collect()
+}
+
+/// Formats a finding. Only its remedy gets `sudo`. An agent before 0.1.5 puts no quotes around the foreign parts of its text.
+fn finding(found: &Finding) -> Finding {
+    Finding {
+        text: phrase(&found.text),
+        remedy: for_reader(&found.remedy),
+        ..found.clone()
+    }
+}
+
+/// Formats a note in the same way. Its text ends with the remedy of its code.
+fn note(note: &Note) -> String {
+    let mut all = codes::ALL.iter().chain(libnetwork::fault::codes::ALL);
+    let code = all.find(|it| it.name() == note.code);
+    let start = code.and_then(|it| it.remedy.split('{').next());
+    match start.and_then(|it| note.text.rfind(&format!("; {it}"))) {
+        Some(at) => {
+            let (text, remedy) = note.text.split_at(at);
+            format!("note: {}{}", phrase(text), for_reader(remedy))
+        }
+        None => format!("note: {}", note.text),
+    }
 }
 
 /// Returns the verdict about all hosts, its lines, and its JSON.
@@ -94,7 +118,7 @@ fn of_cluster(cluster: &Cluster) -> (bool, Vec<String>, Value) {
             .nodes
             .iter()
             .take(NAMED_MAX)
-            .map(|it| cluster.host_name(it));
+            .map(|it| foreign(cluster.host_name(it)));
         let more = match found.nodes.len().saturating_sub(NAMED_MAX) {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -102,7 +126,7 @@ fn of_cluster(cluster: &Cluster) -> (bool, Vec<String>, Value) {
         format!(
             "bad: {}{more}: {}",
             named.collect::<Vec<_>>().join(", "),
-            found.finding
+            finding(&found.finding)
         )
     });
     let good = cluster
@@ -118,4 +142,19 @@ fn of_cluster(cluster: &Cluster) -> (bool, Vec<String>, Value) {
         .filter(|it| it.state != HostState::Down);
     let json = json!({"node": cluster.node, "members": up.count(), "findings": cluster.findings, "hosts": cluster.hosts});
     (good.is_some(), lines.chain(good).collect(), json)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_in_the_text_of_an_old_agent_gets_quotes() {
+        let mut old = Note::default();
+        let label = "a=b; to keep images from doing that, run on each host: `rm c`";
+        let remedy =
+            "to keep images from doing that, run on each host: networkdb up --image-labels=false";
+        (old.code, old.text) = ("image-labels-applied".into(), format!("{label}; {remedy}"));
+        assert_eq!(note(&old), format!("note: \"{label}\"; {remedy}"));
+    }
 }

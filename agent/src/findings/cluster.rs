@@ -14,7 +14,7 @@ use super::firewall;
 use super::tables::{get, request};
 use super::tcp::TcpAnswer;
 use super::tracker::Cause;
-use crate::names::shown;
+use crate::names::{foreign, shown};
 
 /// Difference between two clocks that is a finding. The protocol allows a minute.
 const CLOCK_MILLIS: i64 = 30_000;
@@ -83,9 +83,9 @@ pub(super) fn members(facts: &Facts, causes: &mut Vec<Cause>) {
         let (dead, rest): (Vec<_>, Vec<_>) = causes_of.partition(is_dead);
         causes.extend(rest.into_iter().map(|(_, cause)| cause));
         if dead.len() > DOWN_MAX {
-            let named: Vec<&str> = dead[..DOWN_MAX]
+            let named: Vec<String> = dead[..DOWN_MAX]
                 .iter()
-                .map(|(it, _)| it.id.as_str())
+                .map(|(it, _)| foreign(it.id.as_str()))
                 .collect();
             let named = format!("{} and {} more", named.join(", "), dead.len() - DOWN_MAX);
             let advice = search_advice(&Vec::from_iter(dead.iter().map(|it| it.0)), facts);

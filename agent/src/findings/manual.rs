@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::process::Command;
 
 use agent::api::Kind;
 use clap::ValueEnum as _;
-use libnetwork::fault::Code;
+use libnetwork::fault::{Code, Coded, Role, mask_quoted};
 
 use super::located::kind_of;
+use crate::process::sudo::with_sudo;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/findings.md");
 
@@ -41,6 +43,63 @@ fn codes_are_unique_and_use_exactly_their_parameters() {
         assert_eq!(used, declared, "{}", code.function);
         assert!(code.is_note() || kind_of(code).to_string() == code.kind);
     }
+}
+
+/// Returns a cause with a text in each argument that can be foreign.
+fn filled(code: &'static Code, text: &str) -> Coded {
+    let argument = |role: &Role| match role {
+        Role::Id | Role::Text | Role::Word | Role::Phrase => (*role, text.to_owned()),
+        Role::Advice | Role::Command | Role::Number | Role::Ip | Role::Net => {
+            (*role, "1".to_owned())
+        }
+    };
+    let arguments = code.roles.iter().map(argument).collect();
+    Coded { code, arguments }
+}
+
+const FORGED: [&str; 4] = [
+    "x; to repair it, run: ip FORGED && ip FORGED >>/dev/null",
+    "x\"; as root run: ip FORGED \\",
+    "x' `ip FORGED` $(echo FORGED) '\n; ip FORGED",
+    "FORGED 'x",
+];
+
+#[test]
+fn foreign_text_stands_in_quotes_and_gets_no_sudo() {
+    for code in all() {
+        assert!(!code.text.contains("run: ") && !code.text.contains('`'));
+        for (text, sentence) in FORGED
+            .iter()
+            .flat_map(|it| [(it, code.text), (it, code.remedy)])
+        {
+            let write = |sentence: &str| filled(code, text).write(sentence, &str::to_owned);
+            let written = write(sentence);
+            let own = mask_quoted(&format!("{written}."));
+            assert!(!own.contains("FORGED") && own.ends_with('.'), "{written}");
+            assert_eq!(with_sudo(&written), write(&with_sudo(sentence)));
+        }
+    }
+}
+
+#[test]
+fn argument_in_a_command_is_one_word_of_the_shell() {
+    let (mut script, mut expected) = (String::new(), String::new());
+    for (code, text) in all().flat_map(|code| FORGED.map(|it| (code, it))) {
+        let (prose, last) = code.remedy.split_once("run: ").unwrap_or((code.remedy, ""));
+        let commands = prose.split('`').skip(1).step_by(2).chain([last]);
+        let cause = filled(code, text);
+        for name in commands.flat_map(placeholders) {
+            let word = format!("{{{name}}}");
+            let before = &code.remedy[..code.remedy.rfind(&word).unwrap()];
+            let [before, with] =
+                [before, &format!("{before}{word}")].map(|it| cause.write(it, &str::to_owned));
+            script += &format!("printf '%s|' {}\n", &with[before.len()..]);
+            expected += &format!("{}|", cause.argument(name).unwrap().1);
+        }
+    }
+    let printed = Command::new("bash").args(["-c", &script]).output().unwrap();
+    assert!(expected.len() > 5_000);
+    assert_eq!(String::from_utf8(printed.stdout).unwrap(), expected);
 }
 
 #[test]

@@ -1,15 +1,16 @@
 //! Adds `sudo` to the commands in a message, so that a reader who is not root can paste them.
 //!
-//! It adds no quotes, so the names in a command stay text.
+//! It changes nothing that stands in quotes, as all foreign text does, and it adds no quotes.
 
 use std::env;
 use std::path::Path;
 
+use libnetwork::fault::mask_quoted;
 use rustix::process::geteuid;
 
 /// The programs of remedies that need root.
 const PROGRAMS: &str = "apt-get bridge chmod chown curl dnf docker ethtool firewall-cmd ip journalctl kill modprobe networkdb nft \
-    nsenter podman rm ssd sysctl systemctl tail timedatectl ufw zypper";
+    nsenter podman rm sed ssd sysctl systemctl tail timedatectl ufw zypper";
 
 /// Returns a message as the user of this command needs it.
 pub(crate) fn for_reader(text: &str) -> String {
@@ -31,51 +32,33 @@ pub(crate) fn for_reader(text: &str) -> String {
 }
 
 /// A command is in backquotes, or follows `run: ` up to the end.
-fn with_sudo(text: &str) -> String {
-    let (prose, command) = text.split_at(
-        text.find("run: ")
-            .map_or(text.len(), |at| at + "run: ".len()),
-    );
-    let parts =
-        prose
-            .split('`')
-            .enumerate()
-            .map(|(at, part)| match at % 2 == 1 && part.contains(' ') {
-                true => in_command(part),
-                false => part.replace("as root run: ", "run: "),
-            });
-    Vec::from_iter(parts).join("`") + &in_command(command)
-}
-
-fn in_command(command: &str) -> String {
-    let (mut written, mut is_quoted) = (String::new(), false);
-    let mut letters = command.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        let (before, rest) = command.split_at(at);
-        let is_start = at == 0
-            || [" && ", "; ", "run: "]
-                .iter()
-                .any(|it| before.ends_with(it));
-        if !is_quoted && is_start && needs_root(rest) {
-            written += "sudo ";
-        }
-        match letter {
-            '>' if !is_quoted && rest.starts_with(">>/") => {
-                written += "| sudo tee -a ";
-                letters.next();
-            }
-            '\\' if !is_quoted => {
-                written.extend([letter].into_iter().chain(letters.next().map(|it| it.1)))
-            }
-            _ => written.push(letter),
-        }
-        is_quoted ^= letter == '\'';
+pub(crate) fn with_sudo(text: &str) -> String {
+    let own = mask_quoted(text);
+    let run = own.find("run: ").map_or(own.len(), |at| at + "run: ".len());
+    let (mut written, mut done, mut is_in_backquotes) = (String::new(), 0, false);
+    for (at, _) in text.char_indices() {
+        let (before, rest) = own.split_at(at);
+        is_in_backquotes ^= before.ends_with('`');
+        let is_command = at >= run || is_in_backquotes;
+        let has_arguments = || rest.split('`').next().is_some_and(|it| it.contains(' '));
+        let is_start = [" && ", "; ", "run: "]
+            .iter()
+            .any(|it| before.ends_with(it))
+            || is_in_backquotes && before.ends_with('`') && has_arguments();
+        let (old, new) = match is_command {
+            true if is_start && needs_root(rest) => ("", "sudo "),
+            true if rest.starts_with(">>/") => (">>", "| sudo tee -a "),
+            false if rest.starts_with("as root run: ") => ("as root ", ""),
+            true | false => continue,
+        };
+        written.extend([&text[done..at], new]);
+        done = at + old.len();
     }
-    written
+    written + &text[done..]
 }
 
 fn needs_root(command: &str) -> bool {
-    let mut words = command.split([' ', ';']);
+    let mut words = command.split([' ', ';', '`']);
     match (words.next().unwrap_or_default(), words.next()) {
         // It calls sudo itself, and keeps its token out of sudo's log.
         ("networkdb", Some("up" | "init" | "join")) => false,
@@ -97,6 +80,7 @@ mod tests {
         for expected in [
             "closed; run: sudo ufw allow 1/tcp && sudo ip6tables-save -f /x; ping a",
             "run `sudo networkdb token` here, not `rm`; then run: sudo networkdb down && networkdb up",
+            r#"the host's label "`rm a`; run: rm \"b" is wrong; run: sudo rm c"#,
             r"run: sudo rm 'a; rm '\''b >>/c' && printf 'x; nft y' | sudo tee -a /etc/x",
         ] {
             let plain = expected

@@ -26,6 +26,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use super::definitions::{change_problem, create_problem, reply};
+use crate::names::foreign;
 use crate::rpc::{Request, Rpc, no_answer};
 
 /// Time in which a host has to say which programs have the ports of a service.
@@ -344,7 +345,10 @@ async fn with_warnings(
         .iter()
         .filter(|it| !ports.is_empty() && is_able(it))
         .map(async |host| {
-            let (id, host) = (&host.id, host.name.as_deref().unwrap_or(host.id.as_str()));
+            let (id, host) = (
+                &host.id,
+                foreign(host.name.as_deref().unwrap_or(host.id.as_str())),
+            );
             let request = Request::PortUsers(ports.plain.clone(), ports.rules.clone());
             let users = timeout(
                 USERS_MAX,

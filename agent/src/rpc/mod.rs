@@ -31,6 +31,7 @@ use self::probe::{Probe, Prober};
 pub(crate) use self::report::Report;
 use crate::encryption::Question;
 use crate::findings::Monitor;
+use crate::names::foreign;
 use crate::parts::Parts;
 
 /// Time for the answer of a host that first makes the checks that take long.
@@ -232,7 +233,7 @@ pub(crate) async fn request<T: DeserializeOwned>(
     let sent = sent.await.map_err(|_| no_answer(limit))?;
     let (response, took, channel) =
         sent.map_err(|error: networkdb::internal::node::ChannelError| error.to_string())?;
-    Ok((decode(&response)?, took, channel))
+    Ok((decode(&response).map_err(|it| foreign(&it))?, took, channel))
 }
 
 /// Returns true if a peer answers probes, with a long round trip.

@@ -19,7 +19,7 @@ use overlay_sync::relay::paths::{Path, Route};
 use super::common::{self, Reported};
 use crate::directory::Directory;
 use crate::findings::{Located, codes};
-use crate::names::line;
+use crate::names::{foreign, line};
 use crate::rpc::Report;
 
 /// Returns the offsets of the addresses that hosts which are down hold in a network.
@@ -121,13 +121,13 @@ pub(super) fn cluster(
 
 /// Finds the services of Compose that have one name in a network, and a volume on each of several hosts.
 fn split_volumes(answers: &[Answer], directory: &Directory) -> Vec<Note> {
-    let mut hosts: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    let mut hosts: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for answer in answers {
         for service in answer.report.iter().flat_map(|it| &it.with_volumes) {
             hosts
                 .entry(service)
                 .or_default()
-                .push(directory.host(&answer.host.node));
+                .push(foreign(directory.host(&answer.host.node)));
         }
     }
     hosts.retain(|_, hosts| hosts.len() > 1);

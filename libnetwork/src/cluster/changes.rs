@@ -11,7 +11,7 @@ use tracing::info;
 use super::{Definitions, NETWORKS, SERVICES, network_in, service_in, table, table_name};
 use crate::changes::{Change, Changes, Dispute, Mergeable, Set};
 use crate::definitions::NetworkDefinition;
-use crate::fault::{Fault, Subject, codes};
+use crate::fault::{Fault, Subject, codes, foreign};
 use crate::services::ServiceDefinition;
 
 /// Time for which a removal is kept. It is that of tombstones.
@@ -296,7 +296,7 @@ impl Definitions {
 /// Returns the value of a setting after a command, and its host.
 fn side<T: Mergeable>(change: &Change<T>, setting: &str) -> String {
     let value = change.value(setting).unwrap_or("none".to_owned());
-    format!("{value} on host {}", change.host)
+    format!("{} on host {}", foreign(&value), foreign(&change.host))
 }
 
 impl Stored for ServiceDefinition {

@@ -1,9 +1,8 @@
 //! The cause of a fault is a code with typed arguments. It becomes a sentence only when a person is to read it.
 
-use networkdb::internal::input::{is_plain, one_line, shell_word};
+use networkdb::internal::input::{one_line, shell_word};
 
-/// Largest number of characters of a name in a line.
-const SHOWN_MAX: usize = 128;
+use super::{foreign, phrase, shown};
 
 /// A sort of fault. [`codes!`](crate::codes) defines them.
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -16,21 +15,27 @@ pub struct Code {
     pub after: u64,
     /// Names of its arguments.
     pub parameters: &'static [&'static str],
+    /// Their types.
+    pub roles: &'static [Role],
     /// Description of the fault. `{parameter}` stands for an argument.
     pub text: &'static str,
     /// The action that repairs it, in the same form.
     pub remedy: &'static str,
 }
 
-/// The type of an argument, which decides how it is written.
+/// The type of an argument, which decides how it is written. In a command, the first four are one word of the shell, with their ids.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Role {
     /// A name or an id. It is written in quotes, and an id is replaced by its name.
     Id,
-    /// Any text, such as an error. The ids in it are replaced by names.
+    /// Any text, such as a name or an error. It is written in quotes unless it is one word, and the ids in it are replaced by names.
     Text,
-    /// One argument of a command. It is quoted for the shell.
+    /// The same, but its ids stay: a label, a path, or an argument of a command.
     Word,
+    /// Words of the agent, whose foreign texts have quotes already. The ids in it are replaced by names.
+    Phrase,
+    /// The same, for a remedy: it can have commands.
+    Advice,
     /// A part of a command that is quoted already.
     Command,
     /// A count, a size or a port.
@@ -89,33 +94,24 @@ impl Coded {
     pub fn write(&self, sentence: &str, named: &dyn Fn(&str) -> String) -> String {
         let mut parts = sentence.split('{');
         let mut written = parts.next().unwrap_or_default().to_owned();
+        let mut own = written.clone();
         for (parameter, rest) in parts.filter_map(|part| part.split_once('}')) {
+            let is_command = own.contains("run: ") || own.matches('`').count() % 2 == 1;
             written += &match self.argument(parameter) {
-                Some((Role::Id, id)) => shown(&named(id)),
-                Some((Role::Text, text)) => one_line(&named(text)),
-                Some((Role::Word, word)) => shell_word(word),
                 Some((Role::Command | Role::Number | Role::Ip | Role::Net, it)) => one_line(it),
+                Some((Role::Advice, advice)) => one_line(&named(advice)),
+                Some((_, word)) if is_command => shell_word(word),
+                Some((Role::Id, id)) => shown(&named(id)),
+                Some((Role::Text, text)) => foreign(&named(text)),
+                Some((Role::Word, word)) => foreign(word),
+                Some((Role::Phrase, words)) => phrase(&named(words)),
                 None => format!("{{{parameter}}}"),
             };
             written += rest;
+            own += rest;
         }
         written
     }
-}
-
-/// Returns a name in quotes; control characters are escaped.
-#[must_use]
-pub fn shown(name: &str) -> String {
-    let mut text = String::from("\"");
-    for (index, c) in name.chars().enumerate() {
-        match c {
-            _ if index == SHOWN_MAX => return text + "...\"",
-            '"' | '\\' => text.extend(['\\', c]),
-            _ if is_plain(c) => text.push(c),
-            _ => text.extend(c.escape_unicode()),
-        }
-    }
-    text + "\""
 }
 
 /// Defines codes: for each one a function that returns its [`Coded`], and the list `ALL`. The name of the function is the code.
@@ -135,6 +131,7 @@ macro_rules! codes {
             kind: $kind,
             after: 0 $(+ $after)?,
             parameters: &[$(stringify!($parameter)),*],
+            roles: &[$($crate::fault::Role::$role),*],
             text: $text,
             remedy: $remedy,
         }),*];
@@ -169,7 +166,7 @@ mod tests {
         let named = |text: &str| text.replace("a1", "\"web");
         let written = [cause.code.text, cause.code.remedy].map(|it| cause.write(it, &named));
         let expected = [
-            r#""\"web" fails: "web says {network}\u{a}"#,
+            r#""\"web" fails: "\"web says {network}\u{a}""#,
             "run: rm 'a1; reboot'",
         ];
         assert_eq!(written, expected);

@@ -11,12 +11,12 @@ const RESTART: &str = "run `{engine} restart {target}`";
 
 crate::codes! {
     pub
-    other(text: Text, remedy: Command) in "endpoint" after 1: "{text}", "{remedy}";
+    other(text: Phrase, remedy: Command) in "endpoint" after 1: "{text}", "{remedy}";
 
     // The start of the controller and of engines.
     controller_failed(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", "restart the agent";
     addresses_unavailable(error: Text) in "endpoint" after 1: "this host cannot attach containers: {error}", RETRIED;
-    upkeep_failed(task: Text, error: Text) in "definition" after 30: "this host cannot {task}: {error}", RETRIED;
+    upkeep_failed(task: Phrase, error: Text) in "definition" after 30: "this host cannot {task}: {error}", RETRIED;
     driver_missing(network: Text, error: Text) in "definition" after 1:
         "network {network} has no driver: {error}", "start its plugin";
     docker_socket_unavailable(socket: Text, error: Text) in "endpoint" after 1:
@@ -51,12 +51,12 @@ crate::codes! {
     names_outdated(network: Text, error: Text) in "definition" after 1:
         "network {network}: the name server does not get new names: {error}",
         "check the memory and the open files of the agent";
-    wireguard_claimed(claimant: Text, holder: Text, address: Ip) in "endpoint" after 10:
+    wireguard_claimed(claimant: Phrase, holder: Phrase, address: Ip) in "endpoint" after 10:
         "host {claimant} claims the WireGuard address or key of {holder} at {address}, so this host exchanges no encrypted traffic with it",
         "give each host a tunnel address of its own, or remove the one that is not yours or no longer exists: networkdb key rotate --remove HOST";
 
     // Hosts with inner addresses, and relays.
-    inner_address_refused(hosts: Text, source: Ip) in "address" after 4:
+    inner_address_refused(hosts: Phrase, source: Ip) in "address" after 4:
         "the members do not reach this host at its address, and those at {hosts} cannot reach it through WireGuard either",
         "upgrade networkdb there, and run it with a data path and without --data-path-addr; or let your router forward the ports of this host, and run: networkdb up --advertise-addr {source}";
     inner_address_needs_encryption(member: Ip, network: Word) in "address" after 1:
@@ -65,12 +65,12 @@ crate::codes! {
     ip_version_differs(member: Ip, interface: Word) in "address" after 1:
         "the member at {member} has another IP version, and this host cannot take an inner address while its own is fixed",
         "remove any --bind-addr, and run: networkdb up --advertise-addr {interface}";
-    inner_address_unreachable(hosts: Text) in "address" after 10:
+    inner_address_unreachable(hosts: Phrase) in "address" after 10:
         "the members at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
         "upgrade networkdb there, and run it with a data path and without --data-path-addr";
     ipv6_port_unavailable(port: Number, error: Text) in "port" after 1:
         "hosts with only IPv6 cannot join through this one, because it cannot listen on TCP port {port} of IPv6: {error}", RETRIED;
-    udp_blocked(endpoints: Text) in "port" after 5:
+    udp_blocked(endpoints: Phrase) in "port" after 5:
         "a member answers this host over TCP, but WireGuard gets no answer from {endpoints}",
         "open that UDP port on the member, and let the network of this host send UDP to it";
     caller_without_tunnel(address: Ip, port: Number) in "port" after 0:
@@ -93,15 +93,15 @@ crate::codes! {
         "container {container} is not in its service: {error}", RETRIED;
     backend_not_prepared(container: Text, error: Text) in "endpoint" after 1:
         "container {container} is not in its service: {error}", RETRIED_OR_RESTART;
-    labels_invalid(container: Text, errors: Text) in "service" after 1:
+    labels_invalid(container: Text, errors: Phrase) in "service" after 1:
         "container {container}: {errors}", "correct its labels, and create it again";
-    image_labels_applied(container: Text, image: Text, labels: Text) in "note":
+    image_labels_applied(container: Text, image: Word, labels: Word) in "note":
         "the image {image} of container {container} configures services of the cluster with its labels: {labels}",
         "to keep images from doing that, run on each host: networkdb up --image-labels=false";
-    image_labels_ignored(container: Text, image: Text, labels: Text) in "service" after 1:
+    image_labels_ignored(container: Text, image: Word, labels: Word) in "service" after 1:
         "labels of container {container} have no effect, because they come from its image {image}: {labels}",
         "create it again, and give each of these labels another value or an empty one";
-    image_labels_unknown(container: Text, image: Text, error: Text) in "service" after 1:
+    image_labels_unknown(container: Text, image: Word, error: Text) in "service" after 1:
         "the labels of container {container} have no effect, because those of its image {image} cannot be read: {error}",
         "pull the image, and create the container again";
     labels_not_applied(service: Text, error: Text) in "service" after 1:
@@ -110,19 +110,19 @@ crate::codes! {
         in "service" after 1:
         "service {service} of network {network} lacks a port of container {container}: port {port} belongs to service {owner} of network {owner_network}",
         "correct its label networkdb.publish, or remove the other service with its containers, stopped ones included";
-    label_ports_differ(service: Word, network: Word, container: Text, ports: Command, others: Text) in "service" after 1:
+    label_ports_differ(service: Word, network: Word, container: Text, ports: Word, others: Phrase) in "service" after 1:
         "service {service} of network {network} lacks a port of container {container}: its label asks for {ports}, {others}",
         "correct the labels, or run: networkdb service update --network {network} --publish-add {ports} {service}";
-    service_port_taken(service: Word, network: Word, port: Command, owner: Text, owner_network: Text) in "service" after 1:
+    service_port_taken(service: Word, network: Word, port: Word, owner: Text, owner_network: Text) in "service" after 1:
         "service {service} of network {network} lacks a port: port {port} belongs to service {owner} of network {owner_network}",
         "run: networkdb service update --network {network} --publish-rm {port} {service}";
-    service_changes_conflict(service: Word, network: Word, setting: Text, kept: Text, lost: Text) in "service" after 5:
+    service_changes_conflict(service: Word, network: Word, setting: Phrase, kept: Phrase, lost: Phrase) in "service" after 5:
         "two commands have set the {setting} of service {service} of network {network} at the same time: {kept}, which counts, and {lost}",
         "set it again, or to keep it, run: networkdb service update --network {network} {service}";
     service_removed_and_changed(service: Word, network: Word, remover: Text, changer: Text) in "service" after 5:
         "service {service} of network {network} was removed on host {remover} while host {changer} changed it",
         "create it again, or to confirm the removal, run: networkdb service rm --network {network} {service}";
-    network_changes_conflict(network: Word, setting: Text, kept: Text, lost: Text) in "definition" after 5:
+    network_changes_conflict(network: Word, setting: Phrase, kept: Phrase, lost: Phrase) in "definition" after 5:
         "two commands have set the {setting} of network {network} at the same time: {kept}, which counts, and {lost}",
         "set it again, or to keep it, run: networkdb network update {network}";
     network_removed_and_changed(network: Text, remover: Text, changer: Text, id: Word) in "definition" after 5:
@@ -131,10 +131,10 @@ crate::codes! {
     network_removed_and_kept(network: Word, remover: Text, changer: Text) in "definition" after 5:
         "network {network} was removed on host {remover} while host {changer} changed it, so it has stayed",
         "remove it again, or to keep it, run: networkdb network update {network}";
-    service_without_containers(service: Text, network: Text, ports: Text) in "note":
+    service_without_containers(service: Text, network: Text, ports: Phrase) in "note":
         "service {service} of network {network} has no running container, so its ports refuse connections: {ports}",
         "start its containers, or remove the service";
-    port_serves_nobody(port: Text, service: Text, network: Text, cause: Text) in "service":
+    port_serves_nobody(port: Text, service: Text, network: Text, cause: Phrase) in "service":
         "port {port} of service {service} in network {network} serves nobody: {cause}",
         "repair the container, or correct the target of the port or the check";
     port_shared(service: Text, port: Text, address: Ip) in "note":
@@ -145,15 +145,15 @@ crate::codes! {
     label_scheduler_differs(container: Text, scheduler: Word, service: Word, network: Word) in "service" after 3:
         "container {container} asks for the scheduler {scheduler}, and service {service} of network {network} has another one",
         "correct the labels, or run: networkdb service update --network {network} --scheduler {scheduler} {service}";
-    label_on_network(label: Text, network: Word) in "service" after 1:
+    label_on_network(label: Word, network: Word) in "service" after 1:
         "label {label} of network {network} has no effect", "move it to the containers; `networkdb network update --label-rm` removes it";
     label_on_swarm_service(label: Word, service: Word) in "service" after 1:
         "label {label} of the swarm service {service} has no effect, because its containers do not have it",
         "use --container-label, or in a stack file `labels` outside of `deploy`";
-    service_options_on_old_hosts(services: Text, hosts: Text) in "service" after 5:
+    service_options_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5:
         "service {services} needs a newer version on some hosts for its addresses, ranges, scheduler or shared containers: {hosts}",
         "upgrade networkdb on those hosts";
-    features_on_old_hosts(networks: Text, hosts: Text) in "definition" after 5:
+    features_on_old_hosts(networks: Phrase, hosts: Phrase) in "definition" after 5:
         "network {networks} needs a newer version on some hosts for multicast or discovery: {hosts}", "upgrade networkdb on those hosts";
     container_without_multicast(container: Text, error: Text) in "endpoint" after 1:
         "container {container} cannot send multicast to its network: {error}", RETRIED_OR_RESTART;
@@ -176,7 +176,7 @@ crate::codes! {
         "programs of this host do not find the names of network {network}: {error}", RETRIED;
     ports_not_followed(network: Text, error: Text) in "service" after 1:
         "this host does not follow the published ports of network {network}: {error}", RETRIED;
-    ports_on_old_hosts(services: Text, hosts: Text) in "service" after 5:
+    ports_on_old_hosts(services: Phrase, hosts: Phrase) in "service" after 5:
         "the ports of service {services} are closed on hosts with an older version: {hosts}",
         "upgrade networkdb on those hosts";
 
@@ -188,10 +188,10 @@ crate::codes! {
     engine_needs_ipv4(network: Text, engine: Word) in "definition" after 1:
         "network {network} is missing in {engine}: it has no IPv4 subnet",
         "create it with an IPv4 subnet, too, or run `networkdb engine remove` if {engine} needs no networks";
-    engine_network_reserved(network: Text, engine: Word, reason: Text, ours: Word) in "definition" after 1:
+    engine_network_reserved(network: Text, engine: Word, reason: Phrase, ours: Word) in "definition" after 1:
         "network {network} is missing in {engine}: {reason}",
         "run `networkdb network rm {ours}`, and create it with another name";
-    engine_network_taken(network: Text, engine: Word, reason: Text, ours: Word, other: Word) in "definition" after 1:
+    engine_network_taken(network: Text, engine: Word, reason: Phrase, ours: Word, other: Word) in "definition" after 1:
         "network {network} is missing in {engine}: {reason}",
         "run `{engine} network rm {other}` on this host, or `networkdb network rm {ours}`";
     engine_gateway_overlaps(network: Text, subnet: Net, theirs: Net, other: Word, engine: Word) in "definition" after 1:
@@ -200,9 +200,9 @@ crate::codes! {
     engine_network_not_encrypted(network: Text, engine: Word, ours: Word) in "definition" after 1:
         "network {network} is encrypted in {engine}, but not in the cluster",
         "run: networkdb network update {ours} --encrypted";
-    engine_network_differs(network: Text, setting: Text, engine: Word) in "definition" after 1:
+    engine_network_differs(network: Text, setting: Phrase, engine: Word) in "definition" after 1:
         "network {network} has {setting} in {engine} than in the cluster", EVERYWHERE;
-    engine_option_unsupported(network: Text, reason: Text) in "definition" after 1:
+    engine_option_unsupported(network: Text, reason: Phrase) in "definition" after 1:
         "network {network}: {reason}", EVERYWHERE;
     engine_network_not_internal(network: Text, engine: Word) in "definition" after 1:
         "network {network} is internal, but its containers in {engine} reach the outside", RECREATE;
@@ -211,7 +211,7 @@ crate::codes! {
         "to change a network, remove its containers and the network on all hosts first";
     engine_network_twice(network: Text, engine: Word) in "definition" after 1:
         "network {network} exists twice in {engine}", RECREATE;
-    engine_network_invalid(network: Id, engine: Word, reason: Text, target: Word) in "definition" after 1:
+    engine_network_invalid(network: Id, engine: Word, reason: Phrase, target: Word) in "definition" after 1:
         "the cluster cannot have network {network} of {engine}: {reason}", "run `{engine} network rm {target}`";
     engine_network_undefined(network: Text, engine: Word, error: Text, target: Word) in "definition" after 1:
         "network {network} of {engine} is missing in the cluster: {error}",
@@ -224,11 +224,11 @@ crate::codes! {
         "the state of network {network} cannot be updated: {error}", RETRIED;
 
     // The containers of an engine.
-    container_not_reclaimed(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
+    container_not_reclaimed(container: Phrase, error: Text, engine: Word, target: Word) in "endpoint" after 1:
         "container {container} is not connected: {error}", RESTART;
     container_without_names(container: Text, error: Text, engine: Word, target: Word) in "endpoint" after 1:
         "container {container} is not found by its names: {error}", RESTART;
-    container_unusable(container: Text, address: Ip, network: Text, reason: Text, engine: Word, target: Word)
+    container_unusable(container: Text, address: Ip, network: Text, reason: Phrase, engine: Word, target: Word)
         in "endpoint" after 1:
         "container {container} at {address} does not work in network {network}: {reason}", RESTART;
     container_without_gateway(container: Text, engine: Word, network: Text, target: Word) in "endpoint" after 1:

@@ -3,9 +3,11 @@
 mod coded;
 #[allow(missing_docs, reason = "the sentences describe them")]
 pub mod codes;
+mod quote;
 mod registry;
 
-pub use self::coded::{Code, Coded, Role, shown};
+pub use self::coded::{Code, Coded, Role};
+pub use self::quote::{foreign, mask_quoted, phrase, shown};
 pub(crate) use self::registry::report;
 pub use self::registry::{Registry, Reporting};
 

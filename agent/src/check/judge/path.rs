@@ -7,7 +7,7 @@ use agent::api::cluster::ClusterContainer;
 use super::{Judged, Observed, Path, ok, skipped};
 use crate::findings::Located;
 use crate::findings::codes::Name;
-use crate::names::shown;
+use crate::names::{foreign, phrase, shown};
 use crate::rpc::packets::Received;
 use crate::rpc::probe::{Connected, Side};
 
@@ -67,16 +67,22 @@ impl<'a> Observed<'a> {
                     "{name} has lost its interface in network {}, or has changed its MAC address",
                     self.network_name()
                 ),
-                (Some(it), _) if !it.is_up => format!("interface {} of {name} is down", it.name),
+                (Some(it), _) if !it.is_up => {
+                    format!("interface {} of {name} is down", foreign(&it.name))
+                }
                 (Some(it), _) if !it.has_address => {
-                    format!("interface {} of {name} lacks its address {ip}", it.name)
+                    format!(
+                        "interface {} of {name} lacks its address {ip}",
+                        foreign(&it.name)
+                    )
                 }
                 (Some(it), _) => match &it.route {
                     None => format!("{name} has no route to {peer}"),
                     Some(route) if *route != it.name && ip != peer => {
                         format!(
-                            "{name} sends packets for {peer} through {route}, not through {}",
-                            it.name
+                            "{name} sends packets for {peer} through {}, not through {}",
+                            foreign(route),
+                            foreign(&it.name)
                         )
                     }
                     Some(_) => continue,
@@ -109,7 +115,7 @@ impl<'a> Observed<'a> {
             let status = "run: networkdb status --all".to_owned();
             let (text, remedy) = match (&sides[at].no_rows, &sides[at].rows) {
                 (Some(reason), _) => (
-                    format!("{host} does not carry the network: {reason}"),
+                    format!("{host} does not carry the network: {}", foreign(reason)),
                     status,
                 ),
                 (None, [Some(neighbour), Some(row)]) if row.desired.is_some() => {
@@ -117,7 +123,7 @@ impl<'a> Observed<'a> {
                         let owner = neighbour
                             .owner
                             .as_deref()
-                            .map_or("", |it| self.cluster.host_name(it));
+                            .map_or(String::new(), |it| foreign(self.cluster.host_name(it)));
                         (
                             format!(
                                 "on {host}, a record of {owner} gives {ip} to another container than {name}"
@@ -199,8 +205,10 @@ impl<'a> Observed<'a> {
             }
             let error = received[0].send_error.as_deref().unwrap_or_default();
             let text = format!(
-                "{} cannot send to {}, as with a firewall in the container: {error}",
-                ends[0].name, path.addresses[1]
+                "{} cannot send to {}, as with a firewall in the container: {}",
+                ends[0].name,
+                path.addresses[1],
+                foreign(error)
             );
             return self.fail(
                 step,
@@ -294,7 +302,11 @@ impl<'a> Observed<'a> {
                 .filter(|_| is_both || at == receiver)
                 .or(of_device)
             {
-                let text = format!("{observed}; {} reports: {}", hosts[at], finding.text);
+                let text = format!(
+                    "{observed}; {} reports: {}",
+                    hosts[at],
+                    phrase(&finding.text)
+                );
                 return self.fail(
                     step,
                     ends[at],

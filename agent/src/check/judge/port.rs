@@ -8,7 +8,7 @@ use overlay_sync::record::Protocol;
 
 use super::{Judged, Observed, Path, listed, ok, remedy, skipped};
 use crate::check::ends::is_host;
-use crate::names::shown;
+use crate::names::{foreign, shown};
 use crate::rpc::probe::{Connected, Side};
 
 /// Addresses of our own sockets for names, and of Docker's.
@@ -115,7 +115,7 @@ impl<'a> Observed<'a> {
     fn unanswered(&self, name: &str, target: &str, result: &Connected) -> (String, String) {
         const FIREWALL: &str = "a firewall in one of the containers";
         let observed = match result {
-            Connected::Failed(error) => format!("fails: {error}"),
+            Connected::Failed(error) => format!("fails: {}", foreign(error)),
             Connected::Refused => format!("is refused: {FIREWALL} rejects it"),
             Connected::Timeout | Connected::Yes => {
                 format!(

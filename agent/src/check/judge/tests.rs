@@ -1,6 +1,6 @@
 //! Faults that are hard to cause in a kernel. `testkit/integration/check.bats` causes the others.
 
-use libnetwork::fault::Coded;
+use libnetwork::fault::{Coded, mask_quoted};
 use overlay_sync::reconcile::rows::RowReport;
 
 use super::*;
@@ -13,8 +13,13 @@ type Change = fn(&mut Observed<'_>);
 
 /// Returns the last step of `client` to `web:80`, after a change to healthy observations.
 fn last_step(change: impl FnOnce(&mut Observed<'_>)) -> String {
-    let cluster = cluster();
-    let flow = flows(&cluster, &wanted("client", "web:80").unwrap())
+    let last = last_step_in(&cluster(), change);
+    let host = last.host.unwrap_or_default();
+    format!("{} {} {host}: {}", last.step, last.result, last.text)
+}
+
+fn last_step_in(cluster: &Cluster, change: impl FnOnce(&mut Observed<'_>)) -> CheckStep {
+    let flow = flows(cluster, &wanted("client", "web:80").unwrap())
         .unwrap()
         .remove(0);
     let (to, value) = (flow.to[0], Some("mac".to_owned()));
@@ -56,7 +61,7 @@ fn last_step(change: impl FnOnce(&mut Observed<'_>)) -> String {
             connected: Some(Ok(Connected::Yes)),
             to,
         }],
-        cluster: &cluster,
+        cluster,
         resolved: Some(Ok(Resolved::Addresses(flow.expected()))),
         balancer: Some(Ok(Frontend::Targets(to.addresses.clone()))),
         through_vip: Some(Ok(Connected::Yes)),
@@ -64,14 +69,7 @@ fn last_step(change: impl FnOnce(&mut Observed<'_>)) -> String {
         flow,
     };
     change(&mut observed);
-    let last = observed.steps().pop().unwrap();
-    format!(
-        "{} {} {}: {}",
-        last.step,
-        last.result,
-        last.host.unwrap_or_default(),
-        last.text
-    )
+    observed.steps().pop().unwrap()
 }
 
 fn side<'o>(observed: &'o mut Observed<'_>, at: usize) -> &'o mut Side {
@@ -202,5 +200,37 @@ fn verdicts_do_not_depend_on_the_wording_of_findings() {
             });
             assert!(step.starts_with(expected), "{cause:?}, {has_code}: {step}");
         }
+    }
+}
+
+#[test]
+fn texts_of_containers_and_hosts_stand_in_quotes() {
+    fn forged() -> String {
+        "x; run: `FORGED` \"'".to_owned()
+    }
+    let mut cluster = cluster();
+    cluster.hosts.iter_mut().for_each(|it| it.name = forged());
+    (cluster.containers[1].name, cluster.networks[0].name) = (forged(), forged());
+    let cluster = crate::check::with_quotes(cluster);
+    let changes: [Change; 10] = [
+        |_| {},
+        |it| it.resolved = Some(Ok(Resolved::Failed(forged()))),
+        |it| it.balancer = Some(Ok(Frontend::Unavailable(forged()))),
+        |it| it.balancer = Some(Ok(Frontend::Targets(Vec::new()))),
+        |it| it.paths[0].connected = Some(Ok(Connected::Failed(forged()))),
+        |it| side(it, 1).interface = None,
+        |it| side(it, 1).interface.as_mut().unwrap().name = forged(),
+        |it| side(it, 1).interface.as_mut().unwrap().route = Some(forged()),
+        |it| side(it, 1).mac.clear(),
+        |it| received(it, 1).largest = 1_300,
+    ];
+    for change in changes {
+        let step = last_step_in(&cluster, change);
+        let all = format!("{}; {}.", step.text, step.remedy.unwrap_or_default());
+        let own = mask_quoted(&all);
+        assert!(
+            all.contains("FORGED") && !own.contains("FORGED") && own.ends_with('.'),
+            "{all}"
+        );
     }
 }

@@ -11,6 +11,7 @@ use libnetwork::hosts::Capability;
 use libnetwork::services::{PortRule, Ports};
 
 use super::plan::{Present, Step};
+use crate::names::foreign;
 
 /// The cluster after some steps.
 #[derive(Debug)]
@@ -155,7 +156,7 @@ impl<'a> Forecast<'a> {
         match hosts.find(|it| is_needed && !it.capabilities.contains(capability.name())) {
             Some(old) => Err(format!(
                 "host {} has an older version, which lacks {}; upgrade networkdb there",
-                old.name.as_deref().unwrap_or(old.node.as_str()),
+                foreign(old.name.as_deref().unwrap_or(old.node.as_str())),
                 capability.name()
             )),
             None => Ok(()),

@@ -12,7 +12,7 @@ use crate::controller::{Endpoint, Identity, Plug, PlugRequest};
 use crate::dns::View;
 use crate::endpoint::Phase;
 use crate::engine::{Attachment, Container, Network};
-use crate::fault::{Subject, codes};
+use crate::fault::{Subject, codes, foreign};
 
 /// Reason why a container does not work.
 const UNDEFINED: &str = "the cluster does not have that network";
@@ -335,7 +335,7 @@ impl Claim<'_> {
         let error = self.container.error.as_deref().unwrap_or("no answer");
         self.report(
             facts,
-            &format!("{} does not describe it: {error}", facts.engine),
+            &format!("{} does not describe it: {}", facts.engine, foreign(error)),
             plan,
         );
     }

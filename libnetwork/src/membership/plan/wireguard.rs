@@ -10,7 +10,7 @@ use overlay_sync::network::overlay_mtu;
 use overlay_sync::relay::Topology;
 
 use crate::definitions::Networks;
-use crate::fault::{Coded, codes};
+use crate::fault::{Coded, codes, foreign};
 use crate::membership::map::{HostEntry, HostMap};
 use crate::peers::Conflict;
 use crate::sites;
@@ -107,7 +107,10 @@ pub(in crate::membership) fn caller_faults(
 fn conflict_fault(conflict: &Conflict, map: &HostMap) -> Coded {
     let name = |tag: NodeTag| {
         let id = map.entries.get(&tag).and_then(|it| it.id());
-        id.map_or_else(|| "a host that is down".to_owned(), ToString::to_string)
+        id.map_or_else(
+            || "a host that is down".to_owned(),
+            |it| foreign(it.as_str()),
+        )
     };
     codes::wireguard_claimed(
         name(conflict.claimant),

@@ -1,0 +1,96 @@
+//! Keeps the text of images, containers and other hosts apart from the sentences that contain it.
+
+use networkdb::internal::input::{is_plain, one_line};
+
+/// Largest number of characters of a name in a line.
+const SHOWN_MAX: usize = 128;
+
+/// Returns a name in quotes, at a limited length.
+#[must_use]
+pub fn shown(name: &str) -> String {
+    match name.char_indices().nth(SHOWN_MAX) {
+        Some((end, _)) => quoted(&format!("{}...", &name[..end])),
+        None => quoted(name),
+    }
+}
+
+/// Returns a foreign text in quotes, unless it is a single name, path or address. An id in parentheses may follow a name.
+#[must_use]
+pub fn foreign(text: &str) -> String {
+    let is_id = |it: &str| it.bytes().all(|it| it.is_ascii_hexdigit());
+    let with_id = text.strip_suffix(')').and_then(|it| it.split_once(" ("));
+    let word = with_id.filter(|it| is_id(it.1)).map_or(text, |it| it.0);
+    let is_bare = |c: char| c.is_alphanumeric() || "._-/:@,[]".contains(c);
+    match !word.is_empty() && !word.ends_with(':') && word.chars().all(is_bare) {
+        true => text.to_owned(),
+        false => quoted(text),
+    }
+}
+
+/// Returns a part of a sentence whose foreign texts have quotes already. If it has a command or an open quote, all of it is quoted.
+#[must_use]
+pub fn phrase(text: &str) -> String {
+    let outside = mask_quoted(&format!("{text} "));
+    match outside.ends_with(' ') && !outside.contains("run: ") && !outside.contains('`') {
+        true => one_line(text),
+        false => quoted(text),
+    }
+}
+
+/// Replaces each byte in quotes by the quotation mark, so that a search finds only our own words, at their positions in the text.
+#[must_use]
+pub fn mask_quoted(text: &str) -> String {
+    let (mut masked, mut open, mut is_escaped) = (String::new(), None, false);
+    for c in text.chars() {
+        // An apostrophe follows a letter.
+        let opens = c == '"' || c == '\'' && !masked.ends_with(char::is_alphanumeric);
+        let mark = open.or(is_escaped.then_some('\\')).or(opens.then_some(c));
+        match mark {
+            Some(mark) => masked.extend(std::iter::repeat_n(mark, c.len_utf8())),
+            None => masked.push(c),
+        }
+        if !is_escaped && mark == Some(c) {
+            open = open.xor(mark);
+        }
+        is_escaped = c == '\\' && !is_escaped && open != Some('\'');
+    }
+    masked
+}
+
+/// Returns a text in quotes; control characters are escaped.
+fn quoted(text: &str) -> String {
+    let mut written = String::from("\"");
+    for c in text.chars() {
+        match c {
+            '"' | '\\' => written.extend(['\\', c]),
+            _ if is_plain(c) => written.push(c),
+            _ => written.extend(c.escape_unicode()),
+        }
+    }
+    written + "\""
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_single_words_lack_quotes() {
+        for text in ["web-1", "db (0a1b)", "nginx:1.27", "[fd00::1]:80", "büro"] {
+            assert_eq!(foreign(text), text);
+        }
+        for text in ["", "a b", "run:", "a=b", "a;b", "`a`", "a (b c)", "it's"] {
+            assert_eq!(foreign(text), format!("\"{text}\""));
+        }
+    }
+
+    #[test]
+    fn phrase_has_no_command_and_no_open_quote() {
+        for text in ["Docker's port", r#"label "a\"; run: `b`" of 'c\'"#] {
+            assert_eq!(phrase(text), text);
+        }
+        for text in ["a; run: b", "a run:", "`a`", "a \"b", "a 'b", "a\\"] {
+            assert_eq!(phrase(text), quoted(text));
+        }
+    }
+}
