@@ -1,4 +1,4 @@
-"""Tries every target of the cluster of isolation.bash from every source, and compares that with the table of docs/reference/access.md.
+"""Tries every target of the cluster of isolation.bash from every source, and compares that with docs/reference/access.md.
 
 Usage: table.py guarded|unguarded HOSTS DIRECTORY. A cluster is unguarded while its rules are missing and its agents are stopped.
 """
