@@ -102,9 +102,18 @@ is_encrypted() {
 
 # bats test_tags=push
 @test "a host that advertises an address to which the members have no route learns the one that they see" {
-    init_cluster on 1
+    plain init_cluster on 1
     in_network 2 'ip address add 192.168.99.2/32 dev eth0'
     fails_with 'members see this host at 10.77.0.3' join 2 --advertise-addr 192.168.99.2
+}
+
+@test "in a cluster that encrypts, such a host joins through WireGuard, and is not called alone" {
+    init_cluster on 1
+    in_network 2 'ip address add 192.168.99.2/32 dev eth0'
+    run -0 join 2 --advertise-addr 192.168.99.2
+    [[ $output != *alone* ]]
+    containers 1 2
+    on 2 networkdb status | grep 'its gossip takes WireGuard'
 }
 
 @test "a rule against link-local addresses is a finding for services, and its remedy opens them" {

@@ -128,7 +128,7 @@ listening() {
     install -m 755 "$(command -v networkdb)" "/tmp/$HOSTS-networkdb"
     run ! on 3 setpriv --reuid 65534 --regid 65534 --clear-groups "/tmp/$HOSTS-networkdb" check client web
     rm "/tmp/$HOSTS-networkdb"
-    [[ $output == *'run the command with sudo' ]]
+    [[ $output == *'run the command with sudo'* ]]
 }
 
 @test "interfaces and routes of containers" {

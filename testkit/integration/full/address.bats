@@ -1,4 +1,5 @@
-# The address of a host, and the settings that it gets from its cluster.
+# The address of a host, and the settings that it gets from its cluster. A cluster that encrypts reaches a host with a wrong address through
+# WireGuard, so the cases of such addresses have plain ones.
 
 load ../helpers
 load ../profiles
@@ -63,7 +64,7 @@ load ../cluster
 
 @test "a host with a fixed address behind a NAT is told so, and joins with the printed command once ports are forwarded" {
     behind_nat 2
-    init_cluster on 1
+    plain init_cluster on 1
     fails_with 'this host is behind a NAT: members see it at 10.99.0.2' join 2 --advertise-addr 10.82.0.2
     on_switch 'nft add rule ip router in ip daddr 10.99.0.2 dnat to 10.82.0.2'
     run_remedies on 2
@@ -86,7 +87,7 @@ load ../cluster
 
 @test "a NAT that only passes gossip is named" {
     behind_nat 2
-    init_cluster on 1
+    plain init_cluster on 1
     join 2 --advertise-addr 10.99.0.2
     on 1 networkdb network create app
     for host in 1 2; do
@@ -96,7 +97,7 @@ load ../cluster
 }
 
 @test "a mistyped address is named, and the printed command mends it" {
-    init_cluster on 1
+    plain init_cluster on 1
     fails_with 'members see this host at 10.77.0.3' join 2 --advertise-addr 10.77.0.33
     run_remedies on 2
     containers 1 2
