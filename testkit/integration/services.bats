@@ -72,7 +72,7 @@ all_are_good() {
 
     in_network 3 'nft flush ruleset'
     # shellcheck disable=SC2016 # The host expands it.
-    nsenter --mount --target "$(agent_on 1)" sh -c 'nsenter --net="$(echo /run/networkdb/netns/*-????????????)" nft flush ruleset'
+    nsenter --mount --target "$(agent_on 1)" sh -c 'nsenter --net="$(echo /run/networkdb/netns/[!_]*-????????????)" nft flush ruleset'
     eventually outside_gets "a $OUTSIDE,b $OUTSIDE" tcp 10.77.0.4 8080
 }
 
