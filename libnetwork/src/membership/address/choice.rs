@@ -16,9 +16,19 @@ const NAME_MAX: usize = 15;
 /// Addresses in a list for the operator.
 const LISTED_MAX: usize = 6;
 
-/// Prefixes of the bridges that lead to the containers and virtual machines of a host. Other hosts do not reach them.
-const GUEST_BRIDGES: [&str; 10] = [
-    "docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr", "flannel", "ndb-",
+/// Prefixes of the links that lead to the containers, services and virtual machines of a host. Other hosts do not reach them.
+const GUEST_BRIDGES: [&str; 11] = [
+    "docker",
+    "br-",
+    "podman",
+    "cni",
+    "virbr",
+    "lxcbr",
+    "lxdbr",
+    "incusbr",
+    "flannel",
+    "ndb-",
+    "networkdb",
 ];
 
 /// Value of `--advertise-addr`.

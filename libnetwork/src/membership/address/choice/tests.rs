@@ -83,6 +83,7 @@ fn new_host_takes_the_source_of_the_route_to_the_cluster() {
         ("eth0* 10.72.70.21/31", "10.72.70.21"),
         ("br-lan* 10.0.0.2/24", "10.0.0.2"),
         ("docker0 172.17.0.1/16", "none"),
+        ("networkdb0 fd6e:6462::1/126", "none"),
     ] {
         assert_eq!(choices("", &[state]), expected, "{state}");
     }
