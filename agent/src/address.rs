@@ -11,6 +11,7 @@ use libnetwork::membership::address::{
 };
 use networkdb::BoxError;
 use networkdb::internal::NodeConfig;
+use networkdb::internal::input::has_secret;
 use overlay_sync::kernel::host_addresses::{self, AddressWatch};
 use tokio::sync::Mutex;
 use tracing::warn;
@@ -88,10 +89,13 @@ pub(crate) fn read_stored(state_dir: &Path) -> Stored {
     }
     let stored = read_secret("the file", &path);
     let stored = stored.and_then(|text| Ok(serde_json::from_str(&text)?));
-    stored.unwrap_or_else(|error| {
+    let mut stored = stored.unwrap_or_else(|error| {
         warn!(file = %path.display(), %error, "the stored address is ignored");
         Stored::default()
-    })
+    });
+    // Earlier releases have copied them from the key `join`.
+    stored.contacts.retain(|it| !has_secret(it));
+    stored
 }
 
 pub(crate) fn write_stored(state_dir: &Path, stored: &Stored) -> Result<()> {

@@ -30,7 +30,7 @@ use crate::shim::Supervisor;
 use libnetwork::membership::address::OwnAddress;
 
 /// Default UDP port of VXLAN (RFC 7348, section 5).
-const PORT: u16 = 4_789;
+pub(crate) const VXLAN_PORT: u16 = 4_789;
 
 /// Default UDP port of WireGuard. An operator's own tunnel usually has 51820.
 pub(crate) const WIREGUARD_PORT: u16 = 4_788;
@@ -54,6 +54,7 @@ pub(crate) struct DataPathSettings {
     probes: bool,
     has_fast_path: bool,
     pub(crate) image_labels: ImageLabels,
+    expects_encryption: bool,
     load_balancer: LoadBalancer,
     configs: BTreeMap<NetworkId, NetworkConfig>,
 }
@@ -88,7 +89,7 @@ impl DataPathSettings {
             Preset::Fast => Duration::from_secs(2),
             Preset::Wan => Duration::from_secs(20),
         };
-        let port = args.data_path_port.map_or(PORT, Into::into);
+        let port = args.data_path_port.map_or(VXLAN_PORT, Into::into);
         let usual = WIREGUARD_PORT - u16::from(port == WIREGUARD_PORT);
         let wireguard_port = args.wireguard_port.map_or(usual, Into::into);
         if wireguard_port == port {
@@ -117,6 +118,7 @@ impl DataPathSettings {
                 .unwrap_or_else(|| netns::DIR.into()),
             probes: args.data_path_probe != Some(Switch::Off),
             has_fast_path: args.fast_path.unwrap_or(false),
+            expects_encryption: args.print_token == Some(false),
             image_labels: match args.image_labels {
                 Some(true) | None => ImageLabels::Applied,
                 Some(false) => ImageLabels::Ignored,
@@ -265,6 +267,7 @@ impl DataPathSettings {
             dir: self.dir.clone(),
             port: self.port,
             image_labels: self.image_labels,
+            expects_encryption: self.expects_encryption,
         };
         Ok(RunningDataPath {
             parts,

@@ -1,9 +1,12 @@
 //! Runs the WireGuard device of this host, and tells other hosts whether it encrypts.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use libnetwork::NetworkDefinition;
+use libnetwork::cluster::Definitions;
 use networkdb::NetworkId;
+use networkdb::internal::tasks;
 use overlay_sync::kernel::wireguard;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
@@ -11,6 +14,8 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::parts::Parts;
+use crate::settings::args::AgentArgs;
+use crate::settings::request;
 
 /// Pause before `--encrypted` is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -28,8 +33,20 @@ pub(crate) enum Question {
     Encrypts(NetworkId),
 }
 
-/// Keeps the device, until the node stops. `new_networks` is the value of `--encrypted`.
-pub(crate) async fn run(parts: Parts, new_networks: Option<bool>) {
+/// Refuses plain networks from the first moment, if a command has requested encryption.
+pub(crate) fn note_request(
+    definitions: &Definitions,
+    new_networks: Option<bool>,
+    flags: &AgentArgs,
+) {
+    let mark = flags.config.as_deref().map(request::encryption_mark);
+    if new_networks == Some(true) && mark.is_some_and(|it| it.exists()) {
+        definitions.membership.choose_encryption(true);
+    }
+}
+
+/// Keeps the device, until the node stops. `new_networks` is the value of `--encrypted`, which may be from the file `config`.
+pub(crate) async fn run(parts: Parts, new_networks: Option<bool>, config: Option<PathBuf>) {
     let (definitions, data_path) = (&parts.definitions, parts.data_path.as_ref());
     let keep_device = async {
         if let Some(data_path) = data_path {
@@ -42,6 +59,14 @@ pub(crate) async fn run(parts: Parts, new_networks: Option<bool>) {
         {
             warn!(%error, "--encrypted has no effect yet; trying again");
             sleep(RETRY_PAUSE).await;
+        }
+        if let Some(config) = config
+            && let Err(error) = tasks::blocking(move || request::end_encryption(&config)).await
+        {
+            warn!(
+                error = format!("{error:#}"),
+                "the key `encrypted` stays in the config file until the next start"
+            );
         }
     };
     tokio::join!(keep_device, set_default);

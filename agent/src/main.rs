@@ -85,6 +85,10 @@ fn dispatch(args: Args) -> Result<ExitCode> {
         Some(Command::Hello(args)) => demo::hello(&args)?,
         Some(Command::Agent(flags)) => {
             process::heap::limit_arenas();
+            flags
+                .config
+                .as_deref()
+                .map_or(Ok(()), settings::request::resume)?;
             let identity = duplicate::Identity::read(&flags);
             match block_on(daemon::run(&flags)) {
                 Ok(daemon::End::Stopped) => return Ok(ExitCode::SUCCESS),
@@ -94,7 +98,7 @@ fn dispatch(args: Args) -> Result<ExitCode> {
             return Err(daemon::start_again());
         }
         Some(Command::Up(args)) => return block_on(host::up(&args)),
-        Some(Command::Init(flags)) => return block_on(host::init(flags)),
+        Some(Command::Init(args)) => return block_on(host::init(args)),
         Some(Command::Join(args)) => return block_on(host::join(args)),
         Some(Command::Invite(args)) => return block_on(host::invite(&args)),
         Some(Command::Down) => return host::down(),

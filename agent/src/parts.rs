@@ -51,6 +51,8 @@ pub(crate) struct DataPathParts {
     /// Directory of the namespaces. A shim that systemd has not started has its log there.
     pub(crate) dir: PathBuf,
     pub(crate) image_labels: ImageLabels,
+    /// The host has the settings of `init`, so its cluster probably encrypts.
+    pub(crate) expects_encryption: bool,
 }
 
 /// The parts of this agent. Cheap to clone.

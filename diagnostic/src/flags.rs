@@ -12,6 +12,8 @@ use clap::builder::BoolishValueParser;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command, Parser};
 
+#[doc(hidden)]
+pub use crate::secrets::refuse_secrets;
 use crate::unix::find_agent;
 use crate::{Client, ClientFileError, ClientFiles};
 
@@ -101,6 +103,7 @@ pub fn parse<A: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<A, c
     let mut command = accept_boolean_values(A::command()).args_override_self(true);
     command.build();
     let (args, warnings) = translate(&command, args);
+    refuse_secrets(&command, &args, &[])?;
     for warning in warnings {
         // If stderr is closed, the flag still works.
         drop(writeln!(std::io::stderr(), "{warning}"));

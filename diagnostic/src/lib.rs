@@ -50,6 +50,7 @@ mod reply;
 #[doc(hidden)]
 pub mod restart;
 mod routes;
+mod secrets;
 mod server;
 mod service;
 mod socket_owner;

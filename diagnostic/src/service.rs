@@ -14,6 +14,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
 use hyper::{Request, StatusCode};
+use networkdb::internal::input::SECRET_REFUSED;
 use parking_lot::RwLock;
 use tower_service::Service as _;
 
@@ -23,7 +24,7 @@ use crate::connections::{Connection, Phase};
 use crate::routes::Routes;
 use crate::upload::{Upload, UploadError, Uploads, is_large};
 use crate::v1::Problem;
-use crate::{audit, web};
+use crate::{audit, secrets, web};
 
 /// Endpoints and access rules of a listener. Clones share their state.
 #[derive(Clone, Debug)]
@@ -106,6 +107,11 @@ impl Site {
         };
         if is_change {
             access.check_change(head, &connection.remote)?;
+        }
+        if secrets::is_in_request(&head.uri, &upload.bytes) {
+            return Err(Refused::bad_request(format!(
+                "the request {SECRET_REFUSED}"
+            )));
         }
         Ok(upload)
     }

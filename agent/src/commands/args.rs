@@ -22,8 +22,8 @@ pub(crate) use self::containers::{
     RunArgs,
 };
 pub(crate) use self::host::{
-    AddArgs, ConfigAction, ConfigArgs, Form, HostFlags, InviteAction, InviteArgs, JoinArgs,
-    KeyAction, KeyArgs, UpArgs,
+    AddArgs, ConfigAction, ConfigArgs, Form, HostFlags, InitArgs, InviteAction, InviteArgs,
+    JoinArgs, KeyAction, KeyArgs, UpArgs,
 };
 pub(crate) use self::networks::{
     ApplyArgs, CreateNetworkArgs, ExposeArgs, NetworkAction, NetworkArgs, OutputFormat,
@@ -69,7 +69,7 @@ pub(crate) enum Command {
     /// Hosts that join inherit the settings. The command calls sudo itself.
     ///
     /// Exit codes: 0 done; 1 failed, or this host is in a cluster already; 2 wrong usage.
-    Init(HostFlags),
+    Init(InitArgs),
     /// Join a cluster with an invitation
     ///
     /// Gets the gossip key from the issuer of the invitation, and then works as `networkdb up`. It can be repeated. Do not put sudo in

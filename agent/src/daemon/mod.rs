@@ -114,7 +114,7 @@ pub(crate) async fn run(flags: &AgentArgs) -> Result<End> {
 async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let loading = systemd::Loading::begin();
     let file = ConfigFile::new(flags, check_settings);
-    let mut settings = Settings::read(flags)?;
+    let mut settings = Settings::read_at_start(flags)?;
     let log = Log::start(settings.log_level, settings.log_format);
     let info = AgentInfo::new(settings.shown.clone(), log.recent());
     let socket = reserve_host(&settings)?;
@@ -135,6 +135,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     duplicate::or_stopped(&db, address.move_records(&db, tunnel).await)?;
     let mut data_path = path.map(|it| it.start(&db, &address)).transpose()?;
     let known = open_definitions(&db, has_lost_state, settings.expiry).await?;
+    encryption::note_request(&known, settings.encrypted, flags);
     let loaded = loading.end();
     let (started, receiver) = watch::channel(Started::default());
     let keys = Keys::new(&known, settings.key_file.map(keys::file));
@@ -158,7 +159,7 @@ async fn run_parts(flags: &AgentArgs) -> Result<End> {
     let serving = join_and_serve(parts.clone(), joining, path, started);
     running.spawn(named("start", serving));
     running.spawn(named("hosts", hosts));
-    spawn_parts(&mut running, &parts, settings.encrypted);
+    spawn_parts(&mut running, &parts, settings.encrypted, flags);
     // After the timeout, the task continues in the background and logs its result.
     drop(timeout(STARTUP_WAIT, is_attached).await);
     let monitor = Monitor::start(&parts, join, address.state(), losses, file);
@@ -191,11 +192,16 @@ async fn start_node(config: NodeConfig) -> Result<NetworkDb> {
 }
 
 /// Starts the tasks that need only the parts. `encrypted` is the flag.
-fn spawn_parts(running: &mut JoinSet<()>, parts: &Parts, encrypted: Option<bool>) {
+fn spawn_parts(
+    running: &mut JoinSet<()>,
+    parts: &Parts,
+    encrypted: Option<bool>,
+    flags: &AgentArgs,
+) {
     running.spawn(named("firewall", firewall::run(parts.clone())));
     running.spawn(named(
         "encryption",
-        encryption::run(parts.clone(), encrypted),
+        encryption::run(parts.clone(), encrypted, flags.config.clone()),
     ));
     running.spawn(named("invitations", parts.invitations.clone().serve()));
 }

@@ -21,7 +21,7 @@ use crate::private_file::read_secret;
 use crate::routes::info::PublicSettings;
 use crate::routes::server::{ServerSettings, SocketSettings};
 use crate::settings::args::{AgentArgs, LogFormat, LogLevel, Preset};
-use crate::settings::{read_config, system_hostname};
+use crate::settings::{read_config, secrets, system_hostname};
 use libnetwork::membership::address::AddressSettings;
 
 /// Default gossip port.
@@ -60,6 +60,16 @@ impl Settings {
     pub(super) fn read(flags: &AgentArgs) -> Result<Self> {
         let file = flags.config.as_deref().map(read_config).transpose()?;
         Self::of(flags.clone().or(file.unwrap_or_default()))
+    }
+
+    /// Also refuses a secret in the config file, unless the host has run before. That one must survive an upgrade, and reports it.
+    pub(super) fn read_at_start(flags: &AgentArgs) -> Result<Self> {
+        let settings = Self::read(flags)?;
+        let dir = settings.node.state_dir.as_ref();
+        if !dir.is_some_and(|it| it.join("node.json").exists()) {
+            flags.config.as_deref().map_or(Ok(()), secrets::refuse)?;
+        }
+        Ok(settings)
     }
 
     fn of(args: AgentArgs) -> Result<Self> {

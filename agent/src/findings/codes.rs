@@ -119,6 +119,9 @@ libnetwork::codes! {
     settings_invalid(error: Text, file: Word) in "disk" after 2:
         "the agent of this host would not start again, because its settings are invalid: {error}",
         "correct the file, then run: networkdb config check --config {file}";
+    secret_in_settings(key: Word, file: Word) in "disk" after 2:
+        "the setting {key} contains a token or an invitation, which releases up to 0.1.4 have shown to every account of this host",
+        "remove it from {file}; to end all tokens and invitations, run: networkdb key rotate";
     tables_lost(dir: Text) in "disk" after 5:
         "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no member has sent them",
         "start another member or restore a backup; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";

@@ -1,16 +1,18 @@
 //! Finds a change after which the agent would not start again: of the config file, or of a key or certificate that it names.
+//! Also finds a secret in that file.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use networkdb::internal::input::shorten;
+use libnetwork::fault::Coded;
+use networkdb::internal::input::{hide_secrets, shorten};
 use networkdb::internal::tasks;
 
 use super::codes;
 use super::tracker::Cause;
 use crate::settings::args::AgentArgs;
-use crate::settings::read_config;
+use crate::settings::{read_config, secrets};
 
 /// Limit on the length of the error in a finding.
 const ERROR_MAX: usize = 300;
@@ -26,6 +28,8 @@ pub(crate) struct ConfigFile {
     check: fn(&AgentArgs) -> Result<()>,
     /// The files when they were last found valid.
     valid: Vec<(PathBuf, Stamp)>,
+    /// The key that had a token or an invitation then.
+    secret: Option<String>,
 }
 
 impl ConfigFile {
@@ -34,6 +38,7 @@ impl ConfigFile {
         let path = flags.config.clone().filter(|it| it.is_file())?;
         Some(Self {
             valid: stamps(&path, flags),
+            secret: secrets::find(&path),
             flags: flags.clone(),
             path,
             check,
@@ -42,6 +47,17 @@ impl ConfigFile {
 
     /// Checks the files if one has changed. With `is_full`, the cause is a finding at once.
     pub(super) async fn cause(&mut self, is_full: bool) -> Option<Cause> {
+        let coded = self.error().await.or_else(|| {
+            Some(codes::secret_in_settings(
+                self.secret.as_ref()?,
+                self.path.display(),
+            ))
+        })?;
+        let cause = Cause::new("settings", coded);
+        Some(if is_full { cause.after(0) } else { cause })
+    }
+
+    async fn error(&mut self) -> Option<Coded> {
         if self.valid.iter().all(|(path, valid)| stamp(path) == *valid) {
             return None;
         }
@@ -49,15 +65,14 @@ impl ConfigFile {
         let (present, checked) =
             tasks::blocking(move || (stamps(&path, &flags), check(&flags))).await;
         let Err(error) = checked else {
-            self.valid = present;
+            (self.valid, self.secret) = (present, secrets::find(&self.path));
             return None;
         };
-        let coded = codes::settings_invalid(
-            shorten(&format!("{error:#}"), ERROR_MAX),
+        let error = hide_secrets(&format!("{error:#}")).into_owned();
+        Some(codes::settings_invalid(
+            shorten(&error, ERROR_MAX),
             self.path.display(),
-        );
-        let cause = Cause::new("settings", coded);
-        Some(if is_full { cause.after(0) } else { cause })
+        ))
     }
 }
 

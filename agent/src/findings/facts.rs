@@ -452,6 +452,9 @@ impl Reader {
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
         let new = self.newcomers.update(&hosts, check.start);
         let encrypts = self.membership.encrypts_new_networks();
+        // A host whose ports are closed cannot learn the setting, and must know which ones to open.
+        let is_expected = self.membership.is_new()
+            && self.source.as_ref().is_some_and(|it| it.expects_encryption);
         let walk = move || {
             (
                 tables::walk(&db, (&members, &hosts, &new), &running, encrypts),
@@ -459,6 +462,7 @@ impl Reader {
             )
         };
         ((self.tables, self.walked_hosts), self.walked) = (tasks::blocking(walk).await, walked);
+        self.tables.is_all_encrypted |= is_expected;
         self.walk_due = match self.tables.causes.is_empty() {
             true => check.next_by(PAUSE_FACTOR * host_factor(self.db.member_count()).pow(2)),
             false => check.next(false),

@@ -6,12 +6,11 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
-use networkdb::internal::input::one_line;
+use networkdb::internal::input::{hide_secrets, one_line};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
-use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, reload};
@@ -46,14 +45,33 @@ impl<'writer> FormatFields<'writer> for Escaped {
     }
 }
 
+/// Writes each event without its secrets, to stderr and to the recent lines.
+#[derive(Clone, Debug)]
+struct Output(Arc<Recent>);
+
+impl Write for Output {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(event);
+        let text = hide_secrets(&text);
+        (&*self.0).write_all(text.as_bytes())?;
+        io::stderr().write_all(text.as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Log {
     /// Installs the global subscriber. Call it once.
     pub(crate) fn start(level: LogLevel, format: LogFormat) -> Self {
         let (filter, level) = reload::Layer::new(level.into());
         let recent = Arc::new(Recent::default());
+        let output = Output(Arc::clone(&recent));
         // If stderr is closed, the layer would report the error with a macro that panics.
         let lines = fmt::layer()
-            .with_writer(io::stderr.and(Arc::clone(&recent)))
+            .with_writer(move || output.clone())
             .log_internal_errors(false);
         let lines = match format {
             LogFormat::Text if io::stderr().is_terminal() => lines.fmt_fields(Escaped).boxed(),

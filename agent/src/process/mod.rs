@@ -13,6 +13,7 @@ use std::io::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
+use networkdb::internal::input::hide_secrets;
 use rustix::process::geteuid;
 
 /// Returns the time for which a periodic task waits, so that all of them wake together.
@@ -55,7 +56,11 @@ None if line.ends_with("Bearer TOKEN\"") => {
         Some(_) | None => sudo::for_reader(line),
     };
     // If stderr is closed, the exit code still reports the result.
-    drop(writeln!(std::io::stderr(), "networkdb: {line}"));
+    drop(writeln!(
+        std::io::stderr(),
+        "networkdb: {}",
+        hide_secrets(&line)
+    ));
 }
 
 /// Prints a line on stdout.

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use diagnostic::{Extras, Reply, Route};
 use networkdb::NetworkId;
+use networkdb::internal::input::hide_secrets;
 use overlay_sync::NetworkConfig;
 use serde::Serialize;
 
@@ -148,9 +149,8 @@ impl PublicSettings {
 
     /// Returns the settings as indented JSON.
     pub(crate) fn json(&self) -> String {
-        let mut text = serde_json::to_string_pretty(self).unwrap_or_default();
-        text.push('\n');
-        text
+        let text = serde_json::to_string_pretty(self).unwrap_or_default();
+        format!("{}\n", hide_secrets(&text))
     }
 }
 

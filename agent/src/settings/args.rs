@@ -156,7 +156,7 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) image_labels: Option<bool>,
-    /// With false, `networkdb up` prints no token. The agent itself ignores it [default: true]
+    /// With false, `networkdb up` prints no token, and a new host expects that its cluster encrypts [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(deserialize_with = "lenient")]
     pub(crate) print_token: Option<bool>,

@@ -2,12 +2,14 @@
 
 pub(crate) mod args;
 pub(crate) mod memory;
+pub(crate) mod request;
+pub(crate) mod secrets;
 pub(crate) mod values;
 
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
-use networkdb::internal::input::{SmallFile, one_line, shorten};
+use networkdb::internal::input::{SmallFile, hide_secrets, one_line, shorten};
 use serde_json::{Value, json};
 
 use self::args::AgentArgs;
@@ -20,7 +22,8 @@ const REASON_BYTES_MAX: usize = 1_400;
 pub(crate) fn read_config(path: &Path) -> Result<AgentArgs> {
     let text = SmallFile::open(path).and_then(SmallFile::text);
     let text = text.with_context(|| format!("cannot read config file {}", path.display()))?;
-    parse_config(&text).with_context(|| format!("config file {}", path.display()))
+    let args = parse_config(&text).map(secrets::dropped);
+    args.with_context(|| format!("config file {}", path.display()))
 }
 
 /// Parses the text of a config file; an error names key, line and column.
@@ -31,9 +34,12 @@ pub(crate) fn parse_config(text: &str) -> Result<AgentArgs> {
     }
     let mut json = serde_json::Deserializer::from_str(text);
     let args: AgentArgs = serde_path_to_error::deserialize(&mut json).map_err(|error| {
-        let key = one_line(&shorten(&error.path().to_string(), KEY_BYTES_MAX));
+        let key = one_line(&shorten(
+            &hide_secrets(&error.path().to_string()),
+            KEY_BYTES_MAX,
+        ));
         let reason = anyhow!(one_line(&shorten(
-            &error.inner().to_string(),
+            &hide_secrets(&error.inner().to_string()),
             REASON_BYTES_MAX
         )));
         let line = text
@@ -64,7 +70,10 @@ pub(crate) fn canonical(key: &str, value: &Value) -> Result<Value> {
             let reason = text
                 .rsplit_once(" at line ")
                 .map_or(text.as_str(), |it| it.0);
-            anyhow!("{key}: {}", one_line(&shorten(reason, REASON_BYTES_MAX)))
+            anyhow!(
+                "{key}: {}",
+                one_line(&shorten(&hide_secrets(reason), REASON_BYTES_MAX))
+            )
         })?;
     Ok(serde_json::to_value(args)?[key].take())
 }

@@ -16,6 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use networkdb::NetworkId;
 use networkdb::internal::Stats;
+use networkdb::internal::input::hide_secrets;
 use networkdb::internal::node::{Closed, MemberState, NetworkDb, TableStats, Timings};
 use prometheus::{TEXT_FORMAT, TextEncoder};
 
@@ -94,7 +95,7 @@ async fn node(families: &mut Families, db: &NetworkDb) -> Result<(), Closed> {
         &[
             ("version", env!("CARGO_PKG_VERSION")),
             ("node", db.id().as_str()),
-            ("cluster", &status.cluster),
+            ("cluster", &hide_secrets(&status.cluster)),
             ("hostname", &status.hostname),
         ],
     );

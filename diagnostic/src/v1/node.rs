@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use networkdb::internal::input::hide_secrets;
 use networkdb::internal::node::{MemberState, MemberStatus};
 use networkdb::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
@@ -171,7 +172,7 @@ pub(crate) async fn node(State(api): State<Api>) -> Result<Json<Node>, Problem> 
         id: db.id().name().clone(),
         hostname: status.hostname,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        cluster: status.cluster,
+        cluster: hide_secrets(&status.cluster).into_owned(),
         in_cluster: !status.has_left,
         advertised_addr: db.advertised_addr().to_string(),
         gossip_addr: db.gossip_addr().to_string(),

@@ -84,7 +84,11 @@ impl Definitions {
         let entries = table(&self.node, SECURITY);
         let keys: Vec<_> = entries.iter().map(|entry| entry.key).collect();
         for key in keys.iter().filter(|key| key.as_str().starts_with(LISTS)) {
-            entries.delete(key.as_str()).await?;
+            match entries.delete(key.as_str()).await {
+                // A request and the upkeep can write the setting at the same time.
+                Ok(_) | Err(WriteError::Missing { .. }) => {}
+                Err(error) => return Err(error),
+            }
         }
         Ok(())
     }

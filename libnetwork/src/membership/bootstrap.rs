@@ -97,6 +97,13 @@ impl Membership {
         is_among_new && self.0.node.keyring().borrow().is_some() && !self.encrypts_new_networks()
     }
 
+    /// Returns true if this host has never had the tables of a cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.0.knowledge.lock().is_new()
+    }
+
     /// Returns true if this host is new, and has not found the members that it was given.
     #[must_use]
     pub fn is_searching(&self) -> bool {
@@ -236,7 +243,8 @@ impl Membership {
     }
 
     /// Stores the operator's choice for new networks. With `false`, this host continues with the tables that it has.
-    pub(crate) fn choose_encryption(&self, is_on: bool) {
+    #[doc(hidden)]
+    pub fn choose_encryption(&self, is_on: bool) {
         let mut known = self.0.knowledge.lock();
         if !is_on {
             known.learn();

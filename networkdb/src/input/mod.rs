@@ -3,9 +3,11 @@
 mod decode;
 #[cfg(feature = "node")]
 mod file;
+mod secret;
 mod show;
 
 pub use decode::{decode, decode_lossy};
 #[cfg(feature = "node")]
 pub use file::{FILE_BYTES_MAX, SmallFile};
+pub use secret::{HIDDEN, SECRET_REFUSED, has_secret, hide_secrets};
 pub use show::{is_plain, one_line, shell_word, shorten};

@@ -44,6 +44,20 @@ pub(crate) enum Form {
 }
 
 #[derive(Clone, Debug, clap::Args)]
+pub(crate) struct InitArgs {
+    /// Gossip key from `networkdb keygen`, the same on all hosts. The command then works on all of them, in any order and again. It
+    /// never replaces a key that was rotated. No invitation is printed
+    #[arg(long, value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+    /// Host of the cluster, which may be this one or may not be up yet. Give the same ones on all hosts. Needs --key-file [default
+    /// port: 7947]
+    #[arg(long = "peer", value_name = "HOST[:PORT]", value_delimiter = ',', requires = "key_file", value_parser = peer)]
+    pub(crate) peers: Vec<String>,
+    #[command(flatten)]
+    pub(crate) flags: HostFlags,
+}
+
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct JoinArgs {
     /// Invitation from `networkdb init` or `networkdb invite`, or a token; - reads standard input
     pub(crate) invitation: String,

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
+use diagnostic::flags::refuse_secrets;
 
 use super::Args;
 
@@ -28,6 +29,15 @@ const GROUPS: [(&str, &[&str]); 4] = [
         &["run", "attach", "detach", "expose", "unexpose", "engine"],
     ),
     ("Data", &["export", "apply", "table"]),
+];
+
+/// The arguments that may have a token or an invitation: those that take one, and data that only passes through.
+const WITH_SECRETS: [&str; 5] = [
+    "up join",
+    "join invitation",
+    "invite revoke invitations",
+    "run command",
+    "table put value",
 ];
 
 /// The common flags of the commands that have many. Their remaining flags get a later heading.
@@ -60,6 +70,7 @@ impl Args {
             None if has_agent_at_port_of_demo() => words.push("--help".into()),
             Some(_) | None => {}
         }
+        refuse_secrets(&command, &words, &WITH_SECRETS).unwrap_or_else(|error| error.exit());
         Self::from_arg_matches(&command.get_matches_from(words))
             .unwrap_or_else(|error| error.exit())
     }
@@ -116,4 +127,84 @@ fn common_flags_first(command: Command) -> Command {
             _ => arg,
         },
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    use clap::Arg;
+
+    use super::*;
+
+    const TOKEN: &str = include_str!("../../../../testkit/released/tests/9dcd6c27/token.txt");
+
+    #[test]
+    fn each_argument_refuses_a_secret_without_repeating_it() {
+        let mut root = Args::command();
+        root.build();
+        let (mut commands, mut accepted) = (vec![(Vec::new(), &root)], Vec::new());
+        let mut refused = 0;
+        while let Some((path, command)) = commands.pop() {
+            for sub in command
+                .get_subcommands()
+                .filter(|it| it.get_name() != "help")
+            {
+                commands.push(([path.as_slice(), &[sub.get_name()]].concat(), sub));
+            }
+            for arg in command.get_arguments().filter(|it| {
+                it.get_action().takes_values() && !command.is_subcommand_required_set()
+            }) {
+                let name = [path.as_slice(), &[arg.get_id().as_str()]]
+                    .concat()
+                    .join(" ");
+                for value in [
+                    TOKEN.trim(),
+                    &TOKEN[..40],
+                    &format!("b={}:1,a", &TOKEN[3..].trim()),
+                ] {
+                    let words = ["networkdb"].iter().chain(&path).map(OsString::from);
+                    let words: Vec<_> = words.chain(line(command, arg, value)).collect();
+                    let Err(error) = refuse_secrets(&root, &words, &WITH_SECRETS) else {
+                        accepted.push(name.clone());
+                        continue;
+                    };
+                    let error = error.to_string();
+                    assert!(error.contains("contains a token"), "{words:?}: {error}");
+                    assert!(!error.contains(&TOKEN[10..20]), "{words:?}: {error}");
+                    refused += 1;
+                }
+            }
+        }
+        accepted.sort();
+        let mut expected = WITH_SECRETS.repeat(3);
+        expected.sort_unstable();
+        assert_eq!(accepted, expected);
+        assert!(refused > 600, "{refused}");
+    }
+
+    /// Returns the words that give a value to an argument, with valid ones for the arguments that it needs.
+    fn line(command: &Command, wanted: &Arg, value: &str) -> Vec<OsString> {
+        let is_tls =
+            |it: &Arg| ["cert", "key", "cacert"].contains(&it.get_long().unwrap_or_default());
+        let needs = |it: &Arg| {
+            it == wanted
+                || it.is_required_set()
+                || it.is_positional()
+                || is_tls(wanted) && is_tls(it)
+        };
+        let mut args: Vec<&Arg> = command.get_arguments().filter(|it| needs(it)).collect();
+        args.sort_by_key(|it| it.get_index());
+        let words = args.into_iter().flat_map(|arg| {
+            let value = if arg == wanted { value } else { "docker" };
+            let word = arg
+                .get_long()
+                .map_or(value.to_owned(), |it| format!("--{it}={value}"));
+            arg.is_last_set()
+                .then(|| "--".to_owned())
+                .into_iter()
+                .chain([word])
+        });
+        words.map(OsString::from).collect()
+    }
 }

@@ -11,7 +11,7 @@ use agent::api::services::ServiceDetails;
 use ipnet::IpNet;
 use libnetwork::services::{self, Check, Port, PortRule, Selection, parse_ports, ports_text};
 use libnetwork::{Name, Subnets};
-use networkdb::internal::input::{SmallFile, decode, shorten};
+use networkdb::internal::input::{SECRET_REFUSED, SmallFile, decode, has_secret, shorten};
 use overlay_sync::Vni;
 use overlay_sync::record::PortConfig;
 use serde::de::IgnoredAny;
@@ -152,6 +152,10 @@ impl File {
         } else {
             text
         };
+        let is_refused = |line: &str| !line.trim_start().starts_with('#') && has_secret(line);
+        if let Some(at) = text.lines().position(is_refused) {
+            return Err(format!("line {} {SECRET_REFUSED}", at + 1));
+        }
         let file = match text.trim_start().starts_with('{') {
             // JSON with a trailing comma or with `#` comments is YAML.
             true if serde_json::from_str::<IgnoredAny>(text).is_ok() => Self::from_json(text),

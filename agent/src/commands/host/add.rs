@@ -57,20 +57,27 @@ pub(crate) async fn add(args: &AddArgs) -> Result<ExitCode> {
     );
     let home = Home::default();
     if current_token(&home).await.is_err() {
+        super::start::resume(&home).await?;
+        home.restore_config()?;
         let is_new = !home.config().exists();
         let own = UpArgs {
             flags: HostFlags {
                 advertise_addr: args.advertise_addr.clone().filter(|_| is_new && !is_ip),
+                encrypted: args.encrypted.then_some(true),
                 ..HostFlags::default()
             },
             ..UpArgs::default()
         };
         let future: Vec<IpAddr> = args.hosts.iter().filter_map(|it| resolve(it)).collect();
-        up::start(&home, &own, None, &future).await?;
+        let founds = !home.has_node();
+        super::start::start(&home, &own, None, &future).await?;
         print_line(&format!(
             "This host is up. {}",
             address::describe_address(&home).await?
         ));
+        if founds && let Some(line) = super::forms::describe_new_cluster(&home) {
+            print_line(&line);
+        }
         up::connect_engines(&home)
             .await
             .iter()

@@ -7,6 +7,7 @@ use diagnostic::api::{Node, StateName};
 use libnetwork::membership::address::{
     Address, Choice, HostView, Local, Named, Stored, Wanted, no_address,
 };
+use networkdb::internal::input::has_secret;
 use overlay_sync::relay::is_inner;
 
 use super::home::{Config, Home};
@@ -61,7 +62,7 @@ pub(super) async fn new_contacts(
     // A seed stays even if its member seems alive, because that member may have just left the address.
     of_token
         .chain(before.into_iter().flat_map(seeds))
-        .filter(|it| !known.contains(it))
+        .filter(|it| !known.contains(it) && !has_secret(it))
         .collect()
 }
 

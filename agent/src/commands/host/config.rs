@@ -2,29 +2,28 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use networkdb::internal::input::SmallFile;
+use networkdb::internal::input::{SmallFile, hide_secrets};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
 use super::home::{Config, Home};
-use super::{check_root, service, up};
-use crate::address::read_stored;
+use super::start::{go_back, resume, start_agent};
+use super::{check_root, service};
+use crate::address::{read_host, read_stored};
 use crate::commands::args::{ConfigAction, ConfigArgs};
-use crate::commands::report::print_json;
 use crate::daemon::check_settings;
+use crate::datapath::VXLAN_PORT;
 use crate::names::{line, shown};
 use crate::private_file::sync_parent;
 use crate::process::print_line;
 use crate::settings::args::AgentArgs;
-use crate::settings::{canonical, parse_config, read_config};
-
-/// Keys without which the agent of `networkdb up` would lose its identity or its cluster.
-const REQUIRED: [&str; 2] = ["state-dir", "key-file"];
+use crate::settings::{canonical, parse_config, read_config, secrets};
 
 /// Runs the command.
 pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
@@ -38,9 +37,17 @@ pub(crate) async fn config(args: &ConfigArgs) -> Result<()> {
             "this host has no settings yet: run `networkdb init` or `networkdb join`, or name a file with --config"
         );
     }
+    let is_change = matches!(
+        args.action,
+        ConfigAction::Set { .. } | ConfigAction::Unset { .. }
+    );
+    if is_change && args.config.is_none() {
+        resume(&Home::default()).await?;
+    }
     let (before, after) = match &args.action {
         ConfigAction::Get { key } => return get(&path, key.as_deref()),
         ConfigAction::Check => {
+            secrets::refuse(&path)?;
             check_settings(&read_config(&path)?)
                 .with_context(|| format!("config file {}", path.display()))?;
             print_line(&format!("{} is valid", path.display()));
@@ -79,7 +86,8 @@ fn get(path: &Path, key: Option<&str>) -> Result<()> {
     config.retain(|_, value| !value.is_null());
     let config = canonical_all(config)?;
     let Some(key) = key else {
-        return print_json(&config);
+        print_line(&hide_secrets(&serde_json::to_string_pretty(&config)?));
+        return Ok(());
     };
     check_key(key)?;
     ensure!(
@@ -165,8 +173,8 @@ fn is_path(key: &str) -> bool {
 fn describe(value: Option<&Value>) -> String {
     match value {
         None => "(not set)".to_owned(),
-        Some(Value::String(text)) => line(text),
-        Some(other) => line(&other.to_string()),
+        Some(Value::String(text)) => line(&hide_secrets(text)),
+        Some(other) => line(&hide_secrets(&other.to_string())),
     }
 }
 
@@ -218,31 +226,48 @@ fn replace(path: &Path, text: &str) -> Result<()> {
     Ok(sync_parent(&path)?)
 }
 
+/// Returns why a setting of this host must not change. Most would cut off the host or its containers.
+fn refusal(key: &str, before: &Config, after: &Config) -> Option<String> {
+    let value = |config: &Config| {
+        canonical(key, config.get(key)?)
+            .ok()
+            .filter(|it| !it.is_null())
+    };
+    let (old, new) = (value(before), value(after));
+    let differs =
+        |default: Value| old.as_ref().unwrap_or(&default) != new.as_ref().unwrap_or(&default);
+    let address = new
+        .as_ref()
+        .and_then(|it| it.as_str()?.parse::<IpAddr>().ok());
+    let is_foreign = |ip: IpAddr| read_host([]).is_ok_and(|it| it.find(ip).is_none());
+    Some(match key {
+        "state-dir" | "key-file" if before.contains_key(key) => format!(
+            "another {key} could cut this host off. Run `networkdb down`, move the files, and edit agent.json"
+        ),
+        "cluster" if differs("default".into()) => "another cluster would cut this host off, because hosts with different names reject each other. To rename the cluster, run `networkdb down` on all hosts, and edit agent.json on each".to_owned(),
+        "bind-addr" | "advertise-addr" | "data-path-addr" if address.is_some_and(|it| it.is_loopback()) => {
+            format!("a loopback address as {key} would cut this host off")
+        }
+        "advertise-addr" if address.is_some_and(is_foreign) => "an address that no interface has could cut this host off. Behind 1:1 NAT, run `networkdb up --advertise-addr ADDRESS`, which checks it".to_owned(),
+        "data-path-dir" => "another data-path-dir would cut off the containers of this host".to_owned(),
+        "data-path" if old == Some("on".into()) && new != old => {
+            "data-path off would cut off the containers of this host. To stop the agent, run `networkdb down`".to_owned()
+        }
+        "data-path-port" if differs(VXLAN_PORT.into()) => "another data-path-port would cut off the containers of this host, because all hosts need the same one. Run `networkdb up --data-path-port PORT` on each of them".to_owned(),
+        "diagnostic-socket" if new.is_some() && service::has_systemd() => {
+            "the unit networkdb.service sets diagnostic-socket".to_owned()
+        }
+        "encrypted" if new.is_some() => "encrypted is a setting of the whole cluster, which each start of this agent would overwrite. Use `networkdb up --encrypted` or `networkdb up --encrypted=false`".to_owned(),
+        _ => return None,
+    })
+}
+
 /// Gives new settings to the agent of this host, and returns a line about that.
 async fn apply(before: &Config, after: &Config, changed: &[&str]) -> Result<&'static str> {
     check_root()?;
-    if let Some(key) = REQUIRED
-        .iter()
-        .find(|it| changed.contains(it) && before.contains_key(**it))
-    {
-        bail!(
-            "nothing has changed: another {key} could cut this host off. Run `networkdb down`, move the files, and edit agent.json"
-        );
+    if let Some(reason) = changed.iter().find_map(|key| refusal(key, before, after)) {
+        bail!("nothing has changed: {reason}");
     }
-    ensure!(
-        !changed.contains(&"data-path-dir"),
-        "nothing has changed: another data-path-dir would cut off the containers of this host"
-    );
-    ensure!(
-        !(changed.contains(&"diagnostic-socket")
-            && after.contains_key("diagnostic-socket")
-            && service::has_systemd()),
-        "nothing has changed: the unit networkdb.service sets diagnostic-socket"
-    );
-    ensure!(
-        !(changed.contains(&"encrypted") && after.contains_key("encrypted")),
-        "nothing has changed: encrypted is a setting of the whole cluster, which each start of this agent would overwrite. Use `networkdb up --encrypted` or `networkdb up --encrypted=false`"
-    );
     let home = Home::default();
     let Some(agent) = service::agent_process(&home)? else {
         home.write_config(after)?;
@@ -260,11 +285,12 @@ async fn apply(before: &Config, after: &Config, changed: &[&str]) -> Result<&'st
         return Ok("To apply the settings, restart this container.");
     }
     let address = read_stored(home.dir());
+    home.request_config(after)?;
     service::stop(&home)?;
     let written = home.write_config(after);
-    match (written, up::start_agent(&home).await) {
+    match (written, start_agent(&home).await) {
         (Ok(()), Ok(())) => Ok("The agent has restarted with these settings."),
         (Err(error), _) => Err(error),
-        (Ok(()), Err(error)) => Err(up::go_back(&home, (before, address), error).await?),
+        (Ok(()), Err(error)) => Err(go_back(&home, (before, address), error).await?),
     }
 }

@@ -12,6 +12,7 @@ use libnetwork::sites::is_public;
 
 use super::Home;
 use crate::process::print_error;
+use crate::settings::request;
 
 /// Limit on the plain networks that are named.
 const NAMED_MAX: usize = 5;
@@ -36,9 +37,17 @@ pub(super) async fn set_up(
         Err(ClientError::Refused(problem)) if problem.status() == 404 => {
             bail!("--encrypted: the agent is older than this program; run `networkdb down` first")
         }
+        Err(ClientError::Refused(problem)) if request::encryption_mark(&home.config()).exists() => {
+            bail!(
+                "--encrypted: {problem}. The agent keeps trying, and creates no plain network; `networkdb up --encrypted=false` ends that"
+            )
+        }
         Err(ClientError::Refused(problem)) => bail!("--encrypted: {problem}"),
         state => state?,
     };
+    if new_networks.is_some() {
+        request::end_encryption(&home.config())?;
+    }
     let networks = agent::call(&client, &NetworkList::get()).await?.networks;
     let plain = networks
         .iter()

@@ -4,18 +4,20 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 
-use super::home::Home;
+use super::home::{Home, is_observer};
+use super::prepared::PreparedKey;
 use super::{invite, print_token, up};
-use crate::commands::args::{Form, HostFlags, JoinArgs, UpArgs};
+use crate::commands::args::{Form, InitArgs, JoinArgs, UpArgs};
 use crate::keys::LEDGER;
 use crate::process::print_line;
 use crate::process::sudo::for_reader;
 use crate::settings::args::DiagnosticChanges;
 
 /// Founds a cluster with the safe settings.
-pub(crate) async fn init(mut flags: HostFlags) -> Result<ExitCode> {
-    // The invitation is its last step. After that, a repetition keeps the settings.
-    if !Home::default().dir().join(LEDGER).exists() || !Home::default().config().exists() {
+pub(crate) async fn init(args: InitArgs) -> Result<ExitCode> {
+    let (home, mut flags) = (Home::default(), args.flags);
+    // The invitation is its last step. After that, a repetition keeps the settings. Automation gets them each time.
+    if args.key_file.is_some() || !home.dir().join(LEDGER).exists() || !home.config().exists() {
         flags.encrypted.get_or_insert(true);
         flags
             .diagnostic_changes
@@ -24,8 +26,10 @@ pub(crate) async fn init(mut flags: HostFlags) -> Result<ExitCode> {
     }
     up(&UpArgs {
         form: Form::Init,
+        join: None,
+        key_file: args.key_file,
+        peers: args.peers,
         flags,
-        ..UpArgs::default()
     })
     .await
 }
@@ -50,6 +54,21 @@ pub(super) fn check_founder(home: &Home) -> Result<()> {
          settings. To found another cluster, run `networkdb leave` first"
     );
     Ok(())
+}
+
+/// Returns the line for a new host that has no token, unless it has the settings of `init`.
+pub(super) fn describe_new_cluster(home: &Home) -> Option<String> {
+    let settings = home.settings();
+    let line = match settings.join.is_empty() {
+        true => {
+            "This host has created a new cluster. The safe way to create one is `networkdb init`. To use that, or to join a cluster that exists, run `networkdb leave` first."
+        }
+        false => {
+            "This host creates a new cluster with its peers, unless they have one. The safe way to do that is `networkdb init` with the same flags."
+        }
+    };
+    let is_own = settings.join.is_empty() || PreparedKey::mark(home).exists();
+    (is_own && settings.print_token != Some(false) && !is_observer()).then(|| for_reader(line))
 }
 
 /// Prints how to add another host, unless this one has not joined its cluster.

@@ -19,8 +19,8 @@ use crate::datapath::WIREGUARD_PORT;
 use crate::keys::{self, fresh_key};
 use crate::private_file::{sync_parent, write_private};
 use crate::process::print_error;
-use crate::settings;
 use crate::settings::args::AgentArgs;
+use crate::settings::{self, request};
 
 const HOME: &str = "/var/lib/networkdb";
 
@@ -65,9 +65,13 @@ impl Home {
         self.0.join("agent.json")
     }
 
-    /// Returns the copy of the settings that a command has last written.
     fn backup(&self) -> PathBuf {
-        self.0.join("agent.json.backup")
+        request::backup(&self.config())
+    }
+
+    /// Returns true if an agent has kept its state here.
+    pub(super) fn has_node(&self) -> bool {
+        self.0.join("node.json").exists()
     }
 
     pub(super) fn log(&self) -> PathBuf {
@@ -167,12 +171,11 @@ impl Home {
         created.with_context(|| format!("cannot create {}", self.0.display()))
     }
 
-    /// Writes the keys of a token, or a new one. Keys that exist stay, unless the token replaces them.
-    pub(super) fn provide_keys(&self, token: Option<&JoinToken>) -> Result<()> {
-        self.create()?;
+    /// Returns the keys of a token, or a new one. Returns `None` if the keys of this host stay.
+    pub(super) fn new_keys(&self, token: Option<&JoinToken>) -> Result<Option<Ring>> {
         let path = self.keys();
         if path.exists() && !token.is_some_and(|it| self.is_left_out(it)) {
-            return self.read_keys().map(drop);
+            return self.read_keys().map(|_| None);
         }
         let keys = match token {
             Some(token) => token.keys.clone(),
@@ -183,7 +186,7 @@ impl Home {
                     shell_word(&path.to_string_lossy())
                 );
                 ensure!(!self.config().exists(), "{missing}: {remedy}");
-                if self.0.join("node.json").exists() {
+                if self.has_node() {
                     print_error(&format!("{missing}, so this host starts a new cluster"));
                 }
                 vec![fresh_key()?.to_base64()]
@@ -193,7 +196,11 @@ impl Home {
         if path.exists() {
             ring = self.read_keys()?.replaced_by(ring);
         }
-        write_private(&path, &ring.to_string())
+        Ok(Some(ring))
+    }
+
+    pub(super) fn write_keys(&self, ring: &Ring) -> Result<()> {
+        write_private(&self.keys(), &ring.to_string())
     }
 
     /// Returns the config file, `None` if there is none.
@@ -220,7 +227,7 @@ impl Home {
         let keys = settings::read_config(&self.backup()).map(|it| it.key_file);
         // Without its key or its state, the host may join another cluster.
         !self.config().exists()
-            && self.0.join("node.json").exists()
+            && self.has_node()
             && keys.is_ok_and(|it| it.is_some_and(|it| it.exists()))
     }
 
@@ -241,7 +248,7 @@ impl Home {
 
     /// Returns the settings of a new member. It takes the gossip port of the cluster if that is free.
     pub(super) fn new_config(&self, token: Option<&JoinToken>) -> Result<Config> {
-        if self.0.join("node.json").exists() {
+        if self.has_node() {
             let path = self.config();
             print_error(&format!(
                 "{} is missing, so this host gets the default settings",
@@ -270,10 +277,23 @@ impl Home {
         Ok(config)
     }
 
+    /// Stores the settings that the next agent gets, even if this command ends before [`Home::write_config`].
+    pub(super) fn request_config(&self, config: &Config) -> Result<()> {
+        self.create()?;
+        request::store(&self.config(), &text(config)?)
+    }
+
+    /// Returns the settings of a command that has ended before it wrote them.
+    pub(super) fn requested_config(&self) -> Result<Option<Config>> {
+        let path = request::requested(&self.config());
+        if !path.exists() {
+            return Ok(None);
+        }
+        Ok(serde_json::from_str(&SmallFile::open(&path)?.text()?)?)
+    }
+
     pub(super) fn write_config(&self, config: &Config) -> Result<()> {
-        let text = serde_json::to_string_pretty(config)? + "\n";
-        write_private(&self.backup(), &text)?;
-        write_private(&self.config(), &text)
+        request::write(&self.config(), &text(config)?)
     }
 
     /// Removes the files, and the directory unless it has files of others.
@@ -282,6 +302,8 @@ impl Home {
         for file in [
             self.config(),
             self.backup(),
+            request::requested(&self.config()),
+            request::encryption_mark(&self.config()),
             self.own_keys(),
             self.claim(),
             self.0.join(keys::LEDGER),
@@ -291,6 +313,8 @@ impl Home {
             log.with_extension("log.old"),
             log,
         ] {
+            // A write that was interrupted leaves it.
+            service::remove_file(&file.with_extension("new"))?;
             service::remove_file(&file)?;
         }
         drop(fs::remove_dir(&self.0));
@@ -308,6 +332,10 @@ pub(super) fn shared(config: &Config) -> Config {
     let mut shared = config.clone();
     shared.retain(|key, _| SHARED.contains(&key.as_str()));
     shared
+}
+
+fn text(config: &Config) -> Result<String> {
+    Ok(serde_json::to_string_pretty(config)? + "\n")
 }
 
 /// Returns the first port at or after `first` that no other program uses.

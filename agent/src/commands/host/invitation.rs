@@ -108,6 +108,7 @@ impl fmt::Display for Invitation {
 #[cfg(test)]
 mod tests {
     use networkdb::GossipKey;
+    use networkdb::internal::input::has_secret;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -143,6 +144,7 @@ mod tests {
             );
         }
         for length in 1..text.len() {
+            assert_eq!(has_secret(&text[..length]), length >= 17);
             assert_eq!(
                 text[..length].parse::<Pass>(),
                 Err(TokenError::IncompleteInvitation)

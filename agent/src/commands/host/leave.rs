@@ -13,7 +13,8 @@ use tokio::time::timeout;
 
 use super::home::{Home, is_observer};
 use super::joining::{Wait, has_member};
-use super::{service, up};
+use super::service;
+use super::start::wait_until_ready;
 use crate::commands::args::LeaveArgs;
 use crate::commands::report::exit_code;
 use crate::engines::docker::leftovers::{self, Leftovers};
@@ -110,7 +111,7 @@ pub(crate) async fn leave(args: &LeaveArgs) -> Result<ExitCode> {
 /// Starts the agent, in place of one that hangs. Returns false if the cluster has other hosts, and none answers.
 async fn start(home: &Home) -> Result<bool> {
     service::stop(home)?;
-    up::wait_until_ready(home, &mut service::start_once(home)?).await?;
+    wait_until_ready(home, &mut service::start_once(home)?).await?;
     let wait = Wait {
         was_inner: false,
         ignored: Vec::new(),

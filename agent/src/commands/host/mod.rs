@@ -17,6 +17,7 @@ mod prepared;
 mod redeem;
 mod service;
 mod spelling;
+mod start;
 mod token;
 mod token_input;
 mod up;

@@ -15,7 +15,7 @@ use super::invitation::Invitation;
 use super::invite::show_time;
 use super::joining::has_member;
 use super::token::JoinToken;
-use super::{Name, REMOVED, address, has_finding, up};
+use super::{Name, REMOVED, address, has_finding, start};
 use crate::address::read_stored;
 use crate::commands::args::UpArgs;
 use crate::names::line;
@@ -110,7 +110,7 @@ async fn check_host(home: &Home, args: &UpArgs, invitation: &Invitation) -> Resu
     let config = home.read_config()?;
     let is_new = config.is_none();
     if !home::is_observer() && home.client().call(&Members::get()).await.is_ok() {
-        up::check_running(args, !is_new)?;
+        start::check_running(args, !is_new)?;
     }
     let issuer = invitation.addresses.iter().filter_map(|it| it.parse().ok());
     let issuer: Vec<SocketAddr> = issuer.collect();
@@ -118,7 +118,7 @@ async fn check_host(home: &Home, args: &UpArgs, invitation: &Invitation) -> Resu
     let port = issuer
         .first()
         .map(|it| ("bind-port".to_owned(), it.port().into()));
-    up::check_ports(
+    start::check_ports(
         &config.unwrap_or_else(|| Config::from_iter(port)),
         &args.flags,
     )?;

@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::Home;
 use crate::private_file;
+pub(super) use crate::private_file::remove_file;
 use crate::process::install::{AGENT_UNIT, DIR, install_program, is_written, link_for_sudo};
 use crate::process::print_error;
 
@@ -322,16 +323,6 @@ fn remove_written() -> Result<()> {
 fn is_packaged() -> bool {
     let mut dirs = PACKAGED.iter();
     dirs.any(|dir| Path::new(dir).join(AGENT_UNIT).exists())
-}
-
-/// Removes a file if it exists.
-pub(super) fn remove_file(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", path.display()))
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
 }
 
 /// Returns the process of the agent, `None` if none runs.

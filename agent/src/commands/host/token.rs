@@ -187,6 +187,7 @@ impl FromStr for Pass {
 
 #[cfg(test)]
 mod tests {
+    use networkdb::internal::input::{has_secret, hide_secrets};
     use proptest::prelude::*;
 
     use super::*;
@@ -287,7 +288,39 @@ mod tests {
         assert_eq!(newer.parse::<JoinToken>(), Err(TokenError::NewerVersion));
     }
 
+    #[test]
+    fn names_are_no_secrets() {
+        for text in [
+            "",
+            "rack-1Chicago-datacenter-west-aggregation-01",
+            "team1CiBuildRunnerLinuxAmd64LargePool",
+            "2CentOS-Stream-Build-Machine.example.com:7947",
+            "aGVsbG8gd29ybGQsIHRoaXMgaXMgMTAuMC4wLjE6Nzk0Nw",
+            "e1R5VNdSCP4nHWH/vXHDZAalnk3vilVWZ/ltd1zsJXg=",
+        ] {
+            assert_eq!(hide_secrets(text), text);
+        }
+    }
+
+    #[test]
+    fn only_the_word_with_the_secret_is_hidden() {
+        let text = format!("é={0},--{0}:7947 é", token());
+        assert_eq!(hide_secrets(&text), "é=<secret>,--<secret>:7947 é");
+    }
+
     proptest! {
+        #[test]
+        fn secret_is_recognized_as_long_as_a_part_has_it(key: [u8; 32]) {
+            prop_assume!(!key[16..].is_ascii());
+            let token = JoinToken { keys: vec![STANDARD.encode(key)], ..token() }.to_string();
+            for end in 17..=token.len() {
+                prop_assert!(has_secret(&format!("a,host-{}:1", &token[..end])), "{end}");
+            }
+            for start in 0..20 {
+                prop_assert!(has_secret(&format!("host{}x", &token[start..])), "{start}");
+            }
+        }
+
         #[test]
         fn any_text_is_parsed_or_refused(text: String) {
             drop(text.parse::<JoinToken>());

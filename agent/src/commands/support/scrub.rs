@@ -4,6 +4,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+use networkdb::internal::input::hide_secrets;
 
 /// Replaces each secret.
 const REMOVED: &str = "<removed>";
@@ -42,7 +43,7 @@ impl Scrubber {
     pub(super) fn scrub(&self, text: &str) -> String {
         let mut clean = String::with_capacity(text.len());
         let mut is_xfrm = false;
-        for line in text.split_inclusive('\n') {
+        for line in hide_secrets(text).split_inclusive('\n') {
             // The output of `ip xfrm`, with or without the line of the command.
             let is_command = line.starts_with("$ ") && line.contains("xfrm");
             is_xfrm = is_xfrm || is_command || line.trim_start().starts_with("proto esp");

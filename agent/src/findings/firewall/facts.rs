@@ -216,9 +216,9 @@ fn needed_ports(own: SocketAddr, source: Option<&DataPathParts>, facts: &Facts) 
             networks.any(|it| !path.encrypted.contains(&it.network))
         });
         let plain = (has_plain || !facts.tables.is_all_encrypted).then_some(source.port);
-        let encrypted = path
-            .and_then(|it| it.wireguard.device.as_ref())
-            .map(|_| source.wireguard_port);
+        let has_device = path.is_some_and(|it| it.wireguard.device.is_some());
+        let encrypted =
+            (has_device || facts.tables.is_all_encrypted).then_some(source.wireguard_port);
         Ports {
             local,
             peers: select(tunnels(facts).chain(members).filter_map(outer)),

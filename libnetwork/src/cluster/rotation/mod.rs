@@ -114,7 +114,7 @@ impl Keys {
             if !unfit.is_empty() && (!is_forced || unfit.contains_key(self.db.id())) {
                 return Err(RotationError::Unfit(unfit));
             }
-            self.revoke(removed).await?;
+            self.revoke_before(removed, generation).await?;
             let key = recipients
                 .add(generation)
                 .await
@@ -160,6 +160,16 @@ impl Keys {
             }),
             false => Err(RotationError::Missed(left_out)),
         }
+    }
+
+    /// Revokes hosts that still have the key. So the key file first shows that the rotation to a generation is not finished.
+    async fn revoke_before(&self, removed: &Members, generation: u64) -> Result<(), WriteError> {
+        if !removed.is_empty() {
+            // If the file cannot be written, the next step reports that.
+            let unfinished = Step::Withdraw(Rank { generation, id: 0 });
+            drop(self.apply(unfinished, None).await);
+        }
+        self.revoke(removed).await
     }
 
     async fn revoke(&self, removed: &Members) -> Result<(), WriteError> {

@@ -1,0 +1,294 @@
+//! The part of `networkdb up` that writes the settings and starts the agent. [`request`] has the order of the steps.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::os::unix::process::CommandExt as _;
+use std::pin::pin;
+use std::time::Duration;
+
+use agent::api::endpoints::AttachedEndpoints;
+use anyhow::{Context as _, Result, bail, ensure};
+use diagnostic::ClientError;
+use diagnostic::api::Members;
+use futures_util::FutureExt as _;
+use libnetwork::membership::address::Stored;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::home::{self, Config, Home};
+use super::joining::has_member;
+use super::prepared::{self, PreparedKey};
+use super::service::{self, Started};
+use super::token::JoinToken;
+use super::{Name, address, forms, has_finding};
+use crate::address::{read_stored, write_stored};
+use crate::commands::args::{Form, HostFlags, UpArgs};
+use crate::process::{print_error, print_line};
+use crate::settings::{canonical, request};
+
+/// Longest wait for the agent to start.
+const START_MAX: Duration = Duration::from_secs(20);
+
+/// Longest wait for an agent that answers, but is not ready. A busy host needs long.
+const READY_MAX: Duration = Duration::from_secs(40);
+
+/// Interval between two requests while the agent starts.
+const PERIOD: Duration = Duration::from_millis(20);
+
+/// Applies the settings of an earlier command that has not finished.
+pub(super) async fn resume(home: &Home) -> Result<()> {
+    let config = home.config();
+    if !request::requested(&config).exists() {
+        return Ok(());
+    }
+    let was_running = config.exists() && service::stop(home)?;
+    request::resume(&config)?;
+    if was_running {
+        print_error("an earlier command has not finished; the agent restarts with its settings");
+        start_agent(home).await?;
+    }
+    Ok(())
+}
+
+/// Writes the settings and starts the agent, again if they have changed. Returns when containers can be attached, with
+/// false if the agent was running as requested.
+///
+/// A new host selects its address by the route to the members of the token, else to the `future` ones.
+pub(super) async fn start(
+    home: &Home,
+    args: &UpArgs,
+    token: Option<&JoinToken>,
+    future: &[IpAddr],
+) -> Result<bool> {
+    let is_running = home.client().call(&Members::get()).await.is_ok();
+    let before = home.read_config()?;
+    if is_running {
+        check_running(args, before.is_some())?;
+    }
+    token.map_or(Ok(()), |token| home.check_token(token))?;
+    let key = args
+        .key_file
+        .as_deref()
+        .map(|it| PreparedKey::read(home, it))
+        .transpose()?;
+    let of_key = key.as_ref().map(PreparedKey::token);
+    let with_keys = token.or(of_key.as_ref());
+    let is_left_out = with_keys.is_some_and(|token| home.is_left_out(token));
+    let is_member = token.is_some()
+        && is_running
+        && !is_left_out
+        && has_member(home, &[]).await
+        && !has_finding(home, Name::only_new_members).await?;
+    let joining = token.filter(|_| !is_member);
+    let config = before
+        .clone()
+        .map_or_else(|| first_config(home, args, token), Ok)?;
+    let mut config = with_settings(config, args, joining);
+    check_ports(&config, &args.flags)?;
+    let selected = address::select(home, args, joining, future, before.is_none()).await?;
+    let contacts = address::new_contacts(home, token, before.as_ref(), &config).await;
+    let new_keys = home.new_keys(with_keys)?;
+    let last = read_stored(home.dir());
+    let has_addresses = address::updated(last.clone(), selected.as_ref(), &contacts) != last;
+    let starts = !is_running || before.as_ref() != Some(&config) || is_left_out || has_addresses;
+    let earlier = before.clone().filter(|it| is_running && *it != config);
+    // An agent that keeps running gets it in one request.
+    if starts && args.flags.encrypted == Some(true) && !home::is_observer() {
+        config.insert("encrypted".to_owned(), json!(true));
+    }
+    let is_changed = before.as_ref() != Some(&config);
+    if is_changed {
+        home.request_config(&config)?;
+    }
+    if is_running && starts {
+        service::stop(home)?;
+    }
+    if has_addresses {
+        let stored = address::updated(read_stored(home.dir()), selected.as_ref(), &contacts);
+        write_stored(home.dir(), &stored)?;
+    }
+    new_keys.map_or(Ok(()), |ring| home.write_keys(&ring))?;
+    key.map_or(Ok(()), |key| key.remember(home))?;
+    if is_changed {
+        home.write_config(&config)?;
+    }
+    service::remove_file(&home.claim())?;
+    if args.flags.foreground {
+        return Err(become_agent(home, &args.flags, token));
+    }
+    if !starts {
+        return Ok(false);
+    }
+    let started = start_agent(home).await.map(|()| true);
+    match (started, earlier) {
+        (Err(error), Some(earlier)) => Err(go_back(home, (&earlier, last), error).await?),
+        (started, _) => started,
+    }
+}
+
+/// Returns the settings of a new host. Plain `up` continues a command that has ended before the host had its key.
+fn first_config(home: &Home, args: &UpArgs, token: Option<&JoinToken>) -> Result<Config> {
+    let continues = args.form == Form::Up && token.is_none();
+    let Some(config) = home.requested_config()?.filter(|_| continues) else {
+        return home.new_config(token);
+    };
+    ensure!(
+        args.key_file.is_some() || config.get("join") == Some(&json!([])),
+        "the command that should join this host to a cluster has not finished: run it again. To create a new cluster, run: networkdb init"
+    );
+    Ok(config)
+}
+
+/// Replaces this process by the agent. Returns only if that fails.
+fn become_agent(home: &Home, flags: &HostFlags, token: Option<&JoinToken>) -> anyhow::Error {
+    if !home.has_node() && token.is_none() {
+        forms::describe_new_cluster(home).inspect(|it| print_line(it));
+    }
+    let encrypted = flags.encrypted.map(|it| format!("--encrypted={it}"));
+    anyhow::Error::from(service::agent(home).args(encrypted).exec())
+        .context("cannot start the agent")
+}
+
+/// Refuses what the command cannot do with an agent that runs.
+pub(super) fn check_running(args: &UpArgs, has_config: bool) -> Result<()> {
+    ensure!(
+        has_config,
+        "an agent runs on this host that `networkdb up` has not started: stop it first"
+    );
+    ensure!(
+        !args.flags.foreground,
+        "the agent runs already: run `networkdb down` first"
+    );
+    Ok(())
+}
+
+/// Refuses a flag that gives the port of gossip to a tunnel.
+pub(super) fn check_ports(config: &Config, flags: &HostFlags) -> Result<()> {
+    for (flag, port) in [
+        ("--data-path-port", flags.data_path_port),
+        ("--wireguard-port", flags.wireguard_port),
+    ] {
+        if let Some(port) = port.filter(|it| config.get("bind-port") == Some(&json!(it))) {
+            bail!("{flag} {port}: gossip has that port");
+        }
+    }
+    Ok(())
+}
+
+/// Starts the agent with its earlier settings and address. Returns the error of the new ones, with the result.
+pub(super) async fn go_back(
+    home: &Home,
+    (earlier, last): (&Config, Stored),
+    error: anyhow::Error,
+) -> Result<anyhow::Error> {
+    service::stop(home)?;
+    let stored = read_stored(home.dir());
+    write_stored(
+        home.dir(),
+        &Stored {
+            address: last.address,
+            named: last.named,
+            ..stored
+        },
+    )?;
+    home.write_config(earlier)?;
+    Ok(match start_agent(home).await {
+        Ok(()) => error.context("the settings are unchanged, and the agent runs again"),
+        Err(again) => error.context(format!(
+            "the earlier settings are back, but the agent starts neither with them ({again:#}) nor with the new ones"
+        )),
+    })
+}
+
+pub(super) async fn start_agent(home: &Home) -> Result<()> {
+    wait_until_ready(home, &mut service::start(home)?).await
+}
+
+/// Applies the settings of the cluster, and then the flags.
+fn with_settings(mut config: Config, args: &UpArgs, token: Option<&JoinToken>) -> Config {
+    if let Some(token) = token {
+        config.insert("join".to_owned(), json!(token.members));
+        config.extend(home::shared(&token.settings));
+    }
+    if !args.peers.is_empty() {
+        // The order is no change.
+        let peers: BTreeSet<_> = args
+            .peers
+            .iter()
+            .map(|it| prepared::with_port(it))
+            .collect();
+        config.insert("join".to_owned(), json!(peers));
+    }
+    if let Some(wanted) = &args.flags.advertise_addr {
+        config.insert("advertise-addr".to_owned(), json!(wanted));
+    }
+    if let Some(port) = args.flags.data_path_port {
+        config.insert("data-path-port".to_owned(), json!(port));
+    }
+    if let Some(port) = args.flags.wireguard_port {
+        config.insert("wireguard-port".to_owned(), json!(port));
+    }
+    if let Some(relays) = args.flags.relay {
+        config.insert("relay".to_owned(), json!(relays));
+    }
+    for (key, flag, default) in [
+        ("fast-path", args.flags.fast_path, false),
+        ("image-labels", args.flags.image_labels, true),
+    ] {
+        match flag {
+            // Earlier releases refuse the key.
+            Some(value) if value == default => drop(config.remove(key)),
+            Some(value) => drop(config.insert(key.to_owned(), json!(value))),
+            None => {}
+        }
+    }
+    // The next start would undo the flag.
+    if let Some(is_on) = args.flags.encrypted
+        && let Some(value) = config.get("encrypted")
+        && canonical("encrypted", value).is_ok_and(|it| it == !is_on)
+    {
+        config.remove("encrypted");
+    }
+    if args.form == Form::Init {
+        config.insert("print-token".to_owned(), json!(false));
+    }
+    if let Some(is_ephemeral) = args.flags.ephemeral {
+        config.insert("ephemeral".to_owned(), json!(is_ephemeral));
+    }
+    if let Some(changes) = args.flags.diagnostic_changes {
+        config.insert("diagnostic-changes".to_owned(), json!(changes));
+    }
+    config
+}
+
+/// Waits until the agent can attach containers.
+pub(super) async fn wait_until_ready(home: &Home, started: &mut Started) -> Result<()> {
+    let (mut start, mut ready) = (pin!(sleep(START_MAX)), pin!(sleep(READY_MAX)));
+    let mut waited = Duration::ZERO;
+    loop {
+        let Err(error) = home.client().call(&AttachedEndpoints::get()).await else {
+            return Ok(());
+        };
+        let (limit, state) = if let ClientError::Refused(problem) = &error {
+            if !problem.is_starting() {
+                ensure!(home::is_observer(), "{problem}");
+                return Ok(());
+            }
+            (&mut ready, "runs, but cannot attach containers yet")
+        } else {
+            started.check(home)?;
+            (&mut start, "does not answer")
+        };
+        if limit.now_or_never().is_some() {
+            let log = match started {
+                Started::Unit { .. } => "`journalctl -u networkdb`".to_owned(),
+                Started::Process(_) => home.log().display().to_string(),
+            };
+            return Err(error).context(format!("the agent {state}; see {log}"));
+        }
+        // A slow start must not get slower through these requests.
+        let pause = (waited / 10).clamp(PERIOD, PERIOD * 25);
+        sleep(pause).await;
+        waited += pause;
+    }
+}

@@ -1,0 +1,85 @@
+//! Refuses tokens and invitations in the place of a name or an address, at the two edges: the command line and the server.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ErrorKind};
+use clap::{ArgMatches, Command};
+use hyper::Uri;
+use networkdb::internal::input::{HIDDEN, SECRET_REFUSED, has_secret, hide_secrets};
+
+use crate::params::{decode_part, decode_path};
+
+/// Returns an error if an argument has a secret. No error repeats one, because the parser sees only [`HIDDEN`].
+///
+/// `allowed` names the arguments that may have one, each by its subcommands and its id, as in `invite revoke invitations`.
+#[doc(hidden)]
+pub fn refuse_secrets(
+    command: &Command,
+    args: &[OsString],
+    allowed: &[&str],
+) -> Result<(), clap::Error> {
+    if !args.iter().any(|it| has_secret(&it.to_string_lossy())) {
+        return Ok(());
+    }
+    let hidden = args
+        .iter()
+        .map(|it| hide_secrets(&it.to_string_lossy()).into_owned());
+    let mut command = command.clone();
+    let place = match command.try_get_matches_from_mut(hidden) {
+        Ok(matches) => find(&command, &matches, "", allowed),
+        Err(error) if !error.to_string().contains(HIDDEN) => return Err(error),
+        Err(error) => {
+            let name = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+            Some(
+                name.filter(|it| !it.contains(HIDDEN))
+                    .unwrap_or_else(|| "an argument".to_owned()),
+            )
+        }
+    };
+    place.map_or(Ok(()), |place| {
+        Err(clap::Error::raw(
+            ErrorKind::ValueValidation,
+            format!("{place} {SECRET_REFUSED}\n"),
+        ))
+    })
+}
+
+/// Returns the name of the first argument that has a hidden secret and may not.
+fn find(command: &Command, matches: &ArgMatches, path: &str, allowed: &[&str]) -> Option<String> {
+    let found = command.get_arguments().find(|arg| {
+        let id = arg.get_id().as_str();
+        let mut values = matches.get_raw(id).into_iter().flatten();
+        values.any(|it| it.to_string_lossy().contains(HIDDEN))
+            && !allowed.contains(&&*format!("{path}{id}"))
+    });
+    found.map(ToString::to_string).or_else(|| {
+        let (name, matches) = matches.subcommand()?;
+        find(
+            command.find_subcommand(name)?,
+            matches,
+            &format!("{path}{name} "),
+            allowed,
+        )
+    })
+}
+
+/// Returns true if a request has a secret outside of the keys and values of entries, which are the data of users.
+pub(crate) fn is_in_request(uri: &Uri, body: &[u8]) -> bool {
+    let has = |bytes: &[u8]| has_secret(&String::from_utf8_lossy(bytes));
+    let in_parameters = |text: &[u8]| {
+        let mut pairs = text.split(|it| *it == b'&').filter_map(decode_part);
+        pairs.any(|(name, value)| {
+            !matches!(&name[..], b"key" | b"value") && (has(&name) || has(&value))
+        })
+    };
+    let (path, query) = (uri.path(), uri.query().unwrap_or_default().as_bytes());
+    let in_path = |path: &str| decode_path(path).is_some_and(|it| has(&it));
+    match path.strip_prefix("/v1/networks/") {
+        // Only the network and the table are names.
+        Some(rest) if rest.split('/').nth(1) == Some("tables") => {
+            rest.split('/').take(3).any(in_path)
+        }
+        _ if path.starts_with("/v1/") => in_path(path) || in_parameters(query) || has(body),
+        _ => in_path(path) || in_parameters(query) || in_parameters(body),
+    }
+}

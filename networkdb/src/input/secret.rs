@@ -1,0 +1,100 @@
+//! Finds the tokens and invitations of `networkdb join` in any text, so that none is stored, logged or shown as a name.
+//!
+//! Both are a version and a protobuf message in base64, whose secret is followed by an address. A copy that is cut has no checksum,
+//! and still has the secret. So a word counts if it starts like one of them, or has such an address after random bytes.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+/// The text that replaces a secret.
+pub const HIDDEN: &str = "<secret>";
+
+/// The end of a refusal, after the name of a flag, a setting or a request.
+pub const SECRET_REFUSED: &str =
+    "contains a token or an invitation. It is secret, and belongs only after `networkdb join`";
+
+/// Characters by which the start is recognized. A shorter word has at most 9 bytes of a secret.
+const START: usize = 17;
+
+/// Fewest bytes of a secret before an address.
+const SECRET_MIN: usize = 12;
+
+/// Returns true if a text has a token or an invitation, or a part of one with its secret.
+#[must_use]
+pub fn has_secret(text: &str) -> bool {
+    secrets(text).next().is_some()
+}
+
+/// Replaces each of them by [`HIDDEN`].
+#[must_use]
+pub fn hide_secrets(text: &str) -> Cow<'_, str> {
+    let (mut clean, mut end) = (String::new(), 0);
+    for secret in secrets(text) {
+        clean.extend([&text[end..secret.start], HIDDEN]);
+        end = secret.end;
+    }
+    match end {
+        0 => text.into(),
+        _ => (clean + &text[end..]).into(),
+    }
+}
+
+/// Returns the words with a secret, without the dashes of a flag.
+fn secrets(text: &str) -> impl Iterator<Item = Range<usize>> {
+    let is_base64 = |it: &u8| it.is_ascii_alphanumeric() || b"-_".contains(it);
+    let mut next = 0;
+    let words = text.as_bytes().split(move |it| !is_base64(it));
+    words.filter_map(move |word| {
+        let (start, end) = (next, next + word.len());
+        next = end + 1;
+        let may_be = word.len() >= START && word.iter().any(u8::is_ascii_uppercase);
+        (may_be && (has_start(word) || has_address(word)))
+            .then(|| start + word.iter().take_while(|it| **it == b'-').count()..end)
+    })
+}
+
+/// Returns true if a token or an invitation starts the word, or follows a dash or an underscore.
+fn has_start(word: &[u8]) -> bool {
+    word.windows(START).enumerate().any(|(at, start)| {
+        (at == 0 || !word[at - 1].is_ascii_alphanumeric())
+            && match start[0] {
+                // The start of a key of 24 bytes spells ordinary words.
+                b'1' => matches!(decode(&start[1..])[..], [0x0a, 16 | 32, ..]),
+                b'2' => matches!(decode(&start[1..])[..], [0x09, .., 0x12, 16 | 32, _]),
+                _ => false,
+            }
+    })
+}
+
+/// Returns true if the word has the field 2 or 3 with `HOST:PORT` after bytes that are no text, wherever it starts.
+fn has_address(word: &[u8]) -> bool {
+    let is_address = |bytes: &[u8]| {
+        let is_plain = |it: &u8| it.is_ascii_alphanumeric() || b".:[]-_".contains(it);
+        let parts = bytes
+            .iter()
+            .all(is_plain)
+            .then(|| str::from_utf8(bytes).ok()?.rsplit_once(':'));
+        parts
+            .flatten()
+            .is_some_and(|(host, port)| host.len() > 3 && port.parse::<u16>().is_ok())
+    };
+    (0..4).any(|skipped| {
+        let bytes = decode(&word[skipped..]);
+        (SECRET_MIN..bytes.len()).any(|at| match &bytes[at..] {
+            [0x12 | 0x1a, length, rest @ ..] => {
+                rest.get(..usize::from(*length)).is_some_and(is_address)
+                    && !bytes[at.saturating_sub(32)..at].is_ascii()
+            }
+            _ => false,
+        })
+    })
+}
+
+/// Decodes the whole groups of four characters.
+fn decode(word: &[u8]) -> Vec<u8> {
+    let whole = &word[..word.len() / 4 * 4];
+    URL_SAFE_NO_PAD.decode(whole).unwrap_or_default()
+}
