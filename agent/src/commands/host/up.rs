@@ -90,6 +90,10 @@ async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<
     let (has_started, has_joined) = start_and_join(&home, args, token.as_ref(), was_member).await?;
     let mut report = report(&home, args).await?;
     report.changed |= has_started;
+    if has_joined && token.is_some() {
+        // It has just reached a member, for example through WireGuard. The agent's findings can be a moment older.
+        report.findings.retain(|it| it.kind != Kind::Alone);
+    }
     if is_new && token.is_none() {
         let line = forms::describe_new_cluster(&home);
         match args.flags.is_json() {
