@@ -528,7 +528,7 @@ async fn clusters_whose_nodes_join_leave_and_restart_have_no_findings() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 async fn many_more_such_clusters_have_no_findings() {
     churn(10..100).await;
 }

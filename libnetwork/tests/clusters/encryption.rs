@@ -347,7 +347,7 @@ fn only_networks_from_before_the_setting_stay_plain() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn same_holds_for_more_cases() {
     simulate_random_steps(40);
 }

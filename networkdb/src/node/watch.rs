@@ -665,7 +665,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes long; .ci/full runs it"]
+    #[ignore = "takes long; a nightly step runs it"]
     fn watcher_far_behind_is_resynced_in_bounded_memory() {
         let mut pending = synced();
         for key in 0..200_000 {

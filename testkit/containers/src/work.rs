@@ -276,7 +276,7 @@ fn compare(sizes: [usize; 2]) {
 }
 
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn work_for_an_event_does_not_grow_from_12_to_24_hosts() {
     compare([12, 24]);
 }

@@ -7,7 +7,7 @@ use simulate_containers::{Fault, run, run_years};
 /// Operations of a seed.
 const STEPS: usize = 40;
 
-/// Returns true if a seed breaks an invariant. With all rules, none does: `.ci/full` simulates thousands.
+/// Returns true if a seed breaks an invariant. With all rules, none does: `.ci/nightly` simulates thousands.
 fn breaks(faults: &[Fault], disabled: Rule) -> bool {
     (1..=100).any(|seed| run(seed, STEPS, faults, &[disabled]).is_err())
 }
@@ -18,13 +18,13 @@ fn addresses_are_given_out_twice_without_consent() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn addresses_are_given_out_twice_if_hosts_forget_those_of_others() {
     assert!(breaks(&[Fault::Crash, Fault::CrashAll], Rule::StoredTables));
 }
 
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn addresses_are_given_out_twice_if_hosts_decide_before_they_are_ready() {
     assert!(breaks(&[Fault::Crash, Fault::CrashAll], Rule::Ready));
 }
@@ -65,7 +65,7 @@ fn copy_of_a_host_without_its_tables_founds_no_cluster() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn ephemeral_hosts_leave_nothing_behind() {
     let done = simulate_containers::run_autoscaling(200);
     assert_eq!(

@@ -196,7 +196,7 @@ fn request_with_the_longest_names_fits_into_the_smallest_datagram() {
 
 /// A peer deletes and creates one key again and again, at a higher rate than requests are answered.
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn writes_to_other_keys_do_not_prevent_the_release() {
     let mut net = deleted(3, 200);
     for round in 0..30_000 {

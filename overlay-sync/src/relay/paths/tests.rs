@@ -260,7 +260,7 @@ fn hosts_that_can_talk_do_so_within_five_seconds_and_directly_if_possible() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn same_holds_for_more_seeds() {
     check_random_faults(40..300);
 }

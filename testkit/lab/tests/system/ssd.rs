@@ -113,7 +113,7 @@ fn repeat(mut wrapper: Command, change: &str) -> Result<Process> {
 }
 
 #[test]
-#[ignore = "takes half a minute; .ci/full runs it"]
+#[ignore = "takes half a minute; a nightly step runs it"]
 fn ssd_reports_and_repairs_external_changes() -> Result<()> {
     let binary = ssd_binary()?;
     let Some(bed) = up()? else {

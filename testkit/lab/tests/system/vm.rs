@@ -24,13 +24,13 @@ const ONE_PASSED: &str = "test result: ok. 1 passed;";
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
-#[ignore = "emulates a machine; .ci/full runs it"]
+#[ignore = "emulates a machine; a nightly step runs it"]
 fn agent_balances_with_ipvs() -> Result<()> {
     in_machine("vm::inside_agent_with_ipvs")
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/full runs it"]
+#[ignore = "takes minutes; a nightly step runs it"]
 fn ipvs_passes_all_balancing_cases() -> Result<()> {
     in_machine("vm::inside_ipvs")
 }

@@ -59,7 +59,7 @@ fn attack(seed: u64, disabled: &[Rule]) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn cluster_recovers_from_a_hostile_member_within_seconds() {
     for seed in 1..=4 {
         if let Err(why) = attack(seed, &[]) {

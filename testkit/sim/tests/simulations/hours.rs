@@ -14,7 +14,7 @@ use crate::common::{cluster, members_agree};
 /// The failure detector is slow here, because it takes most of the CPU time. With the default settings:
 /// `simulate --hours 25 --nodes 5`.
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn dead_records_expire_in_a_run_of_25_hours() {
     let size = Size {
         nodes: 4,
@@ -72,7 +72,7 @@ fn crash_loop_keeps_no_node_out() {
 
 /// A day of it with the default limit. Takes minutes.
 #[test]
-#[ignore = "run by .ci/full"]
+#[ignore = "a nightly step runs it"]
 fn crash_loop_of_a_day_keeps_no_node_out() {
     crash_loop(20_000, Config::lan().nodes_max, false);
 }

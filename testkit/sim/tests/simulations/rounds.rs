@@ -159,7 +159,7 @@ fn play(seed: u64, disabled: &[Rule]) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/full runs it"]
+#[ignore = "takes minutes; a nightly step runs it"]
 fn cluster_recovers_from_each_fault_within_seconds() {
     for seed in 1..=8 {
         if let Err(late) = play(seed, &[]) {
@@ -170,7 +170,7 @@ fn cluster_recovers_from_each_fault_within_seconds() {
 
 /// A node that is declared failed loses the timers of its suspicions, and old suspicions are not gossiped again.
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn suspicions_stay_unless_they_are_repeated() {
     let stays = (1..=4).filter_map(|seed| play(seed, &[Rule::RepeatedSuspicion]).err());
     assert!(stays.filter(|late| late.contains("Suspect")).count() > 0);

@@ -146,7 +146,7 @@ fn burst_passes_several_levels() {
 }
 
 #[test]
-#[ignore = "takes long; .ci/full runs it"]
+#[ignore = "takes long; a nightly step runs it"]
 fn long_burst_gets_around_a_relay_that_has_died() {
     let mut sim = large(4);
     write(&mut sim, 0, 0..200, "v");

@@ -223,7 +223,7 @@ fn killed_agent_leaves_nothing_half_done() -> Result<()> {
 const ALIVE_MAX: usize = 60;
 
 #[test]
-#[ignore = "takes minutes; .ci/full runs it"]
+#[ignore = "takes minutes; a nightly step runs it"]
 fn many_containers_come_and_go() -> Result<()> {
     let Some(bed) = up_with_network("many", 3, 155)? else {
         return Ok(());

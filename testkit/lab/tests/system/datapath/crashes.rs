@@ -157,7 +157,7 @@ fn name(text: &str) -> Result<Name> {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/full runs it"]
+#[ignore = "takes minutes; a nightly step runs it"]
 fn killed_agent_leaves_the_state_before_or_after_each_change() -> Result<()> {
     if skip::unless_installed(&["python3", "strace"])? {
         return Ok(());

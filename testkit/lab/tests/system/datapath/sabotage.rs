@@ -341,7 +341,7 @@ impl Lab {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/full runs it"]
+#[ignore = "takes minutes; a nightly step runs it"]
 fn sabotage_is_repaired() -> Result<()> {
     let Some(lab) = Lab::up("harm", 126)? else {
         return Ok(());

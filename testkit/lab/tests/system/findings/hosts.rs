@@ -191,7 +191,7 @@ const FAULTS: &[Fault] = &[
 ];
 
 #[test]
-#[ignore = "takes minutes; .ci/full runs it"]
+#[ignore = "takes minutes; a nightly step runs it"]
 fn faults_of_hosts_are_named() -> Result<()> {
     if lab::skip::unless_installed(&["cc"])? {
         return Ok(());

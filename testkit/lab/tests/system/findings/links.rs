@@ -57,7 +57,7 @@ const FAULTS: &[Fault] = &[
 ];
 
 #[test]
-#[ignore = "takes minutes; .ci/full runs it"]
+#[ignore = "takes minutes; a nightly step runs it"]
 fn faults_of_links_are_named() -> Result<()> {
     let Some(mut lab) = Lab::up("links", 131)? else {
         return Ok(());

@@ -108,7 +108,7 @@ const FAULTS: &[Fault] = &[
 ];
 
 #[test]
-#[ignore = "takes minutes; .ci/full runs it"]
+#[ignore = "takes minutes; a nightly step runs it"]
 fn faults_of_records_are_named() -> Result<()> {
     let Some(mut lab) = Lab::up("records", 133)? else {
         return Ok(());

@@ -26,7 +26,7 @@ fn rolling_restart_under_writes_loses_nothing() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes half a minute; .ci/full runs it"]
+#[ignore = "takes half a minute; a nightly step runs it"]
 fn repeated_sigkill_loses_only_unsent_writes() -> Result<()> {
     let Some(mut cluster) = up("storm", 5)? else {
         return Ok(());

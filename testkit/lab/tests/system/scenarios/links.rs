@@ -11,7 +11,7 @@ use super::{under_writes, up};
 const APART: Duration = Duration::from_secs(30);
 
 #[test]
-#[ignore = "waits for half a minute; .ci/full runs it"]
+#[ignore = "waits for half a minute; a nightly step runs it"]
 fn conflicting_writes_converge_after_a_30_s_partition() -> Result<()> {
     let Some(mut cluster) = up("halves", 6)? else {
         return Ok(());
@@ -29,7 +29,7 @@ fn conflicting_writes_converge_after_a_30_s_partition() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes half a minute; .ci/full runs it"]
+#[ignore = "takes half a minute; a nightly step runs it"]
 fn twenty_percent_frame_loss_loses_no_write() -> Result<()> {
     let Some(mut cluster) = up("loss", 5)? else {
         return Ok(());
