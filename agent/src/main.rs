@@ -153,7 +153,7 @@ fn write_manual(dir: &Path) -> Result<()> {
 fn keygen() -> Result<()> {
     let key = keys::fresh_key()?.to_base64();
     let text = format!(
-        "# Gossip key of a cluster, from `networkdb keygen`: copy it to every node and keep it secret.\n{key}\n"
+        "# Gossip key of a cluster, from `networkdb keygen`: copy it to every host and keep it secret.\n{key}\n"
     );
     let mut stdout = std::io::stdout();
     stdout

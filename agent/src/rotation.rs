@@ -55,7 +55,7 @@ fn problem(error: RotationError) -> Problem {
     };
     match error {
         RotationError::Unfit(hosts) => Problem::upgrade_needed(format!(
-            "nothing has changed, because these members cannot get a new key: {}. Start or upgrade them first, or remove dead ones \
+            "nothing has changed, because these hosts cannot get a new key: {}. Start or upgrade them first, or remove dead ones \
              with `networkdb node rm HOST`. With --force they are cut off until they join again with a new token",
             list(&hosts)
         )),
@@ -75,7 +75,7 @@ fn problem(error: RotationError) -> Problem {
             ))
         }
         RotationError::NotJoined => Problem::no_consent(
-            "nothing has changed, because this host has not reached its cluster yet; run the command on a member",
+            "nothing has changed, because this host has not reached its cluster yet; run the command on a host that has",
         ),
         RotationError::Write(error) => error.into(),
         RotationError::Closed(error) => error.into(),

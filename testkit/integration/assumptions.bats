@@ -104,7 +104,7 @@ is_encrypted() {
 @test "a host that advertises an address to which the members have no route learns the one that they see" {
     plain init_cluster on 1
     in_network 2 'ip address add 192.168.99.2/32 dev eth0'
-    fails_with 'members see this host at 10.77.0.3' join 2 --advertise-addr 192.168.99.2
+    fails_with 'the others see this host at 10.77.0.3' join 2 --advertise-addr 192.168.99.2
 }
 
 @test "in a cluster that encrypts, such a host joins through WireGuard, and is not called alone" {

@@ -51,7 +51,7 @@ assert [it["containers"] for it in hosts] == [1, 1, 0] and hosts[0]["round_trip_
     fails_with 'there is no network "ap"' on 3 networkdb ps --network ap
 
     eventually has_one_cause '^good: all 3 hosts are well$'
-    on 1 networkdb status | grep '^good: node host1 '
+    on 1 networkdb status | grep '^good: host1 '
     on 1 networkdb datapath verify --network app | grep -x 'network app: OK'
     eventually fails_with 'in use by host host' on 3 networkdb network rm app
     eventually prints_no . connections

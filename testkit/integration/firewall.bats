@@ -188,7 +188,7 @@ for port in range($1):
     only_members_arrive restarted
 
     start_agent 2
-    eventually on 1 sh -c "networkdb status | grep 'sees 2 members'"
+    eventually on 1 sh -c "networkdb status | grep 'sees 2 hosts'"
     on 2 networkdb leave --force
     eventually prints_no 10.77.0.3 on 1 nft list set inet networkdb-tunnels members4
 }

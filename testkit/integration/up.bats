@@ -23,7 +23,7 @@ serve_and_fetch() {
 
 # Prints the number of members that a host sees: members HOST
 members() {
-    on "$1" networkdb status | sed -n 's/.* sees \([0-9]*\) members.*/\1/p'
+    on "$1" networkdb status | sed -n 's/.* sees \([0-9]*\) .*/\1/p'
 }
 
 @test "two hosts form a cluster with one command each" {
@@ -92,5 +92,5 @@ members() {
     [[ $output == *"not complete"* ]]
     on 2 networkdb up
     run ! on 2 sh -c "$command"
-    [[ $output == *"member of another cluster"* ]]
+    [[ $output == *"in another cluster"* ]]
 }

@@ -121,7 +121,7 @@ impl Summary {
         }
         if networks.is_empty() {
             self.lines
-                .push("this node is not attached to any network".to_owned());
+                .push("this host is not attached to any network".to_owned());
         }
         for network in networks {
             let answer = match request {

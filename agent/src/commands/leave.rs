@@ -32,7 +32,7 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
     let (request, done) = match &args.node {
         Some(node) => (
             api::remove_member(node, args.force),
-            "the node is removed, and its addresses are free",
+            "the host is removed, and its addresses are free",
         ),
         None => (api::leave(args.force), host::LEFT),
     };
@@ -41,7 +41,7 @@ pub(crate) async fn run(args: &LeaveArgs) -> Result<ExitCode> {
             print_line(done);
             if keeps_key {
                 print_error(
-                    "warning: its host keeps the gossip key, and joins as a new node when the agent starts again, for example after a reboot. To prevent that, on that host run: networkdb leave",
+                    "warning: the host keeps the gossip key, and joins as a new one when the agent starts again, for example after a reboot. To prevent that, on that host run: networkdb leave",
                 );
             }
             Ok(ExitCode::SUCCESS)

@@ -76,10 +76,10 @@ fn lines(status: &CodedStatus) -> Vec<String> {
     if status.findings.is_empty() {
         return vec![match members {
             1 if directory.has_other_hosts() => {
-                format!("good: node {node} is up, but no other member answers at the moment")
+                format!("good: {node} is up, but no other host answers at the moment")
             }
-            1 => format!("good: node {node} is up, and has no other member"),
-            _ => format!("good: node {node} is up, and sees {members} members"),
+            1 => format!("good: {node} is up, and is the only host"),
+            _ => format!("good: {node} is up, and sees {members} hosts"),
         }];
     }
     let findings = status.findings.iter();

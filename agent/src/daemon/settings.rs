@@ -165,7 +165,7 @@ fn check_node_id(args: &AgentArgs) -> Result<()> {
         // A copy of a node adds a suffix to its id.
         ensure!(
             stored.starts_with(configured.as_str()),
-            "node-id: the state directory belongs to node {}, not to {}",
+            "node-id: the state directory belongs to host {}, not to {}",
             shown(stored),
             shown(configured.as_str())
         );

@@ -14,7 +14,7 @@ const RAISE: &str = "as root on the machine, outside of any container, run: sysc
 libnetwork::codes! {
     pub(crate)
     // Members.
-    node_left(node: Id, request: Command) in "left": "this node, {node}, has left the cluster", "run: {request}";
+    node_left(node: Id, request: Command) in "left": "this host, {node}, has left the cluster", "run: {request}";
     host_removed() in "left": "this host was removed from the cluster for good",
         "to join as a new host with a new token, first run: networkdb leave --force";
     messages_refused(host: Phrase, reason: Phrase) in "refused": "messages of {host} are refused: {reason}",
@@ -26,18 +26,18 @@ libnetwork::codes! {
         "messages of {host} are refused: it has missed a rotation of the gossip key, and still accepts earlier tokens",
         "here run `networkdb token`, and on that host the command that it prints";
     not_joined(members: Phrase, request: Command) in "alone" after 10:
-        "this node is alone: no member answers at {members}",
+        "this host is alone: no host answers at {members}",
         "if an agent runs there, open that port for TCP and UDP in its firewall and its security group; `networkdb status` there prints the commands. For the reason, run: {request}";
     members_behind_nat(own: Text) in "alone" after 10:
-        "this node is alone: it reaches no member, and those behind a NAT have not called it",
+        "this host is alone: it reaches no other one, and those behind a NAT have not called it",
         "if they can reach this host, on one of them run: networkdb up --peer {own}";
     only_new_members() in "alone" after 30:
         "this host may lack the networks and settings of its cluster, because it reaches only hosts that have not joined it either",
-        "start the other peers, or give one of these hosts the token of a member; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
-    join_refused(reason: Phrase) in "alone": "this node cannot join: {reason}",
-        "on one of those nodes that is not needed, run: networkdb leave";
+        "start the other peers, or give one of these hosts a token of the cluster; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
+    join_refused(reason: Phrase) in "alone": "this host cannot join: {reason}",
+        "on one of those hosts that is not needed, run: networkdb leave";
     no_member_reached(count: Number, advice: Advice) in "alone" after 10:
-        "this host reaches none of the {count} other members",
+        "this host reaches none of the {count} other hosts",
         "start them. {advice}. Only if they will not return, `networkdb node prune` removes them. To check the network of this host, run: ip -br addr; ip route";
     member_silent(host: Id) in "silent":
         "{host} is up but does not answer requests, so no network and no service can be created, and hosts get no more addresses",
@@ -49,10 +49,10 @@ libnetwork::codes! {
         "if this lasts, upgrade networkdb on {host}";
     report_of_down_host(host: Id, reason: Phrase) in "down":
         "{host} is down, so its containers and findings are not known: {reason}", "on {host} run: networkdb up";
-    node_id_shared(id: Id, addresses: Phrase) in "node-id" after 8: "{id} is the id of several nodes, at {addresses}",
+    node_id_shared(id: Id, addresses: Phrase) in "node-id" after 8: "{id} is the id of several hosts, at {addresses}",
         "on one of them, stop the containers, change \"node-id\" if agent.json has it, and run: networkdb down && rm /var/lib/networkdb/key /var/lib/networkdb/node.json && networkdb up";
     own_clock(seconds: Number, direction: Phrase) in "clock":
-        "the clock of this host is {seconds} s {direction} those of the other members", "run: timedatectl set-ntp true";
+        "the clock of this host is {seconds} s {direction} those of the other hosts", "run: timedatectl set-ntp true";
     member_clock(host: Id, seconds: Number, direction: Phrase) in "clock":
         "the clock of {host} is {seconds} s {direction} that of this host", "on both hosts run: timedatectl set-ntp true";
     gossip_port_blocked(host: Id, address: Ip, open: Text, closed: Text, port: Number, advice: Advice) in "port" after 5:
@@ -67,11 +67,11 @@ libnetwork::codes! {
         "{host} at {address} is down: its agent hangs", "on {host} run: networkdb down && networkdb up";
     host_down(host: Id, address: Ip, advice: Advice) in "down" after 10: "{host} at {address} is down: its host does not answer",
         "start it. {advice}. Only if it will not return, `networkdb node rm {address}` removes it. To check the network, run: ping -c 3 {address}";
-    host_displaced(host: Id, address: Ip, advice: Advice) in "down" after 10: "{host} is down: another node answers at its address, {address}",
+    host_displaced(host: Id, address: Ip, advice: Advice) in "down" after 10: "{host} is down: another host answers at its address, {address}",
         "if the host was rebuilt, run `networkdb leave --force` there, `networkdb token` here, and the printed command there. {advice}. Only if it will not return, `networkdb node rm {host}` removes it";
     host_outside_tunnel(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers over TCP, but not through WireGuard",
         "if this lasts, let UDP pass between the two, and on {host} run: networkdb status";
-    host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers through WireGuard, but is no member yet",
+    host_returning(host: Id, address: Ip) in "down" after 10: "{host} at {address} answers through WireGuard, but is not in the cluster yet",
         "if this lasts, on {host} run: networkdb status";
     host_missing(host: Id, id: Word) in "down" after 10: "{host} is down, and its address is not known",
         "start it, or if it will not return, run: networkdb node rm {id}";
@@ -99,13 +99,13 @@ libnetwork::codes! {
         "this host no longer has {wanted}, the address of its settings, and uses {address}",
         "run: networkdb up --advertise-addr {address}";
     address_not_reached(seen: Ip, address: Ip) in "alone" after 4:
-        "members see this host at {seen}, and do not reach it at its advertised address {address}",
+        "the others see this host at {seen}, and do not reach it at its advertised address {address}",
         "run: networkdb up --advertise-addr {seen}";
     behind_nat(seen: Ip, address: Ip, ports: Phrase) in "alone" after 4:
-        "this host is behind a NAT: members see it at {seen}, and do not reach it at {address}. It joins without forwarded ports only if it has no fixed address, and all members run this release",
+        "this host is behind a NAT: the others see it at {seen}, and do not reach it at {address}. It joins without forwarded ports only if it has no fixed address, and all hosts run this release",
         "forward {ports} of {seen} to this host, unless the NAT is 1:1, then run: networkdb up --advertise-addr {seen}";
     nat_closed(address: Ip, ports: Phrase) in "alone" after 4:
-        "this host is behind a NAT that forwards no ports: members do not reach it at {address}",
+        "this host is behind a NAT that forwards no ports: the others do not reach it at {address}",
         "forward {ports} of {address} to this host";
     nat_closed_for_tunnels(seen: Ip, ports: Phrase) in "port" after 4:
         "this host is behind a NAT at {seen}, and none of its tunnels works, as with a NAT that forwards no ports",
@@ -113,9 +113,9 @@ libnetwork::codes! {
 
     // The database.
     node_late(score: Number) in "late" after 15:
-        "this node runs late (score {score} of 8): its timers are delayed, as when it gets too little CPU time",
+        "this host runs late (score {score} of 8): its timers are delayed, as when it gets too little CPU time",
         "check the load and the limits of its cgroup, run: top -b -n 1 | head -n 15";
-    state_not_stored(error: Text) in "disk": "the state of this node is not stored: {error}", "make room, run: df -h";
+    state_not_stored(error: Text) in "disk": "the state of this host is not stored: {error}", "make room, run: df -h";
     settings_invalid(error: Text, file: Word) in "disk" after 2:
         "the agent of this host would not start again, because its settings are invalid: {error}",
         "correct the file, then run: networkdb config check --config {file}";
@@ -123,10 +123,10 @@ libnetwork::codes! {
         "the setting {key} contains a token or an invitation, which releases up to 0.1.4 have shown to every account of this host",
         "remove it from {file}; to end all tokens and invitations, run: networkdb key rotate";
     tables_lost(dir: Text) in "disk" after 5:
-        "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no member has sent them",
-        "start another member or restore a backup; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
+        "this host has lost its stored networks, services and settings, because files in {dir} were missing or empty, and no other host has sent them",
+        "start another host or restore a backup; to go on without them, choose whether networks are encrypted, for example run: networkdb up --encrypted";
     node_key_lost(file: Text) in "disk":
-        "{file} was missing, so this host is a new node: it has kept the networks and services, but lost its own entries and the containers of run, attach and CNI",
+        "{file} was missing, so this host has a new identity: it has kept the networks and services, but lost its own entries and the containers of run, attach and CNI",
         "connect those containers again; to end this finding, run: networkdb down && networkdb up";
     memory_nearly_full(used: Number, limit: Number) in "memory":
         "the tables use {used} MiB of {limit} MiB (--memory-max); at the limit writes are refused",
@@ -137,7 +137,7 @@ libnetwork::codes! {
         "network {network}: the first sync is not done after {seconds}s and {records} records",
         "if the number does not grow, mend the other findings of all hosts, run: networkdb status --all";
     peer_differs(network: Id, seconds: Number, request: Command) in "differs":
-        "network {network}: a peer has held different data for {seconds}s", "run: {request}";
+        "network {network}: another host has held different data for {seconds}s", "run: {request}";
     record_invalid(network: Id, table: Text, key: Id, request: Command) in "record":
         "network {network}: {table}: the value of key {key} is no record of this table", DELETE;
     owner_absent(network: Id, count: Number, owner: Id, reason: Phrase, example: Phrase, request: Command) in "owner" after 15:
@@ -223,7 +223,7 @@ libnetwork::codes! {
         "host {host} has the VXLAN port {port} and the cluster {usual}, so their containers do not reach each other",
         "on that host, run: networkdb up --data-path-port {usual}";
     tunnel_source_unknown(host: Phrase, packets: Number, sources: Phrase, first: Ip) in "tunnel":
-        "the tunnel to {host} is broken, and this host has dropped {packets} VXLAN packets because no member has their source: {sources}",
+        "the tunnel to {host} is broken, and this host has dropped {packets} VXLAN packets because no host of the cluster has their source: {sources}",
         "if a NAT gives that source to the packets of {host}, exempt them, or there run: networkdb up --advertise-addr {first}";
     checksums_wrong(address: Ip) in "tunnel":
         "this host keeps receiving UDP packets with wrong checksums; if ping between containers works and TCP does not, the network card of a sender breaks them",
@@ -258,10 +258,10 @@ libnetwork::codes! {
         "the firewall of this host ({firewall}) closes the ports of services to {clients}: it drops {range}, to which this host translates them",
         "{advice}";
     address_refuses(address: Ip, reason: Phrase) in "note":
-        "this host also looks for members at {address}, where a node refuses it: {reason}",
-        "nothing is needed if that is an old address, because no member is missing; else give that node a token of this cluster";
+        "this host also looks for the others at {address}, where an agent refuses it: {reason}",
+        "nothing is needed if that is an old address, because no host is missing; else give that agent a token of this cluster";
     host_hidden() in "note":
-        "a member cannot connect to this host at its address, or this host to a member, so its gossip takes WireGuard. Plain networks may not work here",
+        "another host cannot connect to this one at its address, or this one to another, so its gossip takes WireGuard. Plain networks may not work here",
         "nothing is needed for encrypted networks; this ends when the firewall or the VPN between them does";
     headers_not_rewritten() in "note":
         "this host runs in a user namespace, where the kernel refuses rules that rewrite headers. So it neither is a relay nor uses one, drops all that containers and ordinary users send to the port of VXLAN, and programs that set their own TTL do not reach exposed networks",
@@ -293,7 +293,7 @@ libnetwork::codes! {
         "the Compose service {service} runs on {hosts}, and each of them has its own volume",
         "if it is a database, stop all but one, and start the services that depend on it with --no-deps";
     address_untested(address: Ip) in "note":
-        "no member has reached this host at {address} yet, so it may take another address",
+        "no other host has reached this one at {address} yet, so it may take another address",
         "wait some seconds, then run: networkdb status";
     tunnels_unchecked(count: Number) in "note":
         "{count} tunnels to other hosts have not been tested yet",

@@ -199,7 +199,7 @@ pub(super) fn absent_owners(
         members.iter().map(|it| (&it.id, it.state)).collect();
     for (owner, Owned { entries, example }) in owners {
         let reason = match states.get(owner) {
-            Some(MemberState::Left) => "is no member of the cluster",
+            Some(MemberState::Left) => "is not in the cluster",
             // The finding `down` names it.
             Some(MemberState::Down | MemberState::Heard) => continue,
             Some(MemberState::Alive | MemberState::Suspect) if attached.contains(owner) => continue,

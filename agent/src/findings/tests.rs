@@ -161,7 +161,7 @@ fn silent_members_are_told_apart() {
     });
     check(
         &alone,
-        &["alone: this host reaches none of the 3 other members"],
+        &["alone: this host reaches none of the 3 other hosts"],
     );
 }
 
@@ -185,7 +185,7 @@ fn node_beyond_a_limit_says_which() {
     let reason = "the cluster already has its limit of 64 nodes at the IP address of this node";
     check(
         &refused,
-        &[&format!("alone: this node cannot join: {reason}")],
+        &[&format!("alone: this host cannot join: {reason}")],
     );
 }
 
@@ -201,7 +201,7 @@ fn differences_between_hosts_are_found_on_both_sides() {
     check(&ahead(&[20_000, -20_000, 0]), &[]);
     let theirs = r#"clock: the clock of "n3" is 300 s behind that of this host"#;
     check(&ahead(&[0, -300_000, 5]), &[theirs]);
-    let ours = "clock: the clock of this host is 300 s behind those of the other members";
+    let ours = "clock: the clock of this host is 300 s behind those of the other hosts";
     check(&ahead(&[300_000, 300_004, 300_000]), &[ours]);
 
     let refused = found(|facts| {
@@ -221,7 +221,7 @@ fn differences_between_hosts_are_found_on_both_sides() {
     );
     let shared = found(|facts| facts.members[1] = member("n1", 9));
     let expected =
-        r#"node-id: "n1" is the id of several nodes, at 192.0.2.1:7946 and 192.0.2.9:7946"#;
+        r#"node-id: "n1" is the id of several hosts, at 192.0.2.1:7946 and 192.0.2.9:7946"#;
     check(&shared, &[expected]);
     let flapping = found(|facts| {
         let ids = [0, 1, 2].map(|index| facts.members[index].id.clone());

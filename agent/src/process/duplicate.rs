@@ -52,7 +52,7 @@ impl Identity {
         let configured = self.args.node_id.as_ref();
         let dir = self.args.state_dir.as_ref();
         let Some(dir) = dir.filter(|_| self.resumes || configured.is_none()) else {
-            bail!("{error}; give this node another --node-id");
+            bail!("{error}; give this host another --node-id");
         };
         let mut node = renew_identity(dir, configured);
         // The thread that writes the state may hold its lock for a moment longer.
@@ -63,11 +63,11 @@ impl Identity {
             }
         }
         let node = node
-            .with_context(|| format!("{error}, and this copy cannot become a node of its own"))?;
+            .with_context(|| format!("{error}, and this copy cannot become a host of its own"))?;
         let mut stored = read_stored(dir);
         stored.become_copy(*addr);
         write_stored(dir, &stored)?;
-        warn!(original = %addr, %node, "this host is a copy of another one; starting again as a node of its own");
+        warn!(original = %addr, %node, "this host is a copy of another one; starting again as a host of its own");
         Ok(())
     }
 }

@@ -126,7 +126,7 @@ async fn revoke(
 ) -> Result<Json<Invitation>, Problem> {
     let unknown = || {
         Problem::undefined(format!(
-            "no member has the invitation {}; `networkdb invite ls` lists them. To end those of a host that was removed or replaced by a copy, run: networkdb key rotate",
+            "no host has the invitation {}; `networkdb invite ls` lists them. To end those of a host that was removed or replaced by a copy, run: networkdb key rotate",
             shown(&path.invitation)
         ))
     };

@@ -163,7 +163,7 @@ async fn remove(
     removed.map_err(|error| match error {
         RemoveError::Refused(error) => removal_problem(error),
         RemoveError::Unknown => Problem::unknown_member(format!(
-            "no node {member} is known; `networkdb node ls` lists them"
+            "no host {member} is known; `networkdb node ls` lists them"
         )),
         RemoveError::Write(error) => error.into(),
         RemoveError::Closed(error) => error.into(),

@@ -30,7 +30,7 @@ pub enum EncryptionError {
     NoGossipKey,
     /// This host lacks the tables of its cluster, and so does not know whether a new network may be plain.
     #[error(
-        "this host does not know whether its cluster encrypts new networks, because it has not reached a member since it started. \
+        "this host does not know whether its cluster encrypts new networks, because it has not reached another host since it started. \
          Wait until it has, or choose on this host: networkdb up --encrypted, or --encrypted=false"
     )]
     Unknown,

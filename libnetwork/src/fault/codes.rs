@@ -27,7 +27,7 @@ crate::codes! {
 
     // The controller.
     controller_left() in "endpoint" after 1:
-        "this host cannot attach containers: its node has left the cluster or its own network, which had its state",
+        "this host cannot attach containers: it has left the cluster or its own network, which had its state",
         "run: networkdb down && networkdb up";
     network_broken(network: Text, error: Text) in "definition" after 1:
         "network {network} does not work on this host: {error}", RETRIED;
@@ -57,34 +57,34 @@ crate::codes! {
 
     // Hosts with inner addresses, and relays.
     inner_address_refused(hosts: Phrase, source: Ip) in "address" after 4:
-        "the members do not reach this host at its address, and those at {hosts} cannot reach it through WireGuard either",
+        "the others do not reach this host at its address, and those at {hosts} cannot reach it through WireGuard either",
         "upgrade networkdb there, and run it with a data path and without --data-path-addr; or let your router forward the ports of this host, and run: networkdb up --advertise-addr {source}";
     inner_address_needs_encryption(member: Ip, network: Word) in "address" after 1:
-        "the member at {member} can reach this host only through WireGuard, and this host uses the plain network {network}",
+        "the host at {member} can reach this host only through WireGuard, and this host uses the plain network {network}",
         "run: networkdb network update {network} --encrypted";
     ip_version_differs(member: Ip, interface: Word) in "address" after 1:
-        "the member at {member} has another IP version, and this host cannot take an inner address while its own is fixed",
+        "the host at {member} has another IP version, and this host cannot take an inner address while its own is fixed",
         "remove any --bind-addr, and run: networkdb up --advertise-addr {interface}";
     inner_address_unreachable(hosts: Phrase) in "address" after 10:
-        "the members at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
+        "the hosts at {hosts} cannot reach the hosts that are behind a NAT or have another IP version",
         "upgrade networkdb there, and run it with a data path and without --data-path-addr";
     ipv6_port_unavailable(port: Number, error: Text) in "port" after 1:
         "hosts with only IPv6 cannot join through this one, because it cannot listen on TCP port {port} of IPv6: {error}", RETRIED;
     udp_blocked(endpoints: Phrase) in "port" after 5:
-        "a member answers this host over TCP, but WireGuard gets no answer from {endpoints}",
-        "open that UDP port on the member, and let the network of this host send UDP to it";
+        "another host answers this one over TCP, but WireGuard gets no answer from {endpoints}",
+        "open that UDP port on that host, and let the network of this host send UDP to it";
     caller_without_tunnel(address: Ip, port: Number) in "port" after 0:
         "a host at {address} reaches this one over TCP and wants to join, but WireGuard gets no answer from it",
         "let it reach UDP port {port} of this host; for its own findings, on it run: networkdb status";
     member_address_unreachable(answered: Ip, advertised: Ip) in "address" after 5:
-        "a member answers this host at {answered}, but not at {advertised}, the address that it advertises",
-        "if all hosts reach it at {answered}, on that member run: networkdb up --advertise-addr {answered}";
+        "another host answers this one at {answered}, but not at {advertised}, the address that it advertises",
+        "if all hosts reach it at {answered}, on that host run: networkdb up --advertise-addr {answered}";
     path_needs_relay(address: Ip) in "tunnel" after 10:
         "this host has no direct path to the one at {address}, and one of the two has --relay=false, or runs in a user namespace in which the kernel refuses the rules for relays",
         "on that one of them run: networkdb up --relay; a host with the note about its user namespace needs a direct path, or a privileged container";
     path_missing(address: Ip, port: Number) in "tunnel" after 10:
         "this host has no path to the one at {address}, neither direct nor through a relay",
-        "both must reach UDP port {port} of one member that does not have --relay=false; to see the paths, run: networkdb node ls";
+        "both must reach UDP port {port} of one host that does not have --relay=false; to see the paths, run: networkdb node ls";
     relay_failed(error: Text) in "tunnel" after 3:
         "this host cannot use relays, or reach hosts behind a NAT: {error}", RETRIED;
 

@@ -102,7 +102,7 @@ pub struct DataPathThread(JoinHandle<()>);
 
 /// The thread of the data path has ended.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("the data path of this node has ended")]
+#[error("the data path of this host has ended")]
 pub struct Ended;
 
 /// Why a request failed.

@@ -166,10 +166,10 @@ pub struct Reconciler<K> {
 #[non_exhaustive]
 pub enum QueryError {
     /// This node is not attached to the network.
-    #[error("this node is not attached to network {0}")]
+    #[error("this host is not attached to network {0}")]
     NotAttached(NetworkId),
     /// The network has no data path on this node.
-    #[error("network {network} has no data path on this node: {reason}")]
+    #[error("network {network} has no data path on this host: {reason}")]
     NoDataPath {
         /// The network.
         network: NetworkId,
@@ -177,10 +177,10 @@ pub enum QueryError {
         reason: String,
     },
     /// Load balancing is off on this node.
-    #[error("load balancing of network {0} is off on this node (--load-balancer off)")]
+    #[error("load balancing of network {0} is off on this host (--load-balancer off)")]
     NotBalanced(NetworkId),
     /// This node cannot balance services.
-    #[error("services of network {0} are not balanced on this node: {1}")]
+    #[error("services of network {0} are not balanced on this host: {1}")]
     CannotBalance(NetworkId, String),
     /// An endpoint cannot be registered.
     #[error(transparent)]

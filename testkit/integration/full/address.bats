@@ -65,7 +65,7 @@ load ../cluster
 @test "a host with a fixed address behind a NAT is told so, and joins with the printed command once ports are forwarded" {
     behind_nat 2
     plain init_cluster on 1
-    fails_with 'this host is behind a NAT: members see it at 10.99.0.2' join 2 --advertise-addr 10.82.0.2
+    fails_with 'this host is behind a NAT: the others see it at 10.99.0.2' join 2 --advertise-addr 10.82.0.2
     on_switch 'nft add rule ip router in ip daddr 10.99.0.2 dnat to 10.82.0.2'
     run_remedies on 2
     containers 1 2
@@ -98,7 +98,7 @@ load ../cluster
 
 @test "a mistyped address is named, and the printed command mends it" {
     plain init_cluster on 1
-    fails_with 'members see this host at 10.77.0.3' join 2 --advertise-addr 10.77.0.33
+    fails_with 'the others see this host at 10.77.0.3' join 2 --advertise-addr 10.77.0.33
     run_remedies on 2
     containers 1 2
     fails_with 'no interface "eth7" with an address; it has 10.77.0.3 (eth0)' on 2 networkdb up --advertise-addr eth7
@@ -121,7 +121,7 @@ load ../cluster
     in_network 1 'ip address del fd77::2/64 dev eth0'
     on 1 networkdb up --advertise-addr eth0
     profile_ipv6-only 3
-    fails_with 'no route to the member at 10.77.0.2' join_with_token 3
+    fails_with 'no route to the host at 10.77.0.2' join_with_token 3
     prints_no . on 3 ls -A /var/lib/networkdb
     # Hosts with both versions join over IPv6.
     in_network 1 'ip address add fd77::2/64 dev eth0 nodad'

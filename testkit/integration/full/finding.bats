@@ -89,7 +89,7 @@ load ../mesh
     containers 1 2
     wipe 1
     named_init 1
-    eventually reports 'another node answers at its address' on 2
+    eventually reports 'another host answers at its address' on 2
     reports 'networkdb leave --force' on 2
     on 1 networkdb leave --force
     join_with 2 1
@@ -116,7 +116,7 @@ load ../mesh
     lease 1 10.77.0.3
     lease 2 10.77.0.2
     named_up 1
-    eventually reports 'another node answers at its address' on 1
+    eventually reports 'another host answers at its address' on 1
     named_up 2
     works 1 2
 }
@@ -133,7 +133,7 @@ load ../mesh
     named_init 3
     on 2 networkdb down
     named_up 2
-    eventually prints 'also looks for members at 10.77.0.2' on 2 networkdb status
+    eventually prints 'also looks for the others at 10.77.0.2' on 2 networkdb status
     on 2 networkdb status
     on 1 networkdb status
 }
@@ -151,7 +151,7 @@ load ../mesh
     in_network 2 'ip neigh flush all'
     named_init 4
     named_up 2
-    eventually prints 'also looks for members at 10.77.0.4' on 2 networkdb status
+    eventually prints 'also looks for the others at 10.77.0.4' on 2 networkdb status
     on 2 networkdb status
 }
 
@@ -167,7 +167,7 @@ load ../mesh
 
 @test "an address that cannot be this host's is refused" {
     mixed_cluster server plain
-    fails_with 'address of another member' named_up 1 --advertise-addr host2
+    fails_with 'address of another host' named_up 1 --advertise-addr host2
     fails_with 'cannot be the address of a host' named_up 1 --advertise-addr 10.77.0.255
     fails_with 'cannot be the address of a host' named_up 1 --advertise-addr 240.0.0.5
     fails_with 'expected a name or an address' named_up 1 --peer 10.77.0.256

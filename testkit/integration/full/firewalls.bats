@@ -204,7 +204,7 @@ with_iptables() {
     on 2 ip address add 10.77.0.99/32 dev eth0
     on 2 nft 'add table ip own; add chain ip own sent { type filter hook postrouting priority 100; }
         add rule ip own sent udp dport 4789 ip saddr set 10.77.0.99'
-    eventually reports 'no member has their source: 10.77.0.99'
+    eventually reports 'no host of the cluster has their source: 10.77.0.99'
     command=$(first networkdb status | grep -o 'networkdb [a-z; ]*--advertise-addr 10.77.0.99' | head -n 1)
     on 2 sh -c "$command"
     all_works

@@ -84,6 +84,6 @@ admin_host() {
         "$(command -v ssh)" "$dir/key" >"$dir/bin/ssh"
     chmod +x "$dir/bin/ssh"
     on 1 env PATH="$dir/bin:$PATH" "$PROGRAMS/networkdb" add admin@host2 admin@host3
-    on 1 networkdb status | grep 'sees 3 members'
+    on 1 networkdb status | grep 'sees 3 '
     in_system 3 test ! -e /usr/local/bin/networkdb
 }

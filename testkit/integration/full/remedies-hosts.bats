@@ -33,7 +33,7 @@ END
     restart 2 "LD_PRELOAD=$BATS_TEST_TMPDIR/clock.so"
     await_remedy 'ahead of that of this host' on 1
     of_other=$REMEDY
-    follow 'ahead of those of the other members' with_stand_ins 2
+    follow 'ahead of those of the other hosts' with_stand_ins 2
     with_stand_ins 1 sh -ec "$of_other"
     for host in 1 2 3; do
         # An agent reads the clock once a minute.
@@ -96,7 +96,7 @@ END
     on 3 networkdb up 3>&-
     on_switch 'ip link set p3 master br0'
     api 1 POST join --json '{"members": ["10.77.0.4"]}'
-    await_remedy 'is the id of several nodes' on 1
+    await_remedy 'is the id of several hosts' on 1
     on 3 sh -ec "$REMEDY" 3>&-
     containers 1 2 3
 }
@@ -104,7 +104,7 @@ END
 @test "a host does not answer, and reaches no other" {
     cluster
     in_network 3 'ip route add blackhole 10.77.0.2/31'
-    await_remedy 'reaches none of the 2 other members' on 3
+    await_remedy 'reaches none of the 2 other hosts' on 3
     shows 'blackhole 10.77.0.2/31' on 3
     await_remedy 'its host does not answer' on 1
     fails_with '3 packets transmitted, 0 received' on 1 sh -ec "$REMEDY"
@@ -118,7 +118,7 @@ END
     command=$(on 1 networkdb token)
     on 1 networkdb down
     fails_with 'keeps trying' on 2 sh -c "$command 3>&-"
-    await_remedy 'no member answers at' on 2
+    await_remedy 'no host answers at' on 2
     on 2 sh -ec "$REMEDY" | grep -i '10.77.0.2:7947.*refused'
     on 1 networkdb up 3>&-
     on 2 sh -ec "$REMEDY"

@@ -36,7 +36,7 @@ are_good() {
     for host in "$@"; do
         status=$(on "$host" networkdb status)
         echo "$status"
-        [[ $status == "good: "*" sees $# members"* ]] || return
+        [[ $status == "good: "*" sees $# "* ]] || return
     done
 }
 
@@ -74,7 +74,7 @@ identity() {
         done
         on 1 networkdb up 3>&-
         if [ "$lost" = key ]; then
-            eventually fails_with 'this host is a new node' on 1 networkdb status
+            eventually fails_with 'this host has a new identity' on 1 networkdb status
             on 1 sh -c 'networkdb down && networkdb up' 3>&-
         fi
         eventually are_good 1 2

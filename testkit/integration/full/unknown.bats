@@ -60,7 +60,7 @@ keeps_c2() {
     on 1 networkdb network create app
     on 1 sh -c "networkdb down; rm $S/key; networkdb up" 3>&-
     on 1 networkdb network inspect app
-    eventually reports 'this host is a new node' on 1
+    eventually reports 'this host has a new identity' on 1
     on 1 sh -c "networkdb down; : >$S/state.redb; networkdb up" 3>&-
     eventually reports 'has lost its stored networks' on 1
     fails_with 'has not reached its cluster' on 1 networkdb key rotate

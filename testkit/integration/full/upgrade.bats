@@ -141,7 +141,7 @@ is_good() {
     local status
     status=$("${@:2}" networkdb status)
     echo "$status"
-    [[ $status == "good: "*" sees $1 members"* ]]
+    [[ $status == "good: "*" sees $1 "* ]]
 }
 
 # Upgrades a host as the manual says, and checks the cluster: upgrade HOST

@@ -135,7 +135,7 @@ docker_is_healthy() {
     root networkdb leave
     root test ! -e /var/lib/networkdb
     eventually has_left
-    on 2 networkdb status | grep 'has no other member'
+    on 2 networkdb status | grep 'is the only host'
     docker_is_healthy
 }
 
@@ -145,7 +145,7 @@ docker_is_healthy() {
     root docker stop web
     testkit hosts fault add "$HOSTS" 'partition=1|2'
     eventually root sh -c 'networkdb node ls | grep -w down'
-    prints_no 'has no other member' root sh -c 'networkdb status || true'
+    prints_no 'is the only host' root sh -c 'networkdb status || true'
     run -0 root networkdb leave
     [[ $output == *'no other host has learned of it'* ]]
     testkit hosts fault clear "$HOSTS"

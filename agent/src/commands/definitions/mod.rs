@@ -187,7 +187,7 @@ async fn refusals(
             {
                 if is_dry_run {
                     print_error(
-                        "warning: some checks of networks are left out, because they need the rights of a change and an agent of this version",
+                        "warning: some checks of networks are left out, because they need sudo and an agent of this version",
                     );
                 }
                 break;

@@ -160,7 +160,7 @@ async fn check_translated(home: &Home, host: &HostView, ip: IpAddr) -> Result<()
         .any(|it| it.state == StateName::Alive && it.addr.as_ref().is_some_and(has_it))
     {
         bail!(
-            "--advertise-addr: {ip} is the address of another member; `networkdb node ls` names it"
+            "--advertise-addr: {ip} is the address of another host; `networkdb node ls` names it"
         );
     }
     Ok(())
@@ -172,11 +172,11 @@ fn check_routes(host: &HostView, members: &[IpAddr]) -> Result<()> {
         return Ok(());
     };
     let reason = match host.find(*member) {
-        Some(own) => format!("the token names a member at {own}, which is an address of this host"),
-        None => format!("this host has no route to the member at {member}"),
+        Some(own) => format!("the token names a host at {own}, which is an address of this host"),
+        None => format!("this host has no route to the host at {member}"),
     };
     bail!(
-        "{reason}. This host has {}. If it has another IP version, one member needs both. Else select an address on the member that this host \
+        "{reason}. This host has {}. If it has another IP version, one host of the cluster needs both. Else select an address there that this host \
          reaches, and use the new token: networkdb up \
          --advertise-addr IP|NAME|INTERFACE|CIDR",
         host.list(|_| true)
@@ -198,7 +198,7 @@ pub(super) async fn describe_address(home: &Home) -> Result<String> {
     let ip = node.advertised_addr.parse::<SocketAddr>()?.ip();
     if super::contacts(home).await?.inner_address {
         return Ok(format!(
-            "The members cannot connect to it, because it is behind a NAT or has another IP version. They reach it through WireGuard, at {ip}."
+            "The other hosts cannot connect to it, because it is behind a NAT or has another IP version. They reach it through WireGuard, at {ip}."
         ));
     }
     let host = read_host([])?;

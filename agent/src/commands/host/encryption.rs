@@ -65,7 +65,7 @@ pub(super) async fn set_up(
     };
     let is_inner = super::contacts(home).await?.inner_address;
     lines.push(match (state.new_networks, is_public(ip)) {
-        _ if state.unknown => "Until it reaches a member, this host does not know whether the cluster encrypts, and creates no plain network.".to_owned(),
+        _ if state.unknown => "Until it reaches another host, this host does not know whether the cluster encrypts, and creates no plain network.".to_owned(),
         (true, _) => "Traffic of new networks between hosts is encrypted.".to_owned(),
         (false, _) if is_inner => "It can use only encrypted networks. To encrypt all new ones, run: networkdb up --encrypted".to_owned(),
         (false, false) => format!("{subject} between hosts is not encrypted."),

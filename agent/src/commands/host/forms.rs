@@ -51,7 +51,7 @@ pub(super) fn check_founder(home: &Home) -> Result<()> {
         home.read_config()?.is_none()
             || settings.print_token == Some(false) && settings.join.is_empty(),
         "this host is in a cluster already. `networkdb invite` adds a host to it, and `networkdb up` starts the agent or changes its \
-         settings. To found another cluster, run `networkdb leave` first"
+         settings. To create another cluster, run `networkdb leave` first"
     );
     Ok(())
 }

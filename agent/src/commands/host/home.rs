@@ -151,7 +151,7 @@ impl Home {
         let path = self.keys();
         if self.config().exists() {
             return anyhow!(
-                "this host is a member of another cluster: run `networkdb leave` first. If it has only missed more than 16 rotations of \
+                "this host is in another cluster: run `networkdb leave` first. If it has only missed more than 16 rotations of \
              the key, run `networkdb down`, delete {}, and use the token again",
                 path.display()
             );

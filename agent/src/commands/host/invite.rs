@@ -95,7 +95,7 @@ async fn print(home: &Home, args: &InviteArgs) -> Result<()> {
     let (invitation, issued) = create(home, args.expires.unwrap_or(LIFE), args.uses).await?;
     if issued.behind_nat {
         print_error(
-            "no reachable member can issue invitations, so this one works only for hosts that can connect to this one. For others, use `networkdb token`",
+            "no reachable host can issue invitations, so this one works only for hosts that can connect to this one. For others, use `networkdb token`",
         );
     }
     match args.output {

@@ -123,15 +123,17 @@ pub(super) fn not_joined(
     let call = format!("run this on one of them: networkdb up --peer {own}");
     if members.is_empty() {
         format!(
-            "the members are behind a NAT, and none has called this host yet. The agent keeps waiting. If they can reach this host, {call}"
+            "the other hosts are behind a NAT, and none has called this host yet. The agent keeps waiting. If they can reach this host, {call}"
         )
     } else if is_member {
-        format!("this host is a member, but has not reached {members} yet. The agent keeps trying")
+        format!(
+            "this host is in the cluster, but has not reached {members} yet. The agent keeps trying"
+        )
     } else if is_server || ip.is_some() && token.lacks_reachable_member() {
-        format!("no member has answered at {members}. If the members are behind a NAT, {call}")
+        format!("no host has answered at {members}. If the other hosts are behind a NAT, {call}")
     } else if findings.is_empty() {
         format!(
-            "no member has answered yet. The agent keeps trying; check that UDP and TCP reach {members}, through its firewall and its security group"
+            "no host has answered yet. The agent keeps trying; check that UDP and TCP reach {members}, through its firewall and its security group"
         )
     } else {
         "this host has not joined yet. The agent keeps trying".to_owned()

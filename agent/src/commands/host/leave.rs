@@ -24,7 +24,7 @@ use crate::routes::info::CONFIG;
 use crate::settings::system_hostname;
 
 /// The line after a success.
-pub(crate) const LEFT: &str = "the node has left the cluster for good, and its agent ends";
+pub(crate) const LEFT: &str = "the host has left the cluster for good, and its agent ends";
 
 /// Longest wait for the agent to answer, and after its start for another member.
 const WAIT_MAX: Duration = Duration::from_secs(10);

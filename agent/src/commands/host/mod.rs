@@ -178,7 +178,7 @@ async fn check_membership(home: &Home) -> Result<()> {
     check_key(home).await?;
     ensure!(
         !contacts(home).await?.never_joined,
-        "this host has not joined its cluster yet, so it has no token; run the command on a member. If none is left, run: networkdb token --force"
+        "this host has not joined its cluster yet, so it has no token; run the command on a host that has. If none is left, run: networkdb token --force"
     );
     Ok(())
 }

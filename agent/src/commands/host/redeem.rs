@@ -25,7 +25,7 @@ use crate::settings::system_hostname;
 /// Exit code if the issuer does not answer.
 pub(super) const EXIT_NO_ISSUER: u8 = 3;
 
-const ANOTHER: &str = "`networkdb invite` on a member prints a new one";
+const ANOTHER: &str = "`networkdb invite` on a host of the cluster prints a new one";
 
 /// The issuer does not answer.
 #[derive(Debug)]

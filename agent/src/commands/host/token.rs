@@ -118,9 +118,9 @@ impl fmt::Display for TokenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Incomplete => {
-                "the token is not complete: copy it again from the output of `networkdb token` on a member"
+                "the token is not complete: copy it again from the output of `networkdb token` on a host of the cluster"
             }
-            Self::IncompleteInvitation => "the invitation is not complete: copy the whole line again, or run `networkdb invite` on a member",
+            Self::IncompleteInvitation => "the invitation is not complete: copy the whole line again, or run `networkdb invite` on a host of the cluster",
 Self::NewerVersion => {
                 "the token is from a newer version of networkdb: install that version on this host"
             }

@@ -74,7 +74,7 @@ pub(crate) async fn up(args: &UpArgs) -> Result<ExitCode> {
 
 async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<ExitCode> {
     if !args.peers.is_empty() && args.key_file.is_none() && !home.config().exists() {
-        print_error("--peer needs --key-file on a host that is no member yet");
+        print_error("--peer needs --key-file on a host that is in no cluster yet");
         return Ok(ExitCode::from(2));
     }
     if home::is_observer()
@@ -130,7 +130,7 @@ async fn up_with(home: Home, args: &UpArgs, token: Option<JoinToken>) -> Result<
     ensure!(
         has_joined || report.findings.iter().all(|it| it.kind != Kind::Refused),
         "this host has not joined, because its peers refuse it. If their key was rotated, give --key-file a copy of \
-         /var/lib/networkdb/gossip.key from a member"
+         /var/lib/networkdb/gossip.key from a host of the cluster"
     );
     super::check_key(&home).await?;
     if args.flags.is_json() {

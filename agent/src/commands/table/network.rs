@@ -55,7 +55,7 @@ impl<'a> Network<'a> {
         let defined = defined.definition;
         match (is_attached, defined.driver == overlay()) {
             (true, true) if defined.id != *text => print_error(&format!(
-                "warning: this node has a network of tables with the id {}; for the network of containers, use the id {}",
+                "warning: this host has a network of tables with the id {}; for the network of containers, use the id {}",
                 network.name, defined.id
             )),
             (true, false) => {}
@@ -128,7 +128,7 @@ impl<'a> Network<'a> {
         };
         timeout(READY_WAIT, waiting).await.unwrap_or_else(|_| {
             Err(Failure::Unknown(format!(
-                "this node has not received the entries of network {} within {} s; for the reason, run: networkdb status",
+                "this host has not received the entries of network {} within {} s; for the reason, run: networkdb status",
                 self.name,
                 READY_WAIT.as_secs()
             )))
@@ -145,7 +145,7 @@ impl<'a> Network<'a> {
         };
         let doubt = match readiness.state {
             ReadyState::Ready => None,
-            ReadyState::Alone => Some("this node reaches no other member"),
+            ReadyState::Alone => Some("this host reaches no other host"),
             ReadyState::Syncing | ReadyState::Searching | _ => return Ok(None),
         };
         Ok(Some(Replica {
@@ -178,18 +178,18 @@ impl<'a> Network<'a> {
         // A misspelt name starts a network, too.
         let remark = match (self.is_defined, peers.len()) {
             (true, _) => ", which cannot be removed while it is attached",
-            (false, 1) => ", which no other node uses",
+            (false, 1) => ", which no other host uses",
             (false, _) => "",
         };
         print_error(&format!(
-            "attached this node to network {name}{remark}; to undo that, run: networkdb table detach {name}"
+            "attached this host to network {name}{remark}; to undo that, run: networkdb table detach {name}"
         ));
         Ok(())
     }
 
     fn not_attached(&self) -> Failure {
         Failure::Unknown(format!(
-            "this node is not attached to network {}, so it has no copy of its tables; add --attach, or check the name with: networkdb table ls",
+            "this host is not attached to network {}, so it has no copy of its tables; add --attach, or check the name with: networkdb table ls",
             self.name
         ))
     }
@@ -204,7 +204,7 @@ impl Replica {
     /// Returns the failure for an entry that this node lacks.
     pub(super) fn missing(&self, text: String) -> Failure {
         match self.doubt {
-            Some(doubt) => Failure::Unknown(format!("{text}, as far as this node knows: {doubt}")),
+            Some(doubt) => Failure::Unknown(format!("{text}, as far as this host knows: {doubt}")),
             None => Failure::Refused(text),
         }
     }

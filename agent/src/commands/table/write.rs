@@ -65,7 +65,7 @@ pub(super) async fn put(client: &Client, args: &PutArgs) -> Result<(), Failure> 
     if let Some(owner) = before.filter(|owner| owner != me.as_str()) {
         let owner = argument(directory::load(client).await.host(&owner));
         print_error(&format!(
-            "the entry belonged to {owner}; from now on it lives as long as this node stays in the network"
+            "the entry belonged to {owner}; from now on it lives as long as this host stays in the network"
         ));
     }
     if let Some(doubt) = table.replica.doubt {
@@ -111,7 +111,7 @@ pub(super) async fn detach(client: &Client, args: &DetachArgs) -> Result<(), Fai
         return Err(Failure::Refused(text));
     }
     if !network.is_attached().await? {
-        let text = format!("this node is not attached to network {name}");
+        let text = format!("this host is not attached to network {name}");
         return Err(Failure::Refused(text));
     }
     if !args.force && has_endpoints(&network).await? {

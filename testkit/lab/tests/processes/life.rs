@@ -199,7 +199,7 @@ fn only_a_dead_node_is_removed_by_another_agent() -> Result<()> {
     let (code, text) = remove("n3")?;
     ensure!(code == Some(1) && text.contains("node n3 is up"), "{text}");
     let (code, text) = remove("n4")?;
-    ensure!(code == Some(1) && text.contains("no node n4"), "{text}");
+    ensure!(code == Some(1) && text.contains("no host n4"), "{text}");
     dead.process.signal(Signal::KILL)?;
     for agent in &agents {
         members(agent, &["n1", "n2"])?;

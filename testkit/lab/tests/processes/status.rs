@@ -31,7 +31,7 @@ fn reserve(port: SocketAddr) -> Result<Socket> {
 #[test]
 fn status_names_a_stopped_agent_and_its_own() -> Result<()> {
     let mut agents = Agent::start_chain::<&str>(2, &[])?;
-    let good = "good: node n1 is up, and sees 2 members\n";
+    let good = "good: n1 is up, and sees 2 hosts\n";
     ensure!(status(agents[0].diagnostic)? == (Some(0), good.to_owned()));
     let mut stopped = agents.remove(1);
     stopped.process.signal(Signal::KILL)?;
@@ -70,7 +70,7 @@ fn running_nodes_with_one_id_are_named_on_all_hosts() -> Result<()> {
         until("the shared id to be named", 2 * SOON, || {
             Ok(agent
                 .get("/v1/status")?
-                .contains("is the id of several nodes"))
+                .contains("is the id of several hosts"))
         })?;
     }
     Ok(())

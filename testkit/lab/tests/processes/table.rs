@@ -274,7 +274,7 @@ fn node_without_its_members_does_not_call_a_table_empty() -> Result<()> {
     one.process.signal(Signal::KILL)?;
     until("the failure", SOON, || Ok(two.members()? == ["n2"]))?;
     run(two, "get n t theirs")?.fails(3, "its owner is down")?;
-    run(two, "get n other -o json")?.fails(3, "reaches no other member")?;
+    run(two, "get n other -o json")?.fails(3, "reaches no other host")?;
     let listed = run(two, "get n t")?;
     ensure!(listed.stderr.contains("owners are down: 1"), "{listed:?}");
     ensure!(listed.stderr.contains("may be missing"), "{listed:?}");

@@ -50,7 +50,7 @@ const FAULTS: &[Fault] = &[
                 Kind::Down,
                 r#""n2" at 10.77.131.3 is down: its host does not answer"#,
             ),
-            (&[2], Kind::Alone, "reaches none of the 2 other members"),
+            (&[2], Kind::Alone, "reaches none of the 2 other hosts"),
         ],
         mend: clear,
     },
