@@ -19,9 +19,9 @@
 
     - name: Join the cluster
       ansible.builtin.command: >
-        networkdb up --encrypted --key-file /root/gossip.key --peer {{ groups.containers[:3] | join(",") }} -o json
-      register: up
-      changed_when: up.rc == 0 and (up.stdout | from_json).changed
+        networkdb init --key-file /root/gossip.key --peer {{ groups.containers[:3] | join(",") }} -o json
+      register: init
+      changed_when: init.rc == 0 and (init.stdout | from_json).changed
 
     - name: Create the networks
       ansible.builtin.command:

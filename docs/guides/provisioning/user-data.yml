@@ -6,4 +6,4 @@ write_files:
     content: REPLACE-WITH-THE-LAST-LINE-OF-GOSSIP-KEY
 
 runcmd:
-  - networkdb up --encrypted --ephemeral --key-file /root/gossip.key --peer host1,host2,host3
+  - networkdb init --ephemeral --key-file /root/gossip.key --peer host1,host2,host3
