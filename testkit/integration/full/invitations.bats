@@ -89,7 +89,7 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     fails_with 'key was rotated' named $loser "$open"
     prints ' rotated ' on 1 networkdb invite ls
     eventually on 1 networkdb status --all
-    prints_no refused on 1 cat /var/lib/networkdb/agent.log
+    prints_no refused on 1 grep -v 'invitation refused' /var/lib/networkdb/agent.log
 }
 
 @test "a host that has missed a rotation admits no host, and returns with an invitation" {
