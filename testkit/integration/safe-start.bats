@@ -91,9 +91,12 @@ admit() {
 @test "join asks for the same ports as init" {
     on 1 networkdb init 3>&-
     admit 2 7947 7947,4788
-    prints_no 'firewall|4789' on 2 sh -c "$(on 1 networkdb invite) 2>&1" 3>&-
+    prints_no 'firewall|4789' on 2 sh -c "$(on 1 networkdb invite) 2>&1 3>&-"
     admit 3 22 53
-    run on 3 sh -c "$(on 1 networkdb invite)" 3>&-
+    # Without the tables, the host cannot read that the cluster encrypts.
+    token=$(on 1 networkdb token)
+    for host in 1 2; do on $host networkdb down; done
+    run -1 on 3 sh -c "networkdb join ${token##* } 3>&-"
     [[ $output == *4788/udp* && $output == *7947/tcp* && $output != *4789* ]]
 }
 
