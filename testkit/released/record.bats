@@ -4,7 +4,7 @@
 #   RECORD=COMMIT CHECKOUT=DIR PATH=$PWD/target/debug:$PATH bats testkit/released/record.bats
 #
 # Afterwards, add the release to tests/released/programs.rs, libnetwork/src/released.rs, the tests of the join token, of the invitations
-# and of the stored address, and the step `upgrade` in .ci/steps.
+# and of the stored address, and LAST_RELEASE in .ci/steps, where the release before it gets a nightly step.
 
 load ../integration/helpers
 load ../integration/engine
