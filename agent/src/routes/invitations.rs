@@ -1,5 +1,7 @@
 //! `/v1/invitations`. Each invitation lives on its issuer, so these requests ask other hosts.
 
+use std::collections::BTreeSet;
+
 use agent::api::invitations::{Invitation, InvitationRequest, Invitations, IssuedInvitation};
 use axum::extract::State;
 use axum::middleware::from_fn;
@@ -55,11 +57,11 @@ async fn list(State(rpc): State<Rpc>) -> Result<Json<Invitations>, Problem> {
             Err(reason) => list.missing.extend(list_hosts(&[(node, reason)])),
         }
     }
-    // The record of the issuer replaces those of its copies.
-    held.sort_by_cached_key(|(node, it)| {
-        (it.number, !rpc.parts.invitations.is_issuer(node.tag(), it))
-    });
-    held.dedup_by_key(|(_, it)| it.number);
+    // The record of the issuer replaces those of its copies. Records with one end stay in the order of their creation.
+    let is_issuer = |node: &NodeId, it: &Record| rpc.parts.invitations.is_issuer(node.tag(), it);
+    let issued = held.iter().filter(|(node, it)| is_issuer(node, it));
+    let mut listed = BTreeSet::from_iter(issued.map(|(_, it)| it.number));
+    held.retain(|(node, it)| is_issuer(node, it) || listed.insert(it.number));
     list.invitations = held.iter().map(|(node, it)| describe(node, it)).collect();
     list.invitations.sort_by_key(|it| it.expires);
     Ok(Json(list))
