@@ -218,7 +218,7 @@ fn explain(error: RedeemError, invitation: &Invitation) -> anyhow::Error {
                 true => format!("By the clock of this host, {expired}; {ANOTHER}"),
                 false => "Check that its agent runs, and that its firewall and security group admit TCP from this host. Then run the command \
                           again. If it has a public address that is missing here, run `networkdb up --advertise-addr ADDRESS` and `networkdb invite` \
-                          there. If no member is reachable, use `networkdb token`".to_owned(),
+                          there. If no host is reachable, use `networkdb token`".to_owned(),
             };
             let tried = Vec::from_iter(tried).join(" or ");
             return NoIssuer(format!(
