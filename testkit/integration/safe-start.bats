@@ -73,13 +73,12 @@ are_safe() {
     prints_no 'new cluster' on 2 sh -c "$(on 1 networkdb token) 2>&1" 3>&-
     prints_no 'new cluster' on 3 networkdb init 3>&-
     before=$(agent_on 2; on 2 cat $DIR/agent.json)
-    for change in 'set cluster other' 'set data-path off' 'unset data-path' 'set data-path-port 4000' 'set bind-addr 127.0.0.1' \
-        'set advertise-addr ::1' 'set advertise-addr 10.77.0.99' 'set data-path-addr 127.0.0.2' 'unset key-file' 'set state-dir /tmp'; do
+    for change in 'set cluster other' 'unset key-file' 'set state-dir /tmp'; do
         run -1 on 2 sh -c "networkdb config $change"
         [[ $output == *'nothing has changed: '*' cut '* ]]
     done
     [ "$(agent_on 2; on 2 cat $DIR/agent.json)" = "$before" ]
-    on 2 networkdb config set cluster=default data-path-port=4789 3>&-
+    on 2 networkdb config set cluster=default data-path-port=4000 3>&-
 }
 
 # Admits only some ports on a host: admit HOST TCP_PORTS UDP_PORTS

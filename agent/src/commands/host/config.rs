@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
@@ -15,10 +14,9 @@ use tempfile::NamedTempFile;
 use super::home::{Config, Home};
 use super::start::{go_back, resume, start_agent};
 use super::{check_root, service};
-use crate::address::{read_host, read_stored};
+use crate::address::read_stored;
 use crate::commands::args::{ConfigAction, ConfigArgs};
 use crate::daemon::check_settings;
-use crate::datapath::VXLAN_PORT;
 use crate::names::{line, shown};
 use crate::private_file::sync_parent;
 use crate::process::print_line;
@@ -234,26 +232,13 @@ fn refusal(key: &str, before: &Config, after: &Config) -> Option<String> {
             .filter(|it| !it.is_null())
     };
     let (old, new) = (value(before), value(after));
-    let differs =
-        |default: Value| old.as_ref().unwrap_or(&default) != new.as_ref().unwrap_or(&default);
-    let address = new
-        .as_ref()
-        .and_then(|it| it.as_str()?.parse::<IpAddr>().ok());
-    let is_foreign = |ip: IpAddr| read_host([]).is_ok_and(|it| it.find(ip).is_none());
+    let cluster = |name: &Option<Value>| name.clone().unwrap_or_else(|| "default".into());
     Some(match key {
         "state-dir" | "key-file" if before.contains_key(key) => format!(
             "another {key} could cut this host off. Run `networkdb down`, move the files, and edit agent.json"
         ),
-        "cluster" if differs("default".into()) => "another cluster would cut this host off, because hosts with different names reject each other. To rename the cluster, run `networkdb down` on all hosts, and edit agent.json on each".to_owned(),
-        "bind-addr" | "advertise-addr" | "data-path-addr" if address.is_some_and(|it| it.is_loopback()) => {
-            format!("a loopback address as {key} would cut this host off")
-        }
-        "advertise-addr" if address.is_some_and(is_foreign) => "an address that no interface has could cut this host off. Behind 1:1 NAT, run `networkdb up --advertise-addr ADDRESS`, which checks it".to_owned(),
+        "cluster" if cluster(&old) != cluster(&new) => "another cluster would cut this host off, because hosts with different names reject each other. To rename the cluster, run `networkdb down` on all hosts, and edit agent.json on each".to_owned(),
         "data-path-dir" => "another data-path-dir would cut off the containers of this host".to_owned(),
-        "data-path" if old == Some("on".into()) && new != old => {
-            "data-path off would cut off the containers of this host. To stop the agent, run `networkdb down`".to_owned()
-        }
-        "data-path-port" if differs(VXLAN_PORT.into()) => "another data-path-port would cut off the containers of this host, because all hosts need the same one. Run `networkdb up --data-path-port PORT` on each of them".to_owned(),
         "diagnostic-socket" if new.is_some() && service::has_systemd() => {
             "the unit networkdb.service sets diagnostic-socket".to_owned()
         }
