@@ -54,6 +54,7 @@ pub use self::steps::DriverInfo;
 pub use crate::attach_error::{AttachError, CreateError, DetachError, NoEndpoint};
 use crate::cluster::leases::disk;
 use crate::dns::{container_key, zone_key};
+pub(crate) use crate::drivers::GATEWAY;
 use crate::drivers::{Driver, Gateway, Network};
 pub use crate::endpoint::{Endpoint, EndpointRecords, NewEndpoint, Plug};
 use crate::endpoint::{HOST, Phase};
@@ -63,9 +64,6 @@ pub use crate::ports::{PortError, PortRange, PublishedPort};
 /// Length of the random part of an id, and of the checksum after it.
 const RANDOM_BYTES: usize = 12;
 const CHECK_BYTES: usize = 4;
-
-/// Name of the network through which containers of other networks reach the outside.
-pub(crate) const GATEWAY: &str = "networkdb-gateway";
 
 /// Parts in the registry of faults. A key of `NAMES` is an action, `/`, and the id of an endpoint or of a network.
 const NAMES: &str = "names";

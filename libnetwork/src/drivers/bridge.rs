@@ -115,7 +115,7 @@ impl Driver for Bridge {
             ports: ports.clone(),
         };
         let (bridges, unreserved) = (Arc::clone(&self.bridges), unreserved.clone());
-        let is_gateway = network.name.as_str() == crate::controller::GATEWAY;
+        let is_gateway = network.name.as_str() == super::GATEWAY;
         blocking(move || {
             let mut bridges = bridges.lock();
             let known = bridges.entry(bridge.name.clone()).or_default();

@@ -47,6 +47,9 @@ use crate::attach_error::{AttachError, DetachError};
 use crate::endpoint::{Endpoint, Phase};
 pub use crate::network::Network;
 
+/// Name of the network through which containers of other networks reach the outside.
+pub(crate) const GATEWAY: &str = "networkdb-gateway";
+
 /// Start of the names of ports. Digits of the endpoint's id follow.
 const PORT_PREFIX: &str = "nd";
 
