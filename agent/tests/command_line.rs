@@ -121,7 +121,7 @@ fn version_names_the_commit_of_a_release_build() {
     let start = concat!("networkdb ", env!("CARGO_PKG_VERSION"), " (");
     let commit = version.strip_prefix(start).unwrap().strip_suffix(")\n");
     let commit = commit.unwrap();
-    // `.ci/nightly install` checks the commit. A debug build has one only if it comes from an archive.
+    // `.ci/release` checks the commit. A debug build has one only if it comes from an archive.
     if env!("CARGO_BIN_EXE_networkdb").contains("/debug/") && Path::new("../.git").exists() {
         return assert_eq!(commit, "debug build");
     }
