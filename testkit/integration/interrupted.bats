@@ -160,6 +160,15 @@ change_ends() {
     each_step $FILES kill -- change_ends
 }
 
+@test "an interrupted request with which the agent does not start is taken back" {
+    init_cluster on 1
+    killed_at 1 kill 1 config set bind-addr=192.0.2.99
+    fails_with 'the agent runs again' on 1 networkdb config set log-level=debug 3>&-
+    prints_no 192.0.2.99 on 1 networkdb config get
+    on 1 networkdb config set log-level=debug 3>&-
+    eventually on 1 networkdb status
+}
+
 # Succeeds if hosts 1 and 2 have one key, which is not the given one: have_replaced KEY
 have_replaced() {
     local keys

@@ -9,6 +9,7 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
 use networkdb::internal::input::SmallFile;
@@ -34,7 +35,19 @@ pub(crate) fn encryption_mark(config: &Path) -> PathBuf {
 
 /// Stores the next content of a config file.
 pub(crate) fn store(config: &Path, text: &str) -> Result<()> {
-    write_private(&requested(config), text)
+    let path = requested(config);
+    write_private(&path, text)?;
+    // After the clock was set back, the file would seem to be edited later.
+    if let Some(stored) = changed(&path).filter(|it| changed(config) > Some(*it)) {
+        File::open(config)
+            .and_then(|it| it.set_modified(stored))
+            .with_context(|| format!("cannot set the time of {}", config.display()))?;
+    }
+    Ok(())
+}
+
+fn changed(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|it| it.modified()).ok()
 }
 
 /// Replaces a config file, which ends the stored request.
@@ -54,7 +67,6 @@ pub(crate) fn write(config: &Path, text: &str) -> Result<()> {
 /// Writes the settings of a command that has not finished. No agent may run with the file.
 pub(crate) fn resume(config: &Path) -> Result<()> {
     let path = requested(config);
-    let changed = |path: &Path| fs::metadata(path).and_then(|it| it.modified()).ok();
     let Some(stored) = changed(&path) else {
         return Ok(());
     };
@@ -91,7 +103,7 @@ pub(crate) fn end_encryption(config: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::UNIX_EPOCH;
+    use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
 
@@ -101,6 +113,9 @@ mod tests {
         let config = dir.path().join("agent.json");
         for (is_edited, expected) in [(false, Some(false)), (true, None)] {
             write(&config, "{}").unwrap();
+            // The clock was ahead then.
+            let future = changed(&config).unwrap() + Duration::from_secs(7_200);
+            File::open(&config).unwrap().set_modified(future).unwrap();
             store(&config, r#"{"image-labels": false}"#).unwrap();
             if is_edited {
                 let stored = File::open(requested(&config)).unwrap();

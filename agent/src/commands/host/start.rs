@@ -42,12 +42,21 @@ pub(super) async fn resume(home: &Home) -> Result<()> {
         return Ok(());
     }
     let was_running = config.exists() && service::stop(home)?;
+    let earlier = match was_running {
+        // An invalid file is no reason to drop the request, which replaces it.
+        true => home.read_config().unwrap_or_default(),
+        false => None,
+    };
     request::resume(&config)?;
-    if was_running {
-        print_error("an earlier command has not finished; the agent restarts with its settings");
-        start_agent(home).await?;
+    if !was_running {
+        return Ok(());
     }
-    Ok(())
+    print_error("an earlier command has not finished; the agent restarts with its settings");
+    let address = read_stored(home.dir());
+    match (start_agent(home).await, earlier) {
+        (Err(error), Some(earlier)) => Err(go_back(home, (&earlier, address), error).await?),
+        (started, _) => started,
+    }
 }
 
 /// Writes the settings and starts the agent, again if they have changed. Returns when containers can be attached, with
