@@ -50,13 +50,14 @@ impl Place {
             each.flatten().flatten().collect::<String>()
         };
         let new: String = rules.iter().map(|it| escaped(it, r"\/&") + r"\n").collect();
-        let old = escaped(&self.line, r"\/.*[^$");
+        // Not every shell can quote a tab on one line.
+        let old = escaped(&self.line, r"\/.*[^$").replace('\t', r"\t");
         let script = format!(r"/^\*filter/,/^COMMIT/s/^{old}$/{new}&/");
         format!("sed -i {} {}", argument(&script), argument(&self.path))
     }
 }
 
-/// Returns the line with a rule. If the file lacks it, returns the last rule of the chain if that drops, and else the end of the table.
+/// Returns the line with a rule. If the file lacks it, returns the last rule of the chain if that drops from all sources, and else the end of the table.
 fn line_of<'a>(file: &'a str, chain: &str, rule: Option<&str>) -> Option<&'a str> {
     let table = file.split('\n').skip_while(|it| !it.starts_with("*filter"));
     let end = table.clone().find(|it| it.starts_with("COMMIT"))?;
@@ -74,7 +75,14 @@ fn line_of<'a>(file: &'a str, chain: &str, rule: Option<&str>) -> Option<&'a str
     // iptables adds words to those of the operator, such as `-m udp`.
     let printed = rule.map(words).unwrap_or_default();
     let is_same = |it: &&str| drops(it) && words(it).iter().all(|it| printed.contains(it));
-    let last = own.clone().last().filter(drops).filter(|_| rule.is_some());
+    // The new rule must not overtake a block list.
+    let has_source = |it: &str| {
+        words(it)
+            .iter()
+            .any(|it| ["-s", "--source", "--src-range", "--match-set"].contains(it))
+    };
+    let last = own.clone().last().filter(drops);
+    let last = last.filter(|it| rule.is_some() && !has_source(it));
     Some(own.find(is_same).or(last).unwrap_or(end))
 }
 
@@ -103,6 +111,8 @@ mod tests {
             "# Mine\n*mangle\n-A INPUT -j DROP\nCOMMIT\n*filter\n-A INPUT -s 192.0.2.9 -j DROP\n";
         for (rule, rest) in [
             (None, "NEW\nCOMMIT\n*nat\nCOMMIT"),
+            (Some("-A INPUT -j DROP"), "NEW\nCOMMIT\n"),
+            (Some("-A INPUT -j DROP"), "NEW\n-A INPUT\t-j DROP\nCOMMIT\n"),
             (
                 Some("-A INPUT -j DROP"),
                 "NEW\n-A INPUT -j DROP\n-A INPUT -j REJECT\nCOMMIT\n",
