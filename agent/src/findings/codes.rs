@@ -24,7 +24,7 @@ libnetwork::codes! {
         "on that host run `networkdb token`, and on this one the command that it prints. If the key was not rotated, restore the key file of that host, and there run `networkdb down && networkdb up`";
     member_key_outdated(host: Phrase) in "refused":
         "messages of {host} are refused: it has missed a rotation of the gossip key, and still accepts earlier tokens",
-        "here run `networkdb token`, and on that host the command that it prints";
+        "if that host is lost or stolen, do nothing; else here run `networkdb token`, and on that host the command that it prints";
     not_joined(members: Phrase, request: Command) in "alone" after 10:
         "this host is alone: no host answers at {members}",
         "if an agent runs there, open that port for TCP and UDP in its firewall and its security group; `networkdb status` there prints the commands. For the reason, run: {request}";
