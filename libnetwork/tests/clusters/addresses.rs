@@ -452,8 +452,9 @@ impl Host {
 
     /// Returns true if the host reports that it has no room for a task.
     fn cannot(&self, task: &str) -> bool {
-        let text =
-            format!("this host cannot {task}: the network holds 200 entries, which is the limit");
+        let text = format!(
+            "this host cannot {task}: \"the network holds 200 entries, which is the limit\""
+        );
         let faults = self.definitions.faults.list(|_| true);
         faults.iter().any(|fault| fault.text == text)
     }
