@@ -12,7 +12,7 @@ start() {
 
 # Succeeds if a command on host 3 prints exactly some columns of some lines: lists LINES COLUMNS ARGUMENT...
 lists() {
-    diff <(tr , '\n' <<<"$1") <(on 3 networkdb "${@:3}" | tail -n +2 | sed 's/ \*//' | tr -s ' ' | cut -d ' ' -f "$2")
+    diff <(tr , '\n' <<<"$1") <(on 3 networkdb "${@:3}" | tail -n +2 | sed '/^$/,$d; s/ \*//' | tr -s ' ' | cut -d ' ' -f "$2")
 }
 
 # Succeeds if `status --all` prints one line, which matches a pattern: has_one_cause PATTERN
