@@ -85,9 +85,14 @@ fn memory_of_large_uploads_is_returned() -> Result<()> {
     let body = "x".repeat(5 << 20);
     thread::scope(|scope| {
         let send = || http::Connection::open(agent.diagnostic)?.send("POST", "/ready", &body);
-        let uploads: Vec<_> = (0..16).map(|_| scope.spawn(send)).collect();
+        // On a busy machine, the server's time for a request can end while it handles the others.
+        let upload = move || match send()?.status {
+            408 => send().map(|it| it.status),
+            status => Ok(status),
+        };
+        let uploads: Vec<_> = (0..16).map(|_| scope.spawn(upload)).collect();
         for upload in uploads {
-            ensure!(upload.join().expect("no panic")?.status == 200);
+            ensure!(upload.join().expect("no panic")? == 200);
         }
         Ok(())
     })?;
