@@ -181,7 +181,7 @@ load ../mesh
     lease 1 10.77.0.50
     eventually sees 1 down 2
     fails_with 'networkdb up --peer 10.77.0.50:7947' join_with 2 1
-    reports 'networkdb up --peer 10.77.0.50:7947' on 1
+    reports "networkdb up --peer '10.77.0.50:7947'" on 1
     named_up 2 --peer 10.77.0.50:7947
     eventually on 2 networkdb node rm 10.77.0.2
     add_container 1

@@ -356,7 +356,8 @@ time.sleep(600)" 3>&- &
     mixed_hosts ipv6-only plain home
     named_init 1
     named_join 2
-    named_join 3
+    # The issuer must have an address that the new host reaches.
+    as_named 3 sh -c "$(on 2 networkdb invite)"
     containers 1 2 3
     eventually have_path 1 3 'via host2'
     transfers 1 3

@@ -186,14 +186,14 @@ many_services() {
     for service in {1..20}; do on 1 networkdb service create --network more "service$service"; done
 }
 
-# Joins a home with a narrow line to a cluster with many services: joins_over_line BYTES MTU
+# Joins a home with a narrow line to a cluster with many services: joins_over_line BYTES MTU JOIN
 joins_over_line() {
     mixed_hosts server home
     narrow 2 "$1"
     named_init 1
     on 1 networkdb network create app --subnet 10.50.0.0/24 --mtu "$2"
     many_services "$2"
-    named_join 2
+    "$3" 2
     add_container 1
     add_container 2
     works 1 2
@@ -203,11 +203,12 @@ joins_over_line() {
 }
 
 @test "gossip passes a line that loses packets above 1,400 bytes" {
-    joins_over_line 1400 1200
+    joins_over_line 1400 1200 named_join
 }
 
 @test "gossip passes a line that loses packets above 800 bytes" {
-    joins_over_line 800 640
+    # The answer to an invitation is larger than that, and takes no tunnel. `join` then advises a token.
+    joins_over_line 800 640 named_join_with_token
 }
 
 @test "gossip passes a narrow line outside of the tunnels" {

@@ -103,7 +103,8 @@ END
 
 @test "a host does not answer, and reaches no other" {
     cluster
-    in_network 3 'ip route add blackhole 10.77.0.2/31'
+    # WireGuard would take IPv6 instead.
+    in_network 3 'ip -6 address flush dev eth0 scope global; ip route add blackhole 10.77.0.2/31'
     await_remedy 'reaches none of the 2 other hosts' on 3
     shows 'blackhole 10.77.0.2/31' on 3
     await_remedy 'its host does not answer' on 1
