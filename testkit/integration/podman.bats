@@ -358,7 +358,7 @@ END
         text='have no effect, because they come from its image localhost/eager:latest'
         [ $trusts = false ] || text='configures services of the cluster with its labels'
         for name in {pod,ctr}-$trusts; do
-            eventually in_system 3 sh -c "networkdb status | grep -F 'container $name $text: networkdb.publish=8443:80'"
+            eventually in_system 3 sh -c "networkdb status | grep -F 'container $name $text: \"networkdb.publish=8443:80\"'"
         done
         eventually at 1 networkdb service inspect eager
         if $trusts; then eventually on 3 curl -s -m 2 127.0.0.1:8443; else prints_no 8443 at 1 networkdb service ls; fi
