@@ -229,6 +229,8 @@ pub(crate) fn list_hosts(hosts: &[(&NodeId, String)]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use libnetwork::fault::{Role, codes};
+
     use super::*;
 
     const APP: &str = "0123456789abcdef0123456789abcdef";
@@ -279,6 +281,17 @@ mod tests {
             "xAPP",
         ] {
             assert_eq!(rename(text), text);
+        }
+    }
+
+    #[test]
+    fn name_in_a_finding_has_one_pair_of_quotes() {
+        let named = |text: &str| directory().rename(text, |_| None);
+        for role in [Role::Id, Role::Text] {
+            let mut cause = codes::network_not_removed("", "busy");
+            cause.arguments[0] = (role, "eeeeeeeeeeee".to_owned());
+            let name = format!("{{{}}}", cause.code.parameters[0]);
+            assert_eq!(cause.write(&name, &named), r#""x\"\u{a}""#);
         }
     }
 

@@ -3,18 +3,19 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 use std::{fmt, fs, io};
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
-use libnetwork::cluster::invitations::LedgerFile;
+use libnetwork::cluster::invitations::{Content, LedgerFile};
 use libnetwork::cluster::rotation::{KeyFile, Ring};
 use networkdb::GossipKey;
 use rand::SeedableRng as _;
 use rand::rngs::{StdRng, SysRng};
 use tokio::task::spawn_blocking;
 
-use crate::private_file::{read_secret, write_private};
+use crate::private_file::{read_secret, write_private_with};
 
 /// Name of the file with the invitations, in the state directory.
 pub(crate) const LEDGER: &str = "invitations.json";
@@ -29,7 +30,8 @@ impl KeyFile for File {
     }
 
     async fn write(&self, ring: &Ring) -> Result<(), String> {
-        LedgerFile::write(self, ring.to_string()).await
+        let text = ring.to_string();
+        LedgerFile::write(self, Box::new(|_| text)).await
     }
 }
 
@@ -43,23 +45,16 @@ impl LedgerFile for File {
         }
     }
 
-    async fn write(&self, text: String) -> Result<(), String> {
+    async fn write(&self, text: Content) -> Result<(), String> {
         let path = self.0.clone();
-        let written = spawn_blocking(move || write_private(&path, &text)).await;
+        let write = move || write_private_with(&path, |new| text(&origin(new)));
+        let written = spawn_blocking(write).await;
         let written = written.map_err(|error| error.to_string())?;
         written.map_err(|error| format!("{error:#}"))
     }
 
-    /// No copy of a file keeps its time of change, and the node's key is written once. A copy of the disk runs on another machine.
     fn origin(&self) -> String {
-        let key = fs::metadata(self.0.with_file_name("key"));
-        let changed = key.map(|it| format!("{}.{}", it.ctime(), it.ctime_nsec()));
-        let machine = fs::read_to_string("/sys/class/dmi/id/product_uuid").unwrap_or_default();
-        format!(
-            "{} {}",
-            changed.unwrap_or_default(),
-            machine.trim().to_lowercase()
-        )
+        origin(&self.0)
     }
 }
 
@@ -90,4 +85,18 @@ pub(crate) fn fresh_key() -> Result<GossipKey> {
     let mut rng =
         StdRng::try_from_rng(&mut SysRng).context("cannot read random numbers from the system")?;
     Ok(GossipKey::generate_from(&mut rng))
+}
+
+/// Identifies a file by the time of its creation, which no copy keeps and a rename does. A copy of the disk runs on another machine.
+fn origin(path: &Path) -> String {
+    let created = fs::metadata(path).and_then(|it| it.created()).ok();
+    let created = created.and_then(|it| Some(it.duration_since(UNIX_EPOCH).ok()?.as_nanos()));
+    // Some file systems lack that time. The node's key is written once, and no copy keeps its time of change.
+    let of_key = || {
+        let key = fs::metadata(path.with_file_name("key"));
+        key.map(|it| format!("{}.{}", it.ctime(), it.ctime_nsec()))
+    };
+    let time = created.map_or_else(|| of_key().unwrap_or_default(), |it| it.to_string());
+    let machine = fs::read_to_string("/sys/class/dmi/id/product_uuid").unwrap_or_default();
+    format!("{time} {}", machine.trim().to_lowercase())
 }

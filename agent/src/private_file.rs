@@ -14,6 +14,14 @@ use rustix::process::geteuid;
 
 /// Writes a file that only the owner of its directory can read, as a whole or not at all.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
+    write_private_with(path, |_| text)
+}
+
+/// The same, for a text that depends on the new file. `text` gets its path before the rename.
+pub(crate) fn write_private_with<T: AsRef<[u8]>>(
+    path: &Path,
+    text: impl FnOnce(&Path) -> T,
+) -> Result<()> {
     let new = path.with_extension("new");
     let write = || {
         // The owner of the directory could have put a link there.
@@ -28,7 +36,7 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
             let dir = fs::metadata(dir)?;
             fchown(&file, Some(dir.uid()), Some(dir.gid()))?;
         }
-        file.write_all(text.as_bytes())?;
+        file.write_all(text(&new).as_ref())?;
         file.sync_all()?;
         fs::rename(&new, path)?;
         sync_parent(path)

@@ -140,11 +140,14 @@ shown() {
     token=$(on 1 "$RELEASED/networkdb" token)
     token=${token##* }
     on 1 "$RELEASED/networkdb" config set "join=$token" "cluster=$token" "hostname=${token:0:60}" "diagnostic-host=$token" 3>&-
+    network=$(on 1 "$RELEASED/networkdb" network create "${token:0:60}")
     # It keeps the seeds that a command replaces.
     on 1 "$RELEASED/networkdb" up --peer host1 3>&-
     on 1 "$RELEASED/networkdb" config set "join=host1:7947,$token" 3>&-
     shown 1 | grep -qF -- "${token:20:12}"
     on 1 sh -c 'networkdb down && networkdb up' 3>&-
+    prints_no "${token:20:12}" on 1 curl -s localhost:2000/metrics
+    follow "the network with the id $network contains a token" on 1
     await_remedy 'contains a token or an invitation' on 1
     prints_no "${token:20:12}" shown 1
     on 1 networkdb config get join | grep host1

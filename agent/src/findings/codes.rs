@@ -166,6 +166,9 @@ libnetwork::codes! {
         "tasks of swarm cannot use network {network} on hosts with an older version: {hosts}", UPGRADE;
     encryption_on_old_hosts(hosts: Phrase) in "definition" after 5:
         "hosts with an older version do not see the encrypted networks, and no encrypted network can be created: {hosts}", UPGRADE;
+    secret_in_name(network: Word) in "definition":
+        "the name of the network with the id {network} contains a token, which every account of every host can read",
+        "end all tokens with `networkdb key rotate`, then run: networkdb network rm {network}";
     rotation_unfinished() in "definition" after 15:
         "a rotation of the gossip key is not finished, so earlier tokens are still valid", "run: networkdb key rotate";
     addresses_on_old_hosts(network: Text, hosts: Phrase, count: Number) in "address" after 5:

@@ -7,6 +7,7 @@ use libnetwork::cluster::leases::Disconnected;
 use libnetwork::definitions::Conflict;
 use libnetwork::hosts::UpgradeNeeded;
 use libnetwork::{NetworkDefinition, Networks, ServiceDefinition};
+use networkdb::internal::input::has_secret;
 
 use super::codes;
 use super::records::{Records, address};
@@ -42,6 +43,17 @@ pub(super) fn orphans(
         let request = delete(&["definitions", "services", network, name]);
         let cause = codes::service_without_network(name, network, request);
         causes.push(Cause::new(format!("{network}/{name}"), cause));
+    }
+}
+
+/// Finds networks with a token in their name. Releases up to 0.1.4 have accepted that.
+pub(super) fn secrets(networks: &Networks, causes: &mut Vec<Cause>) {
+    for network in networks.iter().filter(|it| has_secret(it.name.as_str())) {
+        let id = network.id();
+        causes.push(Cause::new(
+            format!("{id}/secret"),
+            codes::secret_in_name(&id),
+        ));
     }
 }
 

@@ -96,6 +96,7 @@ pub(super) fn walk(
     held_addresses(db, &networks, &mut facts.causes);
     definitions::conflicts(&networks, &mut facts.causes);
     definitions::equal_names(&networks, &services, &mut facts.causes);
+    definitions::secrets(&networks, &mut facts.causes);
     definitions::orphans(&networks, &services, &mut facts.causes);
     definitions::lost_addresses(&networks, &leases::disconnected(db), &mut facts.causes);
     facts

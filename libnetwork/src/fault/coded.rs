@@ -90,7 +90,7 @@ impl Coded {
             .get(parameters.position(|it| *it == parameter)?)
     }
 
-    /// Fills in a sentence of its code. `named` replaces the ids in an argument by names.
+    /// Fills in a sentence of its code. `named` replaces the ids in an argument by names, and quotes those as their place requires.
     pub fn write(&self, sentence: &str, named: &dyn Fn(&str) -> String) -> String {
         let mut parts = sentence.split('{');
         let mut written = parts.next().unwrap_or_default().to_owned();
@@ -101,8 +101,8 @@ impl Coded {
                 Some((Role::Command | Role::Number | Role::Ip | Role::Net, it)) => one_line(it),
                 Some((Role::Advice, advice)) => one_line(&named(advice)),
                 Some((_, word)) if is_command => shell_word(word),
-                Some((Role::Id, id)) => shown(&named(id)),
-                Some((Role::Text, text)) => foreign(&named(text)),
+                Some((Role::Id, id)) => named(&shown(id)),
+                Some((Role::Text, text)) => named(&foreign(text)),
                 Some((Role::Word, word)) => foreign(word),
                 Some((Role::Phrase, words)) => phrase(&named(words)),
                 None => format!("{{{parameter}}}"),
@@ -163,10 +163,10 @@ mod tests {
     #[test]
     fn arguments_stay_text_and_get_names_except_in_commands() {
         let cause = sample("a1", "a1 says {network}\n", "a1; reboot");
-        let named = |text: &str| text.replace("a1", "\"web");
+        let named = |text: &str| text.replace("a1", "web");
         let written = [cause.code.text, cause.code.remedy].map(|it| cause.write(it, &named));
         let expected = [
-            r#""\"web" fails: "\"web says {network}\u{a}""#,
+            r#""web" fails: "web says {network}\u{a}""#,
             "run: rm 'a1; reboot'",
         ];
         assert_eq!(written, expected);

@@ -15,7 +15,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use libnetwork::cluster::Definitions;
 use libnetwork::cluster::invitations::{
-    Claim, End, Fingerprint, Invitations, LedgerFile, RedeemError, Refusal, redeem_claim,
+    Claim, Content, End, Fingerprint, Invitations, LedgerFile, RedeemError, Refusal, redeem_claim,
 };
 use libnetwork::cluster::rotation::{KeyFile, Keys, Ring};
 use networkdb::Keyring;
@@ -45,12 +45,13 @@ impl LedgerFile for Disk {
     }
 
     /// A crash can come before the text is stored, or after that.
-    async fn write(&self, text: String) -> Result<(), String> {
+    async fn write(&self, text: Content) -> Result<(), String> {
         sleep(Duration::from_millis(3)).await;
         if self.is_full.load(Relaxed) {
             return Err("no space left".to_owned());
         }
-        *self.ledger.lock() = Some(text);
+        self.origin.lock().push('w');
+        *self.ledger.lock() = Some(text(&self.origin()));
         sleep(Duration::from_millis(3)).await;
         Ok(())
     }
@@ -330,8 +331,8 @@ impl World {
             Step::Crash | Step::Restore => {
                 self.issuer.lock().2.abort();
                 if matches!(step, Step::Restore) {
+                    // The file stays, and gets its former content.
                     self.disk.ledger.lock().clone_from(&model.backup);
-                    self.disk.origin.lock().push('r');
                     model.may_end = true;
                 }
                 self.restart(model).await;
@@ -502,7 +503,10 @@ async fn file_of_the_release_keeps_its_invitation_and_gets_an_owner() {
     *world.disk.ledger.lock() = Some(as_released(&written));
     world.inject(Fault::Crash).await;
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(*world.disk.ledger.lock(), Some(written));
+    // Each new file has another origin.
+    let origin = world.disk.origin();
+    let expected = written.replace(&format!(" {}\"", &origin[1..]), &format!(" {origin}\""));
+    assert_eq!(*world.disk.ledger.lock(), Some(expected));
     for (host, expected) in [(1, Ok(())), (3, Ok(())), (5, ended(End::Used))] {
         assert_eq!(world.join(host).await, expected);
     }

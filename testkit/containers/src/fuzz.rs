@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use libnetwork::cluster::Definitions;
-use libnetwork::cluster::invitations::{Invitations, LedgerFile};
+use libnetwork::cluster::invitations::{Content, Invitations, LedgerFile};
 use libnetwork::cluster::rotation::{KeyFile, Keys, Ring};
 use networkdb::Keyring;
 use networkdb::internal::identity::Attestation;
@@ -184,8 +184,8 @@ impl LedgerFile for Files {
         Ok(self.ledger.lock().clone())
     }
 
-    async fn write(&self, text: String) -> Result<(), String> {
-        *self.ledger.lock() = Some(text);
+    async fn write(&self, text: Content) -> Result<(), String> {
+        *self.ledger.lock() = Some(text(""));
         Ok(())
     }
 }

@@ -139,6 +139,15 @@ assert [key[:8] in base64.urlsafe_b64decode(it.split()[-1][1:] + "==") for it in
     on 1 tar -C /var/lib -x <"$BATS_TEST_TMPDIR/backup.tar"
     named_up 1
     fails_with 'restored from a backup' named 3 "$command"
+
+    # rsync writes only the files that have changed, and with --inplace it keeps them.
+    for restore in 'cp -p OLD new && mv new invitations.json' 'cat OLD >invitations.json'; do
+        command=$(on 1 networkdb invite)
+        on 1 cp -p /var/lib/networkdb/invitations.json "$BATS_TEST_TMPDIR/old"
+        on 1 networkdb invite revoke "$(id_in "$command")"
+        on 1 sh -c "cd /var/lib/networkdb && ${restore/OLD/$BATS_TEST_TMPDIR/old}"
+        fails_with 'restored from a backup' named 3 "$command"
+    done
 }
 
 @test "a clock that is set back revives no invitation" {

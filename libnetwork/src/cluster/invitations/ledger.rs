@@ -75,7 +75,7 @@ struct Entry {
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Ledger {
     invitations: Vec<Entry>,
-    /// The node and the state directory for which the file was written. Release 0.1.4 neither writes nor keeps it.
+    /// The node and the file for which it was written. Release 0.1.4 neither writes nor keeps it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     owner: Option<String>,
 }
@@ -127,11 +127,18 @@ impl Ledger {
     /// Takes the file over, and returns the number of invitations that it drops.
     ///
     /// A copy or a backup drops all of them. It does not know their later uses and ends, and their issuer may still run.
-    pub(super) fn adopt(&mut self, owner: &str) -> usize {
-        match self.owner.replace(owner.to_owned()) {
+    pub(super) fn adopt(&mut self, own: NodeTag, origin: &str) -> usize {
+        let owner = owner(own, origin);
+        match self.owner.replace(owner.clone()) {
             Some(other) if other != owner => self.invitations.drain(..).count(),
             Some(_) | None => 0,
         }
+    }
+
+    /// Returns the content of a new file.
+    pub(super) fn into_text(mut self, own: NodeTag, origin: &str) -> String {
+        self.owner = Some(owner(own, origin));
+        serde_json::to_string(&self).expect("plain data")
     }
 
     /// Names the issuer in the records that `is_own` accepts.
@@ -208,6 +215,10 @@ impl Ledger {
             .iter_mut()
             .find(|it| it.record.number == number)
     }
+}
+
+fn owner(node: NodeTag, origin: &str) -> String {
+    format!("{node} {origin}")
 }
 
 #[cfg(test)]

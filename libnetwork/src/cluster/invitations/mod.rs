@@ -48,14 +48,17 @@ pub trait LedgerFile: fmt::Display + fmt::Debug + Send + Sync {
     /// Returns `None` if there is no file.
     fn read(&self) -> Result<Option<String>, String>;
 
-    /// Replaces the text. It is on the disk when this returns.
-    async fn write(&self, text: String) -> Result<(), String>;
+    /// Replaces the file. `text` gets the origin of the new one, which is on the disk when this returns.
+    async fn write(&self, text: Content) -> Result<(), String>;
 
-    /// Returns a text that changes when the state directory is copied or restored, if the place can detect that.
+    /// Returns a text that no copy of the file has, and no backup that is restored over it, if the place can detect that.
     fn origin(&self) -> String {
         String::new()
     }
 }
+
+/// Returns the text of a file for its [origin](LedgerFile::origin).
+pub type Content = Box<dyn FnOnce(&str) -> String + Send>;
 
 /// All that a token has, except for the settings.
 #[derive(Deserialize, Serialize)]
@@ -88,8 +91,6 @@ pub struct Invitations {
     keys: Keys,
     /// `None` without a state directory.
     file: Option<Arc<dyn LedgerFile>>,
-    /// Identifies this node and its state directory in the file.
-    owner: String,
     /// Locked during a change of the file.
     state: Arc<Mutex<State>>,
     issued: Arc<Notify>,
@@ -114,11 +115,10 @@ impl Invitations {
     #[must_use]
     pub fn new(definitions: &Definitions, keys: &Keys, file: Option<Arc<dyn LedgerFile>>) -> Self {
         let db = definitions.node.clone();
-        let (origin, mut keyring) = (file.as_ref().map(|it| it.origin()), db.keyring());
+        let mut keyring = db.keyring();
         keyring.mark_unchanged();
         let deadlines = Deadlines::default();
         Self {
-            owner: format!("{} {}", db.id().tag(), origin.unwrap_or_default()),
             db,
             membership: definitions.membership.clone(),
             keys: keys.clone(),
@@ -282,7 +282,7 @@ impl Invitations {
         let file = self.file.as_deref().ok_or("it has no state directory")?;
         let (before, now, own) = (read(file)?, self.now(), self.db.id().tag());
         let mut ledger = before.clone();
-        let dropped = ledger.adopt(&self.owner);
+        let dropped = ledger.adopt(own, &file.origin());
         state.deadlines.track(&ledger, now);
         state.observe(now);
         let ring = self.keys.ring().ok_or("it has no key file")?;
@@ -295,7 +295,8 @@ impl Invitations {
         let result = change(&mut ledger, &ring, now.unix);
         // A host that has issued nothing gets no file.
         if ledger != before && ledger.records().chain(before.records()).next().is_some() {
-            file.write(serde_json::to_string(&ledger).expect("plain data"))
+            let written = ledger.clone();
+            file.write(Box::new(move |origin| written.into_text(own, origin)))
                 .await?;
         }
         state.deadlines.track(&ledger, now);
