@@ -222,6 +222,12 @@ listening() {
     eventually blames balancer 2 'sick does not pass the check of the service' client api:80
     rm "$BATS_TEST_TMPDIR/sick.sick"
     eventually on 3 networkdb check client api:80
+    # Only one of two containers is out of the balancer's reach.
+    replica 1 app api deaf
+    eventually on 3 sh -c 'networkdb check client api:80 | grep "2 of 2"'
+    filter deaf input 'iif != lo ip saddr != 10.50.0.11 tcp dport 80 drop'
+    blames balancer 1 'client reaches the containers, but not their virtual IP' client api:80
+    on 1 networkdb detach --network app deaf
     filter client output "ip daddr $(on 3 networkdb service ls | awk '$1 == "api" { print $3 }') drop"
     blames balancer 1 'client reaches the containers, but not their virtual IP' client api:80
 }

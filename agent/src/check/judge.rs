@@ -30,6 +30,7 @@ pub(super) struct Observed<'a> {
     pub(super) resolved: Option<Result<Resolved, String>>,
     pub(super) paths: Vec<Path<'a>>,
     pub(super) balancer: Option<Result<Frontend, String>>,
+    /// The first of several connections that has failed, or the last one.
     pub(super) through_vip: Option<Result<Connected, String>>,
     /// The findings of the [suspects](Self::suspects), each with its node.
     pub(super) findings: Vec<(&'a str, Located)>,

@@ -101,7 +101,13 @@ async fn follow(rpc: &Rpc, cluster: &Cluster, mut flows: Vec<Flow<'_>>) -> Vec<C
         let (from, end) = (observed.flow.from, end(observed.flow.from));
         observed.balancer = Some(ask(rpc, from, Probe::Balancer { end, vip }).await);
         if let Some(port) = observed.common_port() {
-            observed.through_vip = Some(connect(rpc, from, (vip, port).into()).await);
+            // The containers take turns, also with other clients.
+            for _ in 0..2 * observed.paths.len() {
+                let connected = connect(rpc, from, (vip, port).into()).await;
+                if *observed.through_vip.insert(connected) != Ok(Connected::Yes) {
+                    break;
+                }
+            }
         }
     }
     // The hosts may know the cause, and the command that mends it.

@@ -128,7 +128,12 @@ impl Network {
     fn published_address(&self, key: &Key, subnet: &IpNet, vni: Vni) -> Option<IpAddr> {
         let record = self.overlay.claim(key)?.record.as_ref().ok()?;
         let ip = record.endpoint.addr();
-        let is_right = record.vtep == self.underlay.local && subnet.contains(&ip);
+        // The MAC address of the bridge follows the address of the host.
+        let local = (
+            self.underlay.local,
+            Mac::of_bridge(vni, self.underlay.local),
+        );
+        let is_right = (record.vtep, record.mac) == local && subnet.contains(&ip);
         (is_right && !self.is_taken(key, ip, vni)).then_some(ip)
     }
 

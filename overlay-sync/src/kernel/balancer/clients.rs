@@ -76,7 +76,12 @@ pub(super) fn set(
         return Ok(());
     }
     requests.extend(wanted.difference(&held).map(|rule| rule.add()));
-    requests.extend(held.difference(&wanted).map(|rule| rule.remove()));
+    for rule in held.difference(&wanted) {
+        requests.push(rule.remove());
+        if let Selector::Mark { is_v6, .. } = rule.selector {
+            requests.push(policy::remove_default_route(rule.table, is_v6));
+        }
+    }
     if !can_rewrite_headers() {
         let bridges = links::list(&mut namespace.socket, InfoKind::Bridge)?;
         requests.extend(

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use netlink_packet_route::route::RouteAttribute;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
@@ -132,6 +132,22 @@ pub(crate) fn set_default_route(link: u32, gateway: IpAddr, table: u32, metric: 
     }
     request.flags = NLM_F_CREATE | NLM_F_REPLACE;
     request
+}
+
+/// Removes the default route of a table, if it has one.
+pub(crate) fn remove_default_route(table: u32, is_v6: bool) -> Request {
+    let mut route = RouteMessage::default();
+    route.header.address_family = if is_v6 {
+        AddressFamily::Inet6
+    } else {
+        AddressFamily::Inet
+    };
+    route.attributes.push(RouteAttribute::Table(table));
+    Request {
+        message: RouteNetlinkMessage::DelRoute(route),
+        flags: 0,
+        ignored_errors: &[Errno::SRCH],
+    }
 }
 
 /// Sends requests, and returns the first error.
