@@ -211,6 +211,7 @@ fn differences_between_hosts_are_found_on_both_sides() {
                 reason: "another key".to_owned(),
                 silent_for: Duration::from_secs(seconds),
                 is_key: true,
+                node: None,
                 key: None,
             })
             .into();

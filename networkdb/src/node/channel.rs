@@ -116,12 +116,12 @@ impl NetworkDb {
             }
         }
         .inspect_err(|error| {
-            // A host whose tunnels have ended with its key learns that only here.
-            if let ConnectionError::Seal(error) = error
-                && !with_tunnel
-                && tag == NodeTag::default()
-            {
-                context.refusals.report(addr, *error, now());
+            if let ConnectionError::Seal(error) = error {
+                // A host whose tunnels have ended with its key learns that only here.
+                if !with_tunnel && tag == NodeTag::default() {
+                    context.refusals.report(addr, *error, now());
+                }
+                context.refusals.note_called((addr, tag), *error);
             }
         })
         .map_err(|error| ChannelError {

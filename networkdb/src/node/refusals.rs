@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use crate::id::NodeTag;
 use crate::keyring::KeyId;
 use crate::stats::Stats;
 use crate::sync::Mutex;
@@ -66,6 +67,8 @@ pub struct RefusedNode {
     pub is_key: bool,
     /// The key that it has used last, if that is known. A node that refuses this one does not name its own.
     pub key: Option<KeyId>,
+    /// The node that has refused a call which named it. Any other node refuses such a call for another reason.
+    pub node: Option<NodeTag>,
 }
 
 /// Log line about an address and a reason.
@@ -76,6 +79,7 @@ struct Line {
     /// Time of the last refusal.
     last: Instant,
     key: Option<KeyId>,
+    node: Option<NodeTag>,
 }
 
 #[derive(Debug, Default)]
@@ -103,6 +107,7 @@ impl Refused {
                 logged,
                 last,
                 key: None,
+                node: None,
             };
             self.lines.insert((from, reason), line);
         }
@@ -151,6 +156,17 @@ impl Refusals {
         }
     }
 
+    /// Remembers whether the node that a refused call has named is at its address.
+    pub(super) fn note_called(&self, (to, called): (SocketAddr, NodeTag), error: SealError) {
+        if called != NodeTag::default()
+            && let Some(line) = self.refused.lock().lines.get_mut(&(to.ip(), "key"))
+        {
+            let is_other = |it: &NodeTag| *it != called || error != SealError::Receiver;
+            let confirmed = (error == SealError::Key).then_some(called);
+            line.node = confirmed.or(line.node.filter(is_other));
+        }
+    }
+
     /// Counts that a limit was reached, and logs it at most once a minute.
     pub(super) fn limit_reached(&self, limit: Limit, now: Instant) {
         let mut limits = self.limits.lock();
@@ -181,6 +197,7 @@ impl Refusals {
             silent_for: now.saturating_duration_since(line.last),
             is_key: line.error == SealError::Key,
             key: line.key,
+            node: line.node,
         });
         nodes.collect()
     }
@@ -237,6 +254,21 @@ mod tests {
         let line = SealError::Version(9).to_string();
         let expected = format!("protocol version 9, this node speaks {PROTOCOL_VERSION}");
         assert_eq!(line, expected);
+    }
+
+    #[test]
+    fn only_a_call_that_names_a_node_shows_who_refuses_the_key() {
+        let (refusals, now, to) = (Refusals::default(), now(), addr(1, 1));
+        refusals.report(to, SealError::Key, now);
+        for (called, error, node) in [
+            (0, SealError::Key, None),
+            (7, SealError::Key, Some(7)),
+            (8, SealError::Receiver, Some(7)),
+            (7, SealError::Receiver, None),
+        ] {
+            refusals.note_called((to, NodeTag(called)), error);
+            assert_eq!(refusals.nodes(now)[0].node, node.map(NodeTag));
+        }
     }
 
     #[test]

@@ -370,6 +370,7 @@ async fn run_outgoing(
         Err(error) => {
             if let ConnectionError::Seal(error) = error {
                 context.refusals.report(to, error, now());
+                context.refusals.note_called((to, called), error);
             }
             Err(error)
         }

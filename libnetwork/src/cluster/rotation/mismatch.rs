@@ -31,7 +31,7 @@ struct Evidence {
     has_rotated: bool,
     /// The key that the other host uses, and whether this host has had it before.
     key: Option<(u32, bool)>,
-    /// The other host had the key of this one at their last contact. `None` if it is no host of the cluster.
+    /// The other host had the key of this one at their last contact. `None` unless it has shown that it is a host of the cluster.
     had_own_key: Option<bool>,
 }
 
@@ -74,6 +74,8 @@ impl Keys {
                 return None;
             }
             let key = node.key.map(|it| u32::from_be_bytes(it.0));
+            // A rebuilt host can have its address, and the key of another cluster.
+            let host = host.filter(|(id, _)| node.node == Some(id.tag()));
             let evidence = Evidence {
                 own_key: ring.ranks()[0].id,
                 has_rotated: !ring.former.is_empty(),
