@@ -2,10 +2,12 @@
 
 use std::error::Error;
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
 use networkdb::{NetworkError, WriteError};
+use overlay_sync::Mac;
 use overlay_sync::driver::{DataPathError, RegisterError};
 use overlay_sync::kernel::KernelError;
 
@@ -78,6 +80,19 @@ pub enum AttachError {
         port: PublishedPort,
         /// The endpoint of the other container.
         name: Name,
+    },
+    /// Another container has the requested MAC address.
+    #[error(
+        "container {container:?} on host {host} has the MAC address {mac}; stop it, or create this container without a MAC address"
+    )]
+    #[non_exhaustive]
+    MacTaken {
+        /// The address.
+        mac: Mac,
+        /// Name of the other container.
+        container: String,
+        /// Address of its host.
+        host: IpAddr,
     },
     /// No driver of this host connects containers to the outside.
     #[error("this host has no driver for a gateway, such as bridge")]

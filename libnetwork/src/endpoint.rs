@@ -73,7 +73,7 @@ pub struct Endpoint {
     pub aliases: Vec<Name>,
     /// One address of each subnet, with its prefix length.
     pub addresses: Vec<IpNet>,
-    /// The requested MAC address.
+    /// The requested MAC address, or the one that it has got because the usual one was not free.
     #[serde(default)]
     pub(crate) mac: Option<Mac>,
     /// Name of the interface in the container.
@@ -148,9 +148,13 @@ impl Endpoint {
     /// Returns its MAC address.
     #[must_use]
     pub fn mac(&self) -> Mac {
+        self.mac.unwrap_or_else(|| self.usual_mac())
+    }
+
+    /// Returns the MAC address that follows from its first address.
+    pub(crate) fn usual_mac(&self) -> Mac {
         let first = self.addresses.first();
-        let first = first.map_or(IpAddr::from([0; 4]), IpNet::addr);
-        self.mac.unwrap_or_else(|| Mac::of_endpoint(first))
+        Mac::of_endpoint(first.map_or(IpAddr::from([0; 4]), IpNet::addr))
     }
 
     /// Returns all its names except the first one.

@@ -235,9 +235,10 @@ pub(super) fn attach_problem(error: AttachError) -> Problem {
         AttachError::NoNetwork(_) => Problem::undefined(error),
         AttachError::Network(error) => change_problem(error),
         AttachError::Conflict(_) | AttachError::Overlap { .. } => Problem::defined(error),
-        AttachError::Exists { .. } | AttachError::Attached(_) | AttachError::PortTaken { .. } => {
-            Problem::address_taken(error)
-        }
+        AttachError::Exists { .. }
+        | AttachError::Attached(_)
+        | AttachError::PortTaken { .. }
+        | AttachError::MacTaken { .. } => Problem::address_taken(error),
         AttachError::NoPorts(_) | AttachError::Request(_) => Problem::shape(error),
         AttachError::Namespace { .. }
         | AttachError::HostNamespace(_)

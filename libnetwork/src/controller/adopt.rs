@@ -74,7 +74,11 @@ impl Host {
             }
         };
         let (network, driver) = self.network(endpoint.network.as_str()).await?;
+        let has_mac = identity.mac.is_some();
         let changed = self.changed(endpoint.clone(), identity)?;
+        if has_mac {
+            driver.keep_mac(&changed).await?;
+        }
         if changed == endpoint {
             return Ok(());
         }

@@ -249,6 +249,12 @@ impl Host {
             Some(addresses) => addresses,
             None => self.networks.assign(network, &endpoint.id, ip).await?,
         };
+        match endpoint.mac {
+            None => endpoint.mac = driver.other_mac(endpoint),
+            // A running container that is connected again names the one that it has got.
+            Some(mac) if mac == endpoint.usual_mac() => {}
+            Some(_) => driver.keep_mac(endpoint).await?,
+        }
         Ok(())
     }
 

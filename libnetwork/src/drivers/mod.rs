@@ -14,6 +14,7 @@
 
 mod bridge;
 mod host;
+mod macs;
 mod null;
 mod overlay;
 mod remote;
@@ -28,6 +29,7 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 pub(crate) use networkdb::internal::tasks::blocking;
 use networkdb::{Key, Mirror, NetworkId};
+use overlay_sync::Mac;
 use overlay_sync::kernel::KernelError;
 use overlay_sync::kernel::container::Namespace;
 use overlay_sync::kernel::host_bridge::ForwardedPort;
@@ -126,6 +128,18 @@ pub trait Driver: fmt::Debug + Send + Sync {
         _ip: Option<IpAddr>,
     ) -> Result<Option<Vec<IpNet>>, AttachError> {
         Ok(None)
+    }
+
+    /// Returns another MAC address for a new endpoint, if the one that follows from its IP address is not free.
+    #[doc(hidden)]
+    fn other_mac(&self, _endpoint: &Endpoint) -> Option<Mac> {
+        None
+    }
+
+    /// Keeps the MAC address that a container has requested from other endpoints, also while that container is stopped.
+    #[doc(hidden)]
+    async fn keep_mac(&self, _endpoint: &Endpoint) -> Result<(), AttachError> {
+        Ok(())
     }
 
     /// Creates the interface of an endpoint in a container, and returns its name. The other end has the name

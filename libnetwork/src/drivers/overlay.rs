@@ -21,12 +21,13 @@ use overlay_sync::record::FURTHER;
 use overlay_sync::record::{ENDPOINT_TABLE, EndpointRecord, PEER_TABLE};
 use overlay_sync::service::source::is_balancer;
 use overlay_sync::service::source::record_key;
-use overlay_sync::{DataPath, PeerRecord};
+use overlay_sync::{DataPath, Mac, PeerRecord};
 use tokio::net::TcpSocket;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::Knock;
+use super::macs::{self, Macs};
 use super::{Change, Driver, Gateway, Network, RefusedPorts, blocking, open, port_name};
 use crate::attach_error::{AttachError, DetachError};
 use crate::cluster::leases::{Addresses, Disconnected, disk};
@@ -63,6 +64,7 @@ pub struct Overlay {
     path: DataPath,
     /// Networks that this host has joined for its endpoints, and leaves after the last one.
     joined: Table<()>,
+    macs: Macs,
     changes: Mutex<(InterfaceWatch, Watch<Disconnected>)>,
 }
 
@@ -81,6 +83,7 @@ impl Overlay {
         );
         Ok(Self {
             joined: db.typed_table(&disk::network_of(db.id()), &disk::table("joined")),
+            macs: Macs::new(db),
             db: db.clone(),
             definitions: definitions.clone(),
             addresses: addresses.clone(),
@@ -155,7 +158,7 @@ impl Overlay {
     }
 
     /// Writes the records of an endpoint. Each address has one in both tables.
-    async fn publish(&self, endpoint: &Endpoint) -> Result<(), RegisterError> {
+    async fn publish(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
         for (key, address) in record_keys(&endpoint.id).iter().zip(&endpoint.addresses) {
             let record = PeerRecord {
                 endpoint: *address,
@@ -164,9 +167,10 @@ impl Overlay {
                 moves: 0,
             };
             let registered = self.path.register(&endpoint.network, key, &record, false);
-            registered.await?;
+            let names = self.names(&endpoint.network);
+            registered.await.map_err(|it| macs::explain(it, &names))?;
         }
-        self.publish_names(endpoint).await
+        Ok(self.publish_names(endpoint).await?)
     }
 
     async fn publish_names(&self, endpoint: &Endpoint) -> Result<(), RegisterError> {
@@ -231,6 +235,7 @@ impl Driver for Overlay {
     }
 
     async fn tear_down(&self, network: &NetworkId) -> Result<(), DetachError> {
+        self.macs.forget(network).await?;
         let joined = self.joined.get(network.as_str());
         if joined.is_ok_and(|it| it.is_some()) && !self.has_other_containers(network) {
             // Fails only if this host has left the network or the node has stopped.
@@ -251,6 +256,14 @@ impl Driver for Overlay {
         let (id, subnets) = (&network.id, self.definition(&network.id)?.subnets);
         let assigned = self.addresses.assign(id, subnets, endpoint, ip).await?;
         Ok(Some(assigned))
+    }
+
+    fn other_mac(&self, endpoint: &Endpoint) -> Option<Mac> {
+        self.macs.other(endpoint, &self.peers(&endpoint.network))
+    }
+
+    async fn keep_mac(&self, endpoint: &Endpoint) -> Result<(), AttachError> {
+        Ok(self.macs.keep(endpoint).await?)
     }
 
     async fn connect(

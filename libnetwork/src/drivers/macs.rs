@@ -1,0 +1,87 @@
+//! Keeps the MAC addresses of the endpoints in a network of the cluster apart.
+//!
+//! An endpoint usually has the one that follows from its IP address, so the ARP caches of other containers stay right when an address is
+//! reused. Tools such as Watchtower copy it to a new container, which later gets other IP addresses.
+
+use std::collections::BTreeSet;
+
+use networkdb::internal::NetworkDb;
+use networkdb::{NetworkId, Raw, Table, WriteError};
+use overlay_sync::desired::Refusal;
+use overlay_sync::driver::{DataPathError, RegisterError};
+use overlay_sync::reconcile::QueryError;
+use overlay_sync::record::EndpointRecord;
+use overlay_sync::{Mac, PeerRecord};
+
+use crate::attach_error::AttachError;
+use crate::cluster::leases::disk;
+use crate::endpoint::Endpoint;
+use crate::tables::delete;
+
+/// The requested addresses that could also be chosen for an endpoint, as `NETWORK/MAC`. They are stored, because Docker starts
+/// its containers in any order, and describes none of them until all have started.
+#[derive(Debug)]
+pub(super) struct Macs(Table<()>);
+
+impl Macs {
+    pub(super) fn new(db: &NetworkDb) -> Self {
+        Self(db.typed_table(&disk::network_of(db.id()), &disk::table("kept-macs")))
+    }
+
+    /// Returns a free address, unless the usual one is free. `peers` has the records of the network.
+    pub(super) fn other(&self, endpoint: &Endpoint, peers: &Table<Raw>) -> Option<Mac> {
+        let (usual, network) = (endpoint.usual_mac(), &endpoint.network);
+        let records = peers
+            .iter()
+            .filter_map(|it| PeerRecord::decode(&it.value).ok());
+        // A record with its IP address is that of an earlier container.
+        let others = records.filter(|it| !endpoint.has_address(it.endpoint.addr()));
+        let taken: BTreeSet<Mac> = others.map(|it| it.mac).collect();
+        let is_kept = |mac: Mac| self.0.get(&key(network, mac)).is_ok_and(|it| it.is_some());
+        let [first, second, a, b, c, d] = usual.bytes();
+        let mut all = (second..=u8::MAX).filter_map(|it| Mac::new([first, it, a, b, c, d]).ok());
+        all.find(|it| !taken.contains(it) && !is_kept(*it))
+            .filter(|it| *it != usual)
+    }
+
+    /// Remembers the address that an endpoint has requested.
+    pub(super) async fn keep(&self, endpoint: &Endpoint) -> Result<(), WriteError> {
+        let (mac, key) = (endpoint.mac(), key(&endpoint.network, endpoint.mac()));
+        let start = |it: Mac| [0, 2, 3].map(|at| it.bytes()[at]);
+        if start(mac) == start(endpoint.usual_mac()) && matches!(self.0.get(&key), Ok(None)) {
+            self.0.put(&key, &()).await?;
+        }
+        Ok(())
+    }
+
+    /// Forgets the addresses in a network in which this host has no containers, not even stopped ones.
+    pub(super) async fn forget(&self, network: &NetworkId) -> Result<(), WriteError> {
+        let kept: Vec<_> = self.0.prefix(&format!("{network}/")).collect();
+        for entry in kept {
+            delete(&self.0, entry.key.as_str()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Names the container that has the MAC address of a refused endpoint. `names` has the records of the network.
+pub(super) fn explain(error: RegisterError, names: &Table<Raw>) -> AttachError {
+    let RegisterError::DataPath(DataPathError::Query(QueryError::Refused(Refusal::Mac(
+        mac,
+        other,
+    )))) = &error
+    else {
+        return error.into();
+    };
+    let record = names.get(other.key.as_str()).ok().flatten();
+    let record = record.and_then(|it| EndpointRecord::decode(&it.value).ok());
+    AttachError::MacTaken {
+        mac: *mac,
+        container: record.map_or_else(|| other.key.to_string(), |it| it.name),
+        host: other.vtep,
+    }
+}
+
+fn key(network: &NetworkId, mac: Mac) -> String {
+    format!("{network}/{mac}")
+}
