@@ -87,6 +87,7 @@ impl Reconciler {
                 );
             }
             Action::Reconnect(container, network) => engine.reconnect(&container, &network).await?,
+            Action::KeepId(id, _) => engine.create_placeholder(&id).await?,
             Action::Report(_) => {}
         }
         Ok(())
@@ -246,7 +247,9 @@ pub(super) fn fault(engine: &str, step: &Step, error: &str) -> Fault {
         Action::List(..) => codes::container_not_listed(name, error),
         Action::RemoveEndpoint(_) => codes::address_not_freed(name, error),
         Action::Start(id) => codes::container_not_started(name, error, engine, argument(name, id)),
-        Action::Reconnect(_, network) => codes::container_lost_network(name, network, error),
+        Action::Reconnect(_, network) | Action::KeepId(_, network) => {
+            codes::container_lost_network(name, network, error)
+        }
     };
     cause.of(step.subject.clone())
 }

@@ -32,7 +32,7 @@ pub use self::snapshot::{
     Attachment, Container, Health, Network, Role, Settings, Snapshot, Swarm, Task,
 };
 #[doc(hidden)]
-pub use self::snapshot::{Details, SwarmService};
+pub use self::snapshot::{Details, Placeholder, SwarmService};
 use crate::NetworkDefinition;
 
 /// A container engine of this host. Networks and containers are given by their ids in the engine.
@@ -60,8 +60,16 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Starts a container.
     async fn start_container(&self, container: &str) -> Result<(), EngineError>;
 
-    /// Connects a stopped container to the network that has the name of one that was removed. Its settings stay.
+    /// Connects a container to the network that has the name of one that was removed. Its settings stay. It is stopped, unless
+    /// the engine has reported that it was disconnected for the removal.
     async fn reconnect(&self, container: &str, network_name: &str) -> Result<(), EngineError>;
+
+    /// Creates a [`Placeholder`] whose name is the id of a removed network.
+    #[doc(hidden)]
+    async fn create_placeholder(&self, _id: &str) -> Result<(), EngineError> {
+        let text = format!("{} has no placeholders", self.name());
+        Err(EngineError::Refused(text))
+    }
 
     /// Changes what networks for swarm need. An engine that has no swarm gets only [`SwarmChange::CreateStandIn`].
     async fn change_swarm(&self, _change: &SwarmChange) -> Result<(), EngineError> {

@@ -304,7 +304,7 @@ impl Reconciler {
         }
         for config in local
             .iter()
-            .filter(|it| it.is_config && it.copy_of.is_some())
+            .filter(|it| it.is_config && it.copy_of.is_some() || it.keeps_only_an_id())
         {
             self.remove_config(&config.id).await?;
         }

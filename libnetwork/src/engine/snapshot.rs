@@ -125,6 +125,21 @@ pub struct Network {
     pub unsupported: Option<String>,
     /// Addresses of the name server that an engine with a plugin runs for it.
     pub name_servers: Vec<Ipv4Addr>,
+    /// It only keeps the place of a network that was removed.
+    #[doc(hidden)]
+    pub placeholder: Option<Placeholder>,
+}
+
+/// A network of our driver that was removed from an engine, and that its containers still need.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct Placeholder {
+    /// Its id in the engine.
+    pub id: String,
+    /// Its name, if it had running containers.
+    pub name: String,
+    /// The ids of those. They were disconnected.
+    pub containers: BTreeSet<String>,
 }
 
 /// Settings of a network.
@@ -176,6 +191,9 @@ pub struct Container {
     /// The labels for services that it has from images. A pod can have several images.
     #[doc(hidden)]
     pub inherited: Vec<Inherited>,
+    /// Id of the network with which it was created. The engine starts and connects it only while a network has that id or name.
+    #[doc(hidden)]
+    pub first_network: Option<String>,
     /// The properties that discovery lists.
     #[doc(hidden)]
     pub details: Details,
@@ -249,6 +267,15 @@ impl Snapshot {
         self.networks
             .iter()
             .find(|network| attachment.is_in(network))
+    }
+}
+
+impl Network {
+    /// Returns true for a placeholder that a later agent can create again.
+    pub(super) fn keeps_only_an_id(&self) -> bool {
+        self.placeholder
+            .as_ref()
+            .is_some_and(|it| it.containers.is_empty())
     }
 }
 

@@ -103,7 +103,7 @@ crate::codes! {
         "create it again, and give each of these labels another value or an empty one";
     image_labels_unknown(container: Text, image: Word, error: Text) in "service" after 1:
         "the labels of container {container} have no effect, because those of its image {image} cannot be read: {error}",
-        "pull the image, and create the container again";
+        "create the container again from an image that exists, for example with `docker compose up -d --force-recreate`";
     labels_not_applied(service: Text, error: Text) in "service" after 1:
         "service {service} does not follow the labels of its containers: {error}", RETRIED;
     label_port_taken(service: Text, network: Text, container: Text, port: Text, owner: Text, owner_network: Text)
@@ -241,7 +241,7 @@ crate::codes! {
         "container {container} has a restart policy, but does not start: {error}",
         "remove the cause, or run `{engine} rm {target}`";
     container_lost_network(container: Text, network: Text, error: Text) in "endpoint" after 1:
-        "the stopped container {container} has lost network {network}: {error}", "create the container again";
+        "container {container} has lost network {network}: {error}", "create the container again";
     address_not_freed(container: Text, error: Text) in "endpoint" after 1:
         "the address of the ended container {container} is not free: {error}", RETRIED;
 

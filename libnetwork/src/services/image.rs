@@ -45,6 +45,12 @@ impl ImageLabels {
             || self == Self::Ignored && labels.contains_key(SWARM_SERVICE)
     }
 
+    /// Returns true if [`ImageLabels::apply`] reads a label of an image.
+    #[must_use]
+    pub fn matters(key: &str) -> bool {
+        key.starts_with(LABEL_PREFIX) || [SWARM_SERVICE, SWARM_TASK].contains(&key)
+    }
+
     /// Removes the labels of a container that have no effect: ignored ones, and those of the image that it overrides with an empty value.
     pub fn apply(
         self,

@@ -164,10 +164,7 @@ docker_is_healthy() {
     root networkdb up
     root systemctl is-active networkdb-resolved.socket
     eventually root docker network inspect app
-    eventually prints_no kept root networkdb ps
-    root docker network connect app kept
-    root docker network connect app stopped
-    root docker start --attach stopped
+    eventually root docker start --attach stopped
     eventually on 2 networkdb status --all
     root dpkg --remove networkdb
     docker_is_healthy
@@ -202,6 +199,7 @@ docker_is_healthy() {
     install_deb
     join_with_containers
     root apt-get purge -y networkdb
+    prints_no networkdb root docker network ls
     eventually has_left
     prints_no networkdb root ls /var/lib /usr/lib /run /run/docker/plugins
     eventually prints_no '^(networkdb|for-purge|wireguard)' root ps -eo comm=

@@ -1,5 +1,6 @@
 //! Docker as an engine of the reconciler: requests to its API.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -8,19 +9,20 @@ use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkCreateRequ
 use bollard::{API_DEFAULT_VERSION, body_full};
 use bytes::Bytes;
 use ipnet::IpNet;
-use libnetwork::NetworkDefinition;
 use libnetwork::cluster::Definitions;
 use libnetwork::engine::{Engine, EngineError, Snapshot, SwarmChange};
 use libnetwork::services::image::ImageLabels;
+use libnetwork::{Controller, NetworkDefinition};
 use networkdb::Table;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::images::Images;
 use super::observer::Observer;
 use super::process::{SOCKET, process};
-use super::{SEARCH_PERIOD, describe};
+use super::{SEARCH_PERIOD, describe, placeholders};
 use crate::process::until_tick;
 
 /// Longest wait for an answer, in seconds.
@@ -35,11 +37,12 @@ pub(super) struct Client {
     subnets: Table<Vec<IpNet>>,
     definitions: Definitions,
     image_labels: ImageLabels,
+    images: Table<BTreeMap<String, String>>,
 }
 
 impl Client {
     pub(super) fn new(
-        subnets: Table<Vec<IpNet>>,
+        controller: &Controller,
         definitions: &Definitions,
         image_labels: ImageLabels,
     ) -> Self {
@@ -48,7 +51,8 @@ impl Client {
             observer: Mutex::default(),
             changed: Arc::default(),
             definitions: definitions.clone(),
-            subnets,
+            subnets: controller.table("docker-subnets"),
+            images: controller.table("docker-images"),
         }
     }
 
@@ -79,12 +83,9 @@ impl Client {
             // The paths of bollard have no version, so each daemon answers in its own.
             let api =
                 bollard::Docker::connect_with_unix(SOCKET, ANSWER_SECONDS, API_DEFAULT_VERSION);
-            *observer = Some(Observer::start(
-                api.map_err(failure)?,
-                process,
-                Arc::clone(&self.changed),
-                self.image_labels,
-            ));
+            let (api, changed) = (api.map_err(failure)?, Arc::clone(&self.changed));
+            let images = Images::new(api.clone(), self.image_labels, self.images.clone());
+            *observer = Some(Observer::start(api, process, changed, images));
         }
         Ok(observer.clone())
     }
@@ -97,14 +98,10 @@ impl Client {
 
     /// Creates a network, and returns its id.
     pub(super) async fn create(&self, request: &Value) -> Result<String, EngineError> {
-        let (daemon, body) = (self.daemon()?, Bytes::from(request.to_string()));
-        // The request of bollard lacks `CheckDuplicate`.
-        let api = daemon.api.clone();
-        let api =
-            api.with_request_modifier(move |request| request.map(|_| body_full(body.clone())));
-        let created = api.create_network(NetworkCreateRequest::default()).await;
+        let daemon = self.daemon()?;
+        let created = create(&daemon.api, request).await;
         daemon.networks_changed();
-        Ok(created.map_err(failure)?.id)
+        created.map_err(failure)
     }
 
     pub(super) async fn version(&self) -> Result<String, EngineError> {
@@ -175,8 +172,16 @@ impl Engine for Client {
         let earlier = found
             .network_settings
             .and_then(|it| it.networks?.remove(network_name));
+        let earlier = match earlier {
+            Some(earlier) if !is_running => Some(earlier),
+            Some(earlier) if earlier.ip_address.as_ref().is_some_and(|it| !it.is_empty()) => None,
+            Some(_) | None => {
+                let networks = daemon.snapshot(false).await.map_err(failure)?.networks;
+                placeholders::settings(&networks, container, network_name)
+            }
+        };
         let mut connected = Ok(());
-        if let Some(earlier) = earlier.filter(|_| !is_running) {
+        if let Some(earlier) = earlier {
             // For a stopped container, Docker replaces the settings of a network with that name.
             let request = NetworkConnectRequest {
                 container: container.to_owned(),
@@ -191,9 +196,23 @@ impl Engine for Client {
         connected.map_err(failure)
     }
 
+    async fn create_placeholder(&self, id: &str) -> Result<(), EngineError> {
+        self.create(&placeholders::for_id(id)).await.map(drop)
+    }
+
     async fn change_swarm(&self, change: &SwarmChange) -> Result<(), EngineError> {
         self.apply_to_swarm(change).await
     }
+}
+
+/// Creates a network, and returns its id. The request of bollard lacks `CheckDuplicate`.
+pub(super) async fn create(api: &bollard::Docker, request: &Value) -> Result<String, Error> {
+    let (api, body) = (api.clone(), Bytes::from(request.to_string()));
+    let api = api.with_request_modifier(move |request| request.map(|_| body_full(body.clone())));
+    Ok(api
+        .create_network(NetworkCreateRequest::default())
+        .await?
+        .id)
 }
 
 pub(super) fn failure(error: Error) -> EngineError {

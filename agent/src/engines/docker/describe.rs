@@ -16,7 +16,7 @@ use libnetwork::services::is_own_label;
 use serde_json::{Value, json};
 
 use super::swarm::PLUGIN;
-use super::{DRIVER, REFUSED, options, process};
+use super::{DRIVER, REFUSED, options, placeholders, process};
 
 /// Texts in Docker's errors that mean that a container could not start because of a driver: in refusals of this agent and of
 /// its earlier versions, and if Docker did not reach the socket.
@@ -62,6 +62,7 @@ pub(super) fn network(found: models::Network) -> Network {
     network.copy_of = options::copy_of(&options);
     network.unsupported = options::read(options, &mut network.settings).err();
     network.is_declared = is_never_compared(&network.settings.labels);
+    network.placeholder = placeholders::read(&network);
     network
 }
 
@@ -254,6 +255,8 @@ pub(super) fn inspected(found: ContainerInspectResponse, process: &Path) -> (Con
         found.image.unwrap_or_default(),
         state.started_at.unwrap_or_default(),
     );
+    let is_id = |it: &String| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit());
+    container.first_network = host.network_mode.clone().filter(is_id);
     details.shares = host
         .network_mode
         .and_then(|it| Some(it.strip_prefix("container:")?.to_owned()));

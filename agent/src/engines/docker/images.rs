@@ -1,14 +1,14 @@
 //! Finds the labels that a container has from its image.
+//!
+//! They are stored, because the image store of containerd drops an image that is built again, also while containers use it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::errors::Error;
 use bollard::models::ContainerInspectResponse;
 use libnetwork::services::image::{ImageLabels, Inherited};
-use parking_lot::Mutex;
-
-/// Number of images whose labels are remembered.
-const KNOWN_MAX: usize = 1_024;
+use networkdb::{Key, Table};
+use tracing::warn;
 
 type Labels = BTreeMap<String, String>;
 
@@ -17,16 +17,16 @@ type Labels = BTreeMap<String, String>;
 pub(super) struct Images {
     api: bollard::Docker,
     setting: ImageLabels,
-    /// Labels by the id of their image, which is a hash of them.
-    known: Mutex<BTreeMap<String, Labels>>,
+    /// The labels that matter, by the id of their image, which is a hash of them.
+    known: Table<Labels>,
 }
 
 impl Images {
-    pub(super) fn new(api: bollard::Docker, setting: ImageLabels) -> Self {
+    pub(super) fn new(api: bollard::Docker, setting: ImageLabels, known: Table<Labels>) -> Self {
         Self {
             api,
             setting,
-            known: Mutex::default(),
+            known,
         }
     }
 
@@ -59,21 +59,31 @@ impl Images {
         Ok(inherited)
     }
 
+    /// Returns the ids of the images whose labels are stored.
+    pub(super) fn stored(&self) -> BTreeSet<Key> {
+        self.known.iter().map(|it| it.key).collect()
+    }
+
+    /// Forgets the labels of images that no container uses.
+    pub(super) async fn forget(&self, unused: BTreeSet<Key>) {
+        for id in unused {
+            // The next list of the containers repeats it.
+            drop(self.known.delete(id.as_str()).await);
+        }
+    }
+
     async fn labels(&self, id: &str) -> Result<Labels, Error> {
-        if let Some(labels) = self.known.lock().get(id) {
-            return Ok(labels.clone());
+        if let Ok(Some(stored)) = self.known.get(id) {
+            return Ok(stored.value);
         }
         let config = self.api.inspect_image(id).await?.config;
-        let labels: Labels = config
-            .and_then(|it| it.labels)
-            .into_iter()
-            .flatten()
+        let labels = config.and_then(|it| it.labels).into_iter().flatten();
+        let labels: Labels = labels
+            .filter(|(key, _)| ImageLabels::matters(key))
             .collect();
-        let mut known = self.known.lock();
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+        if let Err(error) = self.known.put(id, &labels).await {
+            warn!(image = id, %error, "cannot store the labels of an image");
         }
-        known.insert(id.to_owned(), labels.clone());
         Ok(labels)
     }
 }

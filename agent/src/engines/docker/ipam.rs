@@ -25,8 +25,8 @@ use super::describe::first_address;
 /// Option of a request for the address of a gateway.
 const ADDRESS_TYPE: &str = "RequestAddressType";
 
-/// Longest time between the requests for the IPv4 and the IPv6 address of a container.
-const PAIR_MAX: Duration = Duration::from_secs(1);
+/// Longest time between the requests for the IPv4 and the IPv6 address of a container. It passes only if Docker ends in between.
+const PAIR_MAX: Duration = Duration::from_secs(5);
 
 /// Longest time between the request for a subnet and the creation of its network.
 const CREATION_MAX: Duration = Duration::from_secs(10);
@@ -246,6 +246,8 @@ impl Docker {
         if address.is_ipv4() {
             // Docker has not joined it if the container could not start.
             self.created.lock().retain(|_, it| !it.has_address(address));
+            let is_released = |last: &mut Last| last.endpoint.has_address(address);
+            self.ipam.last.lock().take_if(is_released);
             self.reconciler.release(pool, address).await?;
         }
         Ok(())

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bollard::API_DEFAULT_VERSION;
+use bollard::errors::Error;
 use bollard::models::NetworkDisconnectRequest;
 use http_body_util::Full;
 use hyper::Response;
@@ -16,8 +17,8 @@ use libnetwork::engine::Network;
 use overlay_sync::kernel::lock;
 use tokio::net::UnixListener;
 
-use super::client::failure;
-use super::{SOCKET, describe, listen, plugin, process, swarm};
+use super::client::{create, failure};
+use super::{SOCKET, describe, listen, placeholders, plugin, process, swarm};
 use crate::engines::plugged;
 use crate::names::line;
 use crate::process::print_error;
@@ -87,6 +88,14 @@ impl Leftovers {
 
     /// Disconnects the running containers, and prints each result. The removal of a network fails if one stays.
     pub(crate) async fn disconnect(&self) {
+        for (at, network) in self.networks.iter().enumerate() {
+            if let Err(error) = self.remember(at).await {
+                let (name, error) = (&network.name, failure(error));
+                print_error(&line(&format!(
+                    "warning: the running containers of network {name} will not be connected again by themselves: {error}"
+                )));
+            }
+        }
         for (container, at) in &self.users {
             let Network { id, name, .. } = &self.networks[*at];
             let request = NetworkDisconnectRequest {
@@ -102,6 +111,30 @@ impl Leftovers {
                     ),
                 },
             ));
+        }
+    }
+
+    /// Stores the settings that the running containers have in a network, so that a later agent connects them again.
+    async fn remember(&self, at: usize) -> Result<(), Error> {
+        let (network, mut users) = (&self.networks[at], Vec::new());
+        for (container, _) in self.users.iter().filter(|it| it.1 == at) {
+            let found = self.api.inspect_container(container, None).await?;
+            let all = found.network_settings.and_then(|it| it.networks);
+            users.extend(
+                found
+                    .id
+                    .zip(all.and_then(|mut it| it.remove(&network.name))),
+            );
+        }
+        if users.is_empty() {
+            return Ok(());
+        }
+        match create(&self.api, &placeholders::for_containers(network, users)).await {
+            // An interrupted command has stored them.
+            Err(Error::DockerResponseServerError {
+                status_code: 409, ..
+            }) => Ok(()),
+            created => created.map(drop),
         }
     }
 

@@ -12,6 +12,7 @@
 //! | `describe`, `options` | convert Docker's descriptions and options |
 //! | `images` | finds the labels that a container has from its image |
 //! | `leftovers` | takes our networks out of Docker without the agent |
+//! | `placeholders` | lets containers outlast the removal of a network |
 //! | `probe` | checks that the socket of a driver answers |
 //! | `process` | finds the daemon |
 //! | `swarm` | the plugin through which services of swarm use the networks |
@@ -28,6 +29,7 @@ mod ipam;
 pub(crate) mod leftovers;
 mod observer;
 mod options;
+mod placeholders;
 mod plugin;
 mod probe;
 mod process;
@@ -143,11 +145,7 @@ impl Docker {
         let setting = controller.table("engines");
         let stored = setting.get(DRIVER).ok().flatten();
         let is_connected = stored.is_none_or(|stored| stored.value);
-        let client = Arc::new(Client::new(
-            controller.table("docker-subnets"),
-            definitions,
-            image_labels,
-        ));
+        let client = Arc::new(Client::new(controller, definitions, image_labels));
         Self {
             reconciler: Reconciler::new(client.clone(), controller, definitions),
             definitions: definitions.clone(),

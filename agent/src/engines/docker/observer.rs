@@ -14,7 +14,6 @@ use bollard::models::{EventMessage, EventMessageTypeEnum};
 use bollard::query_parameters::{EventsOptions, ListContainersOptions};
 use futures_util::StreamExt as _;
 use libnetwork::engine::{Container, Health, Network, Snapshot};
-use libnetwork::services::image::ImageLabels;
 use networkdb::internal::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -142,13 +141,13 @@ impl Observer {
         api: bollard::Docker,
         process: PathBuf,
         changed: Arc<Notify>,
-        image_labels: ImageLabels,
+        images: Images,
     ) -> Arc<Self> {
         let observer = Arc::new(Self {
             inspections: Semaphore::new(INSPECTIONS_MAX as usize),
             state: Mutex::default(),
             swarm: Follower::new(api.clone(), Arc::clone(&changed)),
-            images: Images::new(api.clone(), image_labels),
+            images,
             api,
             process,
             changed,
@@ -463,7 +462,14 @@ impl Observer {
             all: true,
             ..ListContainersOptions::default()
         };
+        let mut unused = self.images.stored();
         let listed = self.api.list_containers(Some(options)).await?;
+        unused.retain(|id| {
+            listed
+                .iter()
+                .all(|it| it.image_id.as_deref() != Some(id.as_str()))
+        });
+        self.images.forget(unused).await;
         let listed = listed.into_iter().map(describe::listed);
         let listed: BTreeMap<String, Container> = listed.map(|it| (it.id.clone(), it)).collect();
         let mut state = self.state.lock();

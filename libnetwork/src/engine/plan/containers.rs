@@ -181,27 +181,14 @@ fn report_ipv6<'a>(facts: Facts<'_>, claims: impl Iterator<Item = &'a Claim<'a>>
     }
 }
 
-/// Connects a stopped container to a network that has returned, or starts one that was refused.
+/// Starts a container that was refused.
 fn plan_stopped(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
-    let (id, snapshot) = (&container.id, facts.snapshot);
-    let bound: BTreeSet<&NetworkId> = plan.bound.values().collect();
-    let has_returned = |attachment: &&Attachment| {
-        let returned = attachment
-            .network
-            .as_ref()
-            .and_then(|id| facts.memory.returned.get(id));
-        returned.is_some_and(|(network, _)| bound.contains(network))
-    };
-    let is_ours = |it: &Attachment| snapshot.network_of(it).is_some_and(|it| it.is_ours);
-    let action = match container.attachments.iter().find(has_returned) {
-        Some(attachment) => Action::Reconnect(id.clone(), attachment.network_name.clone()),
-        None if container.is_refused && container.attachments.iter().any(is_ours) => {
-            Action::Start(id.clone())
-        }
-        None => return,
-    };
-    let subject = Subject::Container(container.name.clone());
-    plan.add(format!("container/{id}"), subject, action, Duration::ZERO);
+    let Container { id, name, .. } = container;
+    let is_ours = |it: &Attachment| facts.snapshot.network_of(it).is_some_and(|it| it.is_ours);
+    if container.is_refused && container.attachments.iter().any(is_ours) {
+        let (subject, action) = (Subject::Container(name.clone()), Action::Start(id.clone()));
+        plan.add(format!("container/{id}"), subject, action, Duration::ZERO);
+    }
 }
 
 impl Claim<'_> {
@@ -356,6 +343,6 @@ impl Claim<'_> {
     }
 }
 
-fn key(endpoint: &Key) -> String {
+pub(super) fn key(endpoint: &Key) -> String {
     format!("endpoint/{endpoint}")
 }

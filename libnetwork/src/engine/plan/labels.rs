@@ -145,7 +145,8 @@ pub(super) fn report(facts: Facts<'_>, container: &Container, plan: &mut Plan) {
         return;
     }
     let (member, mut errors) = read(container);
-    if member.is_some() && !is_in_cluster {
+    if member.is_some() && !is_in_cluster && !super::returns::is_waiting(facts.snapshot, container)
+    {
         errors.push("it is in no network of the cluster, so it is in no service".to_owned());
     }
     if !errors.is_empty() {

@@ -7,6 +7,7 @@ mod labels;
 mod listings;
 mod names;
 mod networks;
+mod returns;
 mod swarm;
 #[cfg(test)]
 mod tests;
@@ -190,8 +191,10 @@ pub(super) enum Action {
     RemoveEndpoint(Endpoint),
     /// Start a container.
     Start(String),
-    /// Connect a stopped container to the network with a name.
+    /// Connect a container to the network with a name.
     Reconnect(String, String),
+    /// Create a placeholder for the id of the network with a name.
+    KeepId(String, String),
     /// Only the operator can repair this.
     Report(Fault),
 }
@@ -200,6 +203,7 @@ pub(super) enum Action {
 pub(super) fn plan(facts: Facts<'_>) -> Plan {
     let mut plan = Plan::default();
     networks::plan(facts, &mut plan);
+    returns::plan(facts, &mut plan);
     containers::plan(facts, &mut plan);
     labels::plan(facts, &mut plan);
     plan

@@ -7,6 +7,7 @@ use crate::dns::Origin;
 use crate::engine::{Attachment, Container, Network};
 use crate::services::read_labels;
 
+mod returns;
 mod swarm;
 
 /// The facts of a host whose cluster has the network `app`.

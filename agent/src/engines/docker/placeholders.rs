@@ -1,0 +1,69 @@
+//! Networks without a driver or an interface, with which containers outlast the removal of one of our networks from Docker.
+//!
+//! | name | purpose |
+//! |---|---|
+//! | the id of the removed network | Docker looks up the network with which a container was created at each start and connection. Compose gives it as an id, and a name is found too |
+//! | `networkdb-was-ID` | Docker forgets the aliases of a running container that is disconnected. The labels keep them, also while this host has no state directory |
+
+use std::collections::BTreeMap;
+
+use bollard::models::EndpointSettings;
+use libnetwork::engine::{Network, Placeholder};
+use overlay_sync::Mac;
+use serde_json::{Value, json};
+
+use super::{ID_MIN, describe};
+
+/// Labels with the id and the name of the removed network, and the start of those with the settings of a container.
+const ID: &str = "io.networkdb.former.id";
+const NAME: &str = "io.networkdb.former.name";
+const CONTAINER: &str = "io.networkdb.former.container.";
+
+/// Returns the body of the request that creates the network whose name is an id.
+pub(super) fn for_id(id: &str) -> Value {
+    request(id, &BTreeMap::from([(ID.to_owned(), id.to_owned())]))
+}
+
+/// Returns the same for the running containers of a network, each with its id.
+pub(super) fn for_containers(network: &Network, users: Vec<(String, EndpointSettings)>) -> Value {
+    let Network { id, name, .. } = network;
+    let mut labels = BTreeMap::from([(ID.to_owned(), id.clone()), (NAME.to_owned(), name.clone())]);
+    for (container, found) in users {
+        let usual = found.ip_address.as_deref().and_then(describe::address);
+        let usual = usual.map(|it| Mac::of_endpoint(it).to_string());
+        let chosen = EndpointSettings {
+            ipam_config: found.ipam_config,
+            links: found.links,
+            aliases: found.aliases,
+            driver_opts: found.driver_opts,
+            gw_priority: found.gw_priority,
+            mac_address: found.mac_address.filter(|it| Some(it) != usual.as_ref()),
+            ..EndpointSettings::default()
+        };
+        labels.insert(format!("{CONTAINER}{container}"), json!(chosen).to_string());
+    }
+    request(&format!("networkdb-was-{id:.ID_MIN$}"), &labels)
+}
+
+fn request(name: &str, labels: &BTreeMap<String, String>) -> Value {
+    json!({"Name": name, "Driver": "null", "ConfigOnly": true, "CheckDuplicate": true, "Labels": labels})
+}
+
+/// Reads the labels of a network.
+pub(super) fn read(network: &Network) -> Option<Placeholder> {
+    let (labels, mut found) = (&network.settings.labels, Placeholder::default());
+    found.id = labels.get(ID).filter(|_| network.is_config)?.clone();
+    found.name = labels.get(NAME).cloned().unwrap_or_default();
+    let containers = labels.keys().filter_map(|it| it.strip_prefix(CONTAINER));
+    found.containers = containers.map(str::to_owned).collect();
+    Some(found)
+}
+
+/// Returns the settings that a container had in a network before it was disconnected.
+pub(super) fn settings(all: &[Network], container: &str, name: &str) -> Option<EndpointSettings> {
+    let mut kept = all
+        .iter()
+        .filter(|it| it.placeholder.as_ref().is_some_and(|it| it.name == name));
+    let text = kept.find_map(|it| it.settings.labels.get(&format!("{CONTAINER}{container}")))?;
+    serde_json::from_str(text).ok()
+}

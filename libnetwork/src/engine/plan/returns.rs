@@ -1,0 +1,128 @@
+//! Connects containers again whose network has left the engine, and has returned with another id.
+//!
+//! That happens when a host leaves and joins, when the package is removed and installed, and when a user removes a network that other
+//! hosts use.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use networkdb::NetworkId;
+
+use super::{Action, Facts, LATE, Plan, UNFINISHED, containers, networks};
+use crate::engine::{Container, Placeholder, Snapshot};
+use crate::fault::{Subject, codes};
+
+/// Reason why a running container lacks a network.
+const UNDEFINED: &str =
+    "it was disconnected when networkdb left this host, and this cluster has no such network";
+
+/// The networks of the engine that matter here, by name.
+#[derive(Debug)]
+struct Known<'a> {
+    facts: Facts<'a>,
+    ours: BTreeMap<&'a str, NetworkId>,
+    placeholders: BTreeMap<&'a str, &'a Placeholder>,
+}
+
+/// Adds the steps for such containers, and for their placeholders. The plan has those for networks already.
+pub(super) fn plan(facts: Facts<'_>, plan: &mut Plan) {
+    let (snapshot, all) = (facts.snapshot, facts.snapshot.networks.iter());
+    let ours = all
+        .clone()
+        .filter_map(|it| Some((it.name.as_str(), plan.bound.get(&it.id)?.clone())));
+    let placeholders = all.filter_map(|it| Some((it.name.as_str(), it.placeholder.as_ref()?)));
+    let known = Known {
+        facts,
+        ours: ours.collect(),
+        placeholders: placeholders.collect(),
+    };
+    for container in &snapshot.containers {
+        known.plan_container(container, plan);
+    }
+    for network in &snapshot.networks {
+        let is_needed = |kept: &&Placeholder| {
+            snapshot.containers.iter().any(|it| {
+                let is_described = !it.details.created.is_empty();
+                !is_described
+                    || it.first_network.as_ref() == Some(&network.name)
+                    || is_disconnected(it, kept)
+            })
+        };
+        if let Some(kept) = network.placeholder.as_ref().filter(|it| !is_needed(it)) {
+            let (name, action) = (&network.name, Action::RemoveNetwork(network.id.clone()));
+            let after = delay(snapshot, kept);
+            plan.add(networks::key(name), networks::subject(name), action, after);
+        }
+    }
+}
+
+impl Known<'_> {
+    fn plan_container(&self, container: &Container, plan: &mut Plan) {
+        let (Container { id, name, .. }, snapshot) = (container, self.facts.snapshot);
+        let (subject, key) = (Subject::Container(name.clone()), format!("container/{id}"));
+        let kept = self.placeholders.values();
+        let mut kept = kept.filter(|it| is_disconnected(container, it));
+        let attachments = container.attachments.iter();
+        let removed = attachments.clone().filter(|it| {
+            !container.is_running && container.task.is_none() && snapshot.network_of(it).is_none()
+        });
+        let removed = removed.map(|it| (&it.network_name, Duration::ZERO));
+        let mut lost = removed.chain(kept.clone().map(|it| (&it.name, delay(snapshot, it))));
+        let is_ours = |name: &String| self.ours.contains_key(name.as_str());
+        let lost = lost.find(|(name, _)| is_ours(name));
+        let present = attachments
+            .map(|it| &it.network_name)
+            .find(|it| is_ours(it));
+        let first = container.first_network.as_ref();
+        let first = first
+            .filter(|it| !has_id(snapshot, it) && !self.placeholders.contains_key(it.as_str()));
+        if let Some((first, network)) = first.zip(lost.map(|it| it.0).or(present)) {
+            let action = Action::KeepId(first.clone(), network.clone());
+            plan.add(networks::key(first), subject, action, Duration::ZERO);
+        } else if let Some((network, after)) = lost {
+            // The engine has released its earlier endpoint while no agent ran. That has its names, and perhaps its fixed address.
+            let mut endpoints = self.facts.endpoints.iter().map(|(it, _)| it);
+            let earlier = endpoints.find(|it| {
+                it.network == self.ours[network.as_str()]
+                    && it.is_of(self.facts.engine)
+                    && container.namespace.as_ref() == Some(&it.namespace)
+                    && !self.facts.memory.starting.contains(&it.id)
+            });
+            let (key, action) = match earlier {
+                Some(it) => (containers::key(&it.id), Action::RemoveEndpoint(it.clone())),
+                None => (key, Action::Reconnect(id.clone(), network.clone())),
+            };
+            plan.add(key, subject, action, after);
+        } else if let Some(kept) = kept.next().filter(|_| container.is_running) {
+            let fault = codes::container_lost_network(name, &kept.name, UNDEFINED).of(subject);
+            plan.report(key, fault, LATE);
+        }
+    }
+}
+
+/// Returns true if a container waits for a network. This module reports it if that does not return.
+pub(super) fn is_waiting(snapshot: &Snapshot, container: &Container) -> bool {
+    let mut kept = snapshot.networks.iter().flat_map(|it| &it.placeholder);
+    kept.any(|it| is_disconnected(container, it))
+}
+
+/// Returns true if a container still lacks the network of a placeholder. After a refusal, Docker lists that without an address.
+fn is_disconnected(container: &Container, kept: &Placeholder) -> bool {
+    let mut attachments = container.attachments.iter();
+    kept.containers.contains(&container.id)
+        && !attachments.any(|it| {
+            it.network_name == kept.name && (it.address.is_some() || !container.is_running)
+        })
+}
+
+/// Returns the wait before a step. While the network of a placeholder exists, the command that has created it may still run.
+fn delay(snapshot: &Snapshot, kept: &Placeholder) -> Duration {
+    match has_id(snapshot, &kept.id) {
+        true => UNFINISHED,
+        false => Duration::ZERO,
+    }
+}
+
+fn has_id(snapshot: &Snapshot, id: &str) -> bool {
+    snapshot.networks.iter().any(|it| it.id == id)
+}
