@@ -84,11 +84,18 @@ async fn leave(
     State(parts): State<Parts>,
     QueryParams(query): QueryParams<LeaveQuery>,
 ) -> Result<StatusCode, Problem> {
-    if let Some(data_path) = parts.data_path.clone() {
+    if parts.data_path.is_some() {
         if !query.force {
             await_unused(&parts).await?;
         }
         parts.clear().await?;
+    }
+    info!("leaving the cluster for good");
+    // It needs the tables of the cluster, and behind a NAT also WireGuard.
+    if let Err(error) = parts.definitions.membership.end_own_life().await {
+        warn!(%error, "the other hosts may list this one as down; `networkdb node rm` removes it");
+    }
+    if let Some(data_path) = parts.data_path.clone() {
         remove_networks(&parts.db, &data_path.path).await?;
         let remove = move || {
             data_path
@@ -100,10 +107,6 @@ async fn leave(
         if let Err(error) = removed.map_err(Problem::closed)? {
             warn!(%error, "rules are left in the kernel; `networkdb datapath cleanup` removes them");
         }
-    }
-    info!("leaving the cluster for good");
-    if let Err(error) = parts.definitions.membership.end_own_life().await {
-        warn!(%error, "the other hosts may list this one as down; `networkdb node rm` removes it");
     }
     parts.db.depart().await;
     Ok(StatusCode::NO_CONTENT)
@@ -190,7 +193,9 @@ fn containers(db: &NetworkDb, attached: BTreeMap<Key, Option<String>>) -> Vec<St
     for network in db.networks() {
         let name = shown(network.as_str());
         db.walk(&network, &table, |key, _, owner| {
-            let is_listed = is_balancer(owner.name(), key) || attached.contains_key(key);
+            // The record of an endpoint's second address has a suffix.
+            let endpoint = key.strip_suffix("-2").unwrap_or(key);
+            let is_listed = is_balancer(owner.name(), key) || attached.contains_key(endpoint);
             if owner == db.id() && !is_listed {
                 found.push(format!("{} in network {name}", shown(key)));
             }
