@@ -161,9 +161,7 @@ impl Host {
             other_names,
             member,
         };
-        let endpoint = self
-            .attach(network.id.as_str(), new, Owner::Plugin(Box::new(plugged)))
-            .await?;
+        let endpoint = self.attach_plugged(&network, new, plugged).await?;
         if let Some(ip) = request.ips.iter().find(|ip| !endpoint.has_address(**ip)) {
             self.delete_endpoint(&endpoint.id).await?;
             let given: Vec<_> = endpoint
@@ -178,6 +176,25 @@ impl Host {
         }
         self.fit_new(&endpoint).await;
         Ok(endpoint)
+    }
+
+    /// Attaches a container. One of another engine, which starts at the same time, can be first with its name.
+    async fn attach_plugged(
+        self: &Arc<Self>,
+        network: &Network,
+        mut new: NewEndpoint,
+        plugged: Plugged,
+    ) -> Result<Endpoint, AttachError> {
+        let (id, engine) = (network.id.as_str(), plugged.plug.engine.clone());
+        let owner = Owner::Plugin(Box::new(plugged));
+        match self.attach(id, new.clone(), owner.clone()).await {
+            Err(AttachError::Exists { name, .. }) => {
+                new.aliases.insert(0, name);
+                new.name = temporary_name(&engine, &self.new_id(&engine));
+                self.attach(id, new, owner).await
+            }
+            attached => attached,
+        }
     }
 
     /// Returns the name of a container, or another one if no endpoint can have that.

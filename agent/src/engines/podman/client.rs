@@ -315,6 +315,8 @@ impl Reading {
             if matters && !self.inspected.contains_key(id) {
                 match get(&format!("/containers/{id}/json")).await {
                     Ok(found) => self.inspected.extend(found.map(|it| (id.clone(), it))),
+                    // It is being removed.
+                    Err(EngineError::Refused(error)) if error.ends_with("no such container") => {}
                     // As after a refused `network connect`. A container that is not listed keeps its endpoints.
                     Err(EngineError::Refused(error)) => {
                         unknown.insert(id.clone(), not_inspected(id, &error));
