@@ -451,7 +451,8 @@ impl Reader {
         let running = reports.filter(|report| report.syncs.is_some());
         let running: BTreeSet<String> = running.map(|report| report.network.clone()).collect();
         let new = self.newcomers.update(&hosts, check.start);
-        let encrypts = self.membership.encrypts_new_networks();
+        let encrypts =
+            self.membership.is_encryption_due() || self.membership.encrypts_new_networks();
         // A host whose ports are closed cannot learn the setting, and must know which ones to open.
         let is_expected = self.membership.is_new()
             && self.source.as_ref().is_some_and(|it| it.expects_encryption);

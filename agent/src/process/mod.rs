@@ -49,8 +49,17 @@ pub(crate) fn print_error(line: &str) {
             let reason = reason.replace("this server controls the data path of its host, so ", "");
             format!("{reason}; run the command with sudo")
         }
-        Some(_) if !geteuid().is_root() => "this change needs the socket of the agent (--diagnostic-changes socket); run the command with sudo, and without --agent".to_owned(),
-None if line.ends_with("Bearer TOKEN\"") => {
+        Some(_) if !geteuid().is_root() => {
+            let has_flag =
+                std::env::args_os().any(|it| it.as_encoded_bytes().starts_with(b"--agent"));
+            let more = if has_flag {
+                ", and without --agent"
+            } else {
+                ""
+            };
+            format!("only root may do that; run the command with sudo{more}")
+        }
+        None if line.ends_with("Bearer TOKEN\"") => {
             format!("{line}; give --token-file, or on its host run the command with sudo")
         }
         Some(_) | None => sudo::for_reader(line),

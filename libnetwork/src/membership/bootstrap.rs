@@ -254,7 +254,9 @@ impl Membership {
     }
 
     /// Returns true if the operator has turned encryption on, and this host can write that into the tables of its cluster.
-    pub(crate) fn is_encryption_due(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_encryption_due(&self) -> bool {
         let known = self.0.knowledge.lock();
         known.wants_encryption && known.has_tables
     }

@@ -92,7 +92,13 @@ pub(super) async fn start(
     let config = before
         .clone()
         .map_or_else(|| first_config(home, args, token), Ok)?;
+    let own = config.get("fast-path").cloned();
     let mut config = with_settings(config, args, joining);
+    // A host that has missed a rotation is no new one, and keeps its choice.
+    if is_left_out && before.is_some() && args.flags.fast_path.is_none() {
+        config.remove("fast-path");
+        config.extend(own.map(|it| ("fast-path".to_owned(), it)));
+    }
     check_ports(&config, &args.flags)?;
     let selected = address::select(home, args, joining, future, before.is_none()).await?;
     let contacts = address::new_contacts(home, token, before.as_ref(), &config).await;
