@@ -7,10 +7,10 @@ prepare_system() {
     echo "${2:-/}" >"$dir.root"
     # The layers of an overlay cannot contain each other, so the changes are in memory.
     unshare --mount bash -ec 'mount --make-rprivate /
-        mount -t tmpfs tmpfs "$0"
+        mount -t tmpfs -o "size=$1" tmpfs "$0"
         mkdir "$0"/{changes,work,root,docker,containers,containerd}
         echo $$ >"$0.pid"
-        exec sleep infinity' "$dir" >"$dir.log" 2>&1 3>&- &
+        exec sleep infinity' "$dir" "${DISK_SIZE:-50%}" >"$dir.log" 2>&1 3>&- &
     eventually test -s "$dir.pid"
     # Only services that a test enables start. Each host has an id of its own. A package would index all man pages of this machine.
     system_files "$1" sh -c '
@@ -115,11 +115,16 @@ package_of() {
 reboot() {
     in_system "$1" systemctl poweroff
     eventually ended "$(cat "$BATS_FILE_TMPDIR/system$1.system")"
+    clear_kernel "$1"
+    boot "$1"
+}
+
+# Removes what programs have added to the kernel of a host that is off: clear_kernel HOST
+clear_kernel() {
     # shellcheck disable=SC2016 # The shell of the host expands it.
     in_network "$1" 'nft flush ruleset
         sysctl -qw net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0
         for link in $(ls /sys/class/net); do
             case $link in lo | eth? | tun0) ;; *) ip link del "$link" 2>/dev/null || true ;; esac
         done'
-    boot "$1"
 }
