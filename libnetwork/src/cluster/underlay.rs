@@ -22,6 +22,7 @@ use super::Definitions;
 use crate::definitions::{NetworkDefinition, Networks};
 use crate::fault::report;
 use crate::fault::{Fault, Subject, codes};
+use crate::life::Life;
 use crate::membership::HostEntry;
 use crate::network::Network;
 use crate::underlay::{Underlay, hides};
@@ -158,13 +159,20 @@ impl Definitions {
         }
     }
 
-    /// Passes the broken tunnels from the data path to the map of the hosts, and the hosts that are present the other way.
+    /// Passes the broken tunnels from the data path to the map of the hosts, and the hosts that are present or have ended the other way.
     async fn exchange_hosts(&self, path: &DataPath) -> Result<(), Ended> {
         let (mut hosts, mut broken) = (self.membership.watch(), path.broken_tunnels());
         let present = |host: &HostEntry| host.id().filter(|_| host.is_present()).cloned();
+        let passed = |host: &HostEntry| {
+            let has_ended = host.life.is_some_and(Life::has_ended);
+            (has_ended || host.is_present()).then(|| (present(host), has_ended))
+        };
         broken.iter_mut().for_each(watch::Receiver::mark_changed);
         loop {
             path.set_present_hosts(hosts.map().iter().filter_map(present).collect())
+                .await?;
+            let ended = hosts.map().lives().iter().filter(|it| it.1.has_ended());
+            path.set_ended_hosts(ended.map(|it| it.0.clone()).collect())
                 .await?;
             loop {
                 let probed = async {
@@ -175,7 +183,7 @@ impl Definitions {
                 tokio::select! {
                     biased;
                     Some(broken) = probed => self.membership.set_broken_tunnels(broken),
-                    () = hosts.changed_in(present) => break,
+                    () = hosts.changed_in(passed) => break,
                 }
             }
         }

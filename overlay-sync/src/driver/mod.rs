@@ -150,6 +150,7 @@ pub(crate) enum Request {
     SetMulticast(BTreeSet<NetworkId>),
     SetDiscovery(BTreeSet<NetworkId>),
     SetPresentHosts(BTreeSet<NodeId>),
+    SetEndedHosts(BTreeSet<NodeId>),
     DefineServices(DefinedServices),
     /// Sets the nodes that answer neither gossip nor probes.
     SetUnreachable(NetworkId, BTreeSet<NodeId>),
@@ -382,6 +383,13 @@ impl DataPath {
     #[doc(hidden)]
     pub async fn set_present_hosts(&self, hosts: BTreeSet<NodeId>) -> Result<(), Ended> {
         let sent = self.requests.send(Request::SetPresentHosts(hosts)).await;
+        sent.map_err(|_| Ended)
+    }
+
+    /// Replaces the hosts that are removed or replaced. No rows lead to their containers.
+    #[doc(hidden)]
+    pub async fn set_ended_hosts(&self, hosts: BTreeSet<NodeId>) -> Result<(), Ended> {
+        let sent = self.requests.send(Request::SetEndedHosts(hosts)).await;
         sent.map_err(|_| Ended)
     }
 

@@ -183,6 +183,7 @@ impl<K: Kernel> Driver<K> {
                 self.watcher.set_definitions(configs, &mut self.reconciler);
             }
             Request::SetPresentHosts(hosts) => self.reconciler.set_present_hosts(hosts),
+            Request::SetEndedHosts(hosts) => self.watcher.set_ended_hosts(hosts),
             Request::SetMulticast(networks) => self.reconciler.set_multicast(networks),
             Request::SetDiscovery(networks) => self.reconciler.set_discovery(networks),
             Request::DefineServices(defined) => self.reconciler.define_services(defined),

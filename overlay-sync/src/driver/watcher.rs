@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use networkdb::internal::Version;
 use networkdb::internal::engine::Lookup;
 use networkdb::internal::node::{Closed, NetworkDb, Watch, WatchEvent, WatchFilter};
-use networkdb::{Key, NetworkId, Raw, TableName, WriteError};
+use networkdb::{Key, NetworkId, NodeId, Raw, TableName, WriteError};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep_until};
 use tracing::{debug, info, warn};
@@ -60,6 +60,8 @@ pub(super) struct TableWatcher {
     detection: Duration,
     /// Time at which hidden records are read next.
     hidden_due: Instant,
+    /// Hosts whose hidden records get no rows, because they do not return.
+    ended: BTreeSet<NodeId>,
     /// There was a tick since [`TableWatcher::take_tick`].
     has_ticked: bool,
     /// The next tick comes after [`CALM_PERIOD`].
@@ -83,6 +85,7 @@ impl TableWatcher {
         let clock = clock();
         Self {
             hidden_due: clock.now(),
+            ended: BTreeSet::new(),
             has_ticked: false,
             is_calm: false,
             db,
@@ -218,6 +221,11 @@ impl TableWatcher {
                 self.configure(&network, reconciler);
             }
         }
+    }
+
+    /// Replaces the hosts that have ended. The next reading of the hidden records follows that.
+    pub(super) fn set_ended_hosts(&mut self, hosts: BTreeSet<NodeId>) {
+        self.ended = hosts;
     }
 
     /// Returns true if this host has a configuration of its own for a network, and the cluster another one.
@@ -383,10 +391,11 @@ impl TableWatcher {
         reconciler.set_claims(network, claims.collect());
     }
 
-    /// Reads the records of failed owners, which keep their rows.
+    /// Reads the records of failed owners, which keep their rows until they end.
     fn refresh_hidden<K: Kernel>(&self, network: &NetworkId, reconciler: &mut Reconciler<K>) {
         let mut known = reconciler.hidden_peers(network);
         let mut changed = Vec::new();
+        let mut ended = Vec::new();
         let tables = self
             .db
             .store()
@@ -396,7 +405,11 @@ impl TableWatcher {
             table.walk(|record| {
                 if let (Some(value), Ok(key)) = (record.hidden_value(), Key::new(record.key())) {
                     let version = record.version();
-                    if known.remove(&key).as_ref() == Some(&version) {
+                    let held = known.remove(&key);
+                    if self.ended.contains(&version.owner) {
+                        return ended.extend(held.map(|_| RecordKey::Peer(key)));
+                    }
+                    if held.as_ref() == Some(&version) {
                         return;
                     }
                     let claim = Claim {
@@ -411,6 +424,9 @@ impl TableWatcher {
         }
         for record in changed {
             reconciler.set(network, record);
+        }
+        for key in ended {
+            reconciler.remove(network, &key);
         }
         for key in known.into_keys() {
             self.refresh_record(network, RecordKey::Peer(key), reconciler);
